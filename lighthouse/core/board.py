@@ -3,6 +3,9 @@
 Groups have no quorum before the first step and after the last one. There each group reports its whole ``Attendance``,
 and the reply says whether it should wait, continue or write. The board stores nothing on disk: after a restart of the
 Lighthouse, the reports restore it.
+
+The board is outside the step protocol. An open stream counts as alive, because a serializer may hold the GIL for a whole
+file. While the Lighthouse is down, the writer saves without it, and nobody takes over.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ are gone after ``outage_limit``.
 
 A stream that closes before its handshake also gets ``restart_grace``: after a cut, TCP may connect just as the member
 abandons that attempt. In exchange, a death at that moment is detected later, unless a launcher or peer reports it.
+
+A joiner's wait for an overdue member counts from its first wait at that step, however often it starts over.
 """
 
 from __future__ import annotations

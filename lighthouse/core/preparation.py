@@ -1,6 +1,8 @@
 """Delays a join until the groups have built the next quorum's communicators beside the running ones (rule L10).
 
 A preparation only saves time. It changes no quorum, and the members agree among themselves whether to use its result (M24).
+
+If the newcomers change, the preparation starts over within the same deadline.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """An evicted group must reach every member before it is readmitted (rule L8).
 
 Otherwise one broken link would stall the healthy groups after every delay.
+
+The probe tests one direction and only the leaders. It is skipped if no quorum can form without the group.
 """
 
 from __future__ import annotations

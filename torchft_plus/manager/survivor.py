@@ -4,6 +4,9 @@ With ``launch.restart = "rank"`` the launcher replaces only the rank that died (
 break their connections as if they had died, unwind, and read the next incarnation's environment variables from
 standard input. They keep what belongs to the process (imports, device context, compiled code) and a copy of their
 shard (``state.joiner.kept``).
+
+A retained tensor is reused only if its checksum matches what the donors serve. The launcher reports the old incarnation's
+exit only when all its ranks have unwound or died.
 """
 
 from __future__ import annotations

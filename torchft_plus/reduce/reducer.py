@@ -1,4 +1,7 @@
-"""Reduces the gradients of a step over the replicas, overlapped with the backward."""
+"""Reduces the gradients of a step over the replicas, overlapped with the backward.
+
+A gradient's hook usually only appends to a list. Counting, checking and copying are done for a whole bucket at a time.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Judges the groups that an update has started on new code (rule M14). Pure, and the same on every member.
 
 A *canary* holds the state like any member, but its gradient does not count before it equals another group's in an audit.
+
+It marks its blocks until then, and abstains if it has shards. A commit with an in-sync canary gives the next step an audit, in
+which no other member is judged. A canary also ends if no other member is in sync. Blocks carry the program's version.
 """
 
 from __future__ import annotations

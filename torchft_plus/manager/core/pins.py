@@ -1,4 +1,7 @@
-"""The leader's record of the state versions that its ranks keep for joiners. Pure."""
+"""The leader's record of the state versions that its ranks keep for joiners. Pure.
+
+If a third base would be needed, all joiners except those of the oldest base start over.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The progress of each rank of a group, and which of them hold the group up (rule M19). Pure."""
+"""The progress of each rank of a group, and which of them hold the group up (rule M19). Pure.
+
+A rank that is blocked before its first step, or before it has posted, is not waiting.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,8 @@ extends ``sync_grace_seconds`` by as much.
 The root does not compute the summary, so that every member runs the same code as in a full mesh. Fences are not
 flooded, because every leader would handle one frame per member. Presence is not sent on a timer, which would fire in
 most steps.
+
+Windows and busy groups propagate at once which members have posted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Assigns the micro-batches of a constant global batch (rule M13). Pure, and the same on every member.
 
 The data is split into a fixed number of *shards*, and a step takes one micro-batch from each.
+
+With ``wait``, a quorum with fewer members than shards takes no step, and a joiner takes none before it has the state. If a
+round still lacks a shard, because a fetch has failed, nobody votes: all fence, and the joiner fetches again in the next
+quorum. If a member abstains, all do. With ``exact_sums`` a short step is skipped, because its size depends on the assignment.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Reports a group that has made no progress for the learned limit (rule M20). Pure."""
+"""Reports a group that has made no progress for the learned limit (rule M20). Pure.
+
+The group reports ``resumed`` when all its ranks move, or any rank if it only waited. ``busy`` and ``phase`` suspend the
+limit, and moving data (M18) restarts it for a group that waits.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The connections between a quorum's leaders: a full mesh if it is small, else a tree (rule M12). Pure.
 
 Sets of replica ranks are integers with one bit per rank.
+
+Even in a tree, data positions, ``PeerWaiting`` and the offers of an NCCL build grow with the quorum.
 """
 
 from __future__ import annotations

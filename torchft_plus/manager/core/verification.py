@@ -1,6 +1,8 @@
 """Whether a returning group holds the same state as the others (rules M15, M17).
 
 Pure, and the same on every member.
+
+A check round reduces nothing. An unverified joiner marks its block, and reports "not in sync" to the Lighthouse.
 """
 
 from __future__ import annotations

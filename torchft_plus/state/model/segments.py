@@ -5,6 +5,8 @@ to and from one buffer by a single call. Every call into torch releases the GIL,
 get it back from the training thread, so a call per tensor would take seconds for thousands of tensors.
 
 Donor and joiner derive the segments from the manifest, so the constants here are part of its format.
+
+Even in a batch, each tensor costs some tens of microseconds of Python, which dominates the fetch of very small ones.
 """
 
 from __future__ import annotations

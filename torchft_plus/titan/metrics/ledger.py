@@ -1,4 +1,9 @@
-"""Cumulative statistics of a run, which every group derives from the committed steps. No I/O."""
+"""Cumulative statistics of a run, which every group derives from the committed steps. No I/O.
+
+``ft/goodput`` counts as lost the time of absent groups, skipped steps, all time between a checkpoint and the resume from it,
+and the excess of any step whose time per token is over 1.5 times the median of the last 15. Clock skew between hosts adds
+an error of the same size.
+"""
 
 from __future__ import annotations
 
