@@ -96,7 +96,23 @@ class FaultTolerantStrategy(_Replicated, _DDPStrategy):
     """A fault-tolerant replacement for Lightning's ``DDPStrategy``.
 
     ``devices`` and ``num_nodes`` of the ``Trainer`` describe one group. The ``Trainer`` may be that of
-    ``lightning`` or of ``pytorch_lightning``.
+    ``lightning`` or of ``pytorch_lightning``. Only the first group shows a progress bar.
+
+    Lightning's loop sees the batches of one virtual rank, and a group computes its other batches within the step's last
+    backward. A teacher whose parameters ``training_step`` updates changes once per batch of a virtual rank. A group
+    without work gets batches that do not count: in a stream without a length always ``accumulate_grad_batches`` of them,
+    also in an epoch's short last step.
+
+    ``set_epoch`` of a map-style dataset is left to the script's hooks, as in Lightning. Those cannot reach each rank's own
+    stream or ``batch_sampler``, so theirs is called with the epoch, although Lightning would not call it.
+
+    If ``last.ckpt`` is missing or damaged, ``ckpt_path="last"`` tries the other checkpoints of a ``ModelCheckpoint`` with
+    ``save_last``, newest first. A ``CheckpointIO`` plugin, such as ``AsyncCheckpointIO``, writes its files in place.
+    ``prepare_data`` runs in the writer group first, and then in the others unless ``prepare_data_per_node`` is False.
+
+    Under manual optimization, every ``manual_backward`` averages the gradients, also under
+    ``toggle_model(sync_grad=False)``, and is one step in the launcher's output. ``global_step`` stays Lightning's.
+    Checkpoints include the gradients, so a run can resume within an accumulation.
 
     Example::
 

@@ -63,6 +63,11 @@ _INSTEAD = {
 class FaultTolerantMixin(HubUploads):
     """Make a subclass of ``transformers.Trainer`` fault tolerant. List the mixin first.
 
+    A group does not know the others' tokens, so ``num_items_in_batch`` is its own count times the number of groups. The
+    first batch shows whether a loss is divided by it, and whether it is multiplied by ``accelerator.num_processes``,
+    ``args.world_size`` or ``dist.get_world_size()``. A stored or indirect factor is refused if it shows, and otherwise
+    gives a warning and too small a gradient.
+
     Example::
 
         class SFTTrainer(FaultTolerantMixin, trl.SFTTrainer):

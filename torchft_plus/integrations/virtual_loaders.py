@@ -58,6 +58,10 @@ class ShuffleSeed:
 class VirtualLoaders:
     """Builds the loader of any virtual rank. Each gets a copy of the sampler or stream, which may keep a generator.
 
+    The script's changes to the original reach the copies with the next epoch, and never those of a stream without
+    ``set_epoch``. With ``dispatch_batches``, which is the default for streams, every rank reads the whole stream. With
+    ``dispatch_batches=False``, a Hugging Face stream with enough data shards is read only once.
+
     Args:
         job: the job that reads the loaders.
         config: the accelerator's ``DataLoaderConfiguration``.

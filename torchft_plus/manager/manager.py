@@ -171,6 +171,8 @@ class Manager:
 
         Nothing in the block is sent to other groups. Afterwards the gradients and buffers of ``models``, and torch's
         random generators, are restored. Call it on all ranks of the group, and do not use the optimizer in the block.
+        Python attributes are not restored. Use an example batch of the real shape that does not come from the loader. With
+        torch's own DDP, warm up the inner module.
 
         Args:
             models: the modules that the block runs, wrapped or not.
@@ -220,7 +222,14 @@ class Manager:
     ) -> Publisher:
         """Offer committed versions of some weights to ``WeightReader``s. Call it on every rank of every group.
 
-        A version is copied to host memory when a step begins. No learner ever waits for a reader.
+        A version is copied to host memory when a step begins. No learner ever waits for a reader. A recovering group
+        publishes nothing until its state is verified.
+
+        Of a module, the parameters and persistent buffers are published, without the prefixes of DDP, ``torch.compile``
+        and activation checkpointing. ``state_dict`` hooks are not run. Each rank publishes its shards of DTensors without a
+        collective, and readers get whole tensors. Plain tensors come from rank 0. Readers reject plain parameters that
+        differ between the ranks, as with manual tensor parallelism, and different parameters that two pipeline stages
+        publish under one name.
 
         Args:
             name: the name that readers ask for.
@@ -341,7 +350,7 @@ class Manager:
         """Set the weight of this rank's gradients in the averages (default 1). It holds until it is set again.
 
         It counts for the running step until that has its first gradient, and otherwise from the next step on. A group's
-        weight is the mean of its ranks'.
+        weight is the mean of its ranks', which may differ except under FSDP2, TP or torch's DDP.
         """
         weight = float(weight)
         if not 0 <= weight <= MAX_WEIGHT:
@@ -851,6 +860,10 @@ class Manager:
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave the quorum gracefully, and stop everything that this Manager started.
+
+        The other groups continue at once. The ranks of a group may call this at different times. If one does so early, for
+        example in a ``finally`` after an error, the others end at their next wait for it. A wait in the script's own NCCL
+        collective ends only with its timeout.
 
         With ``wait``, this first waits for saves in the background. After a ``save_checkpoint`` of the last step it also
         waits until the writer has completed it, and writes it if the writer dies or fails.

@@ -118,7 +118,11 @@ class ReplicatedEngine:
 
 
 class ReplicatedStrategy:
-    """A mixin for OpenRLHF's strategy: ``class Strategy(ReplicatedStrategy, DeepspeedStrategy)``."""
+    """A mixin for OpenRLHF's strategy: ``class Strategy(ReplicatedStrategy, DeepspeedStrategy)``.
+
+    A group whose rollouts came from other weights contributes nothing until it has generated again. With several updates
+    per rollout, a restarted job may generate at other steps than the rest, which then wait for both.
+    """
 
     args: Any
     replicated: ReplicatedEngine | None = None

@@ -88,7 +88,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
     A step begins with ``Optimizer.zero_grad``, a forward that may need gradients, or a gradient. It ends, for all
     wrapped models of the Manager together, with the first backward outside ``no_sync()`` that accumulates gradients.
     Two kinds of backward do not end it: one that runs inside a forward of the wrapped model, and one that bypasses the
-    outputs of a forward which still awaits its own backward (a loss computed in chunks).
+    outputs of a forward which still awaits its own backward (a loss computed in chunks). ``zero_grad`` may be
+    called first or last, more than once, and on the optimizer or the model. In a loop with two steps for a batch, a
+    returning group joins at the next draw from the loader or from ``Manager.steps``.
 
     Parameters that are frozen when the model is wrapped cause no traffic. If they are unfrozen later, they are averaged
     too.
@@ -108,10 +110,12 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             DDP.
         bucket_cap_mb: bucket size in MiB. Default: the Manager's setting of that name (25).
         buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step. With "local", each
-            replica keeps its own, and they are only rolled back if a step is refused.
+            replica keeps its own, and they are only rolled back if a step is refused. Name those in
+            ``register_module(..., local_buffers=)``.
         shared_buffers: names or glob patterns of persistent buffers that are equal in all replicas without averaging,
             which would round them: constants, and target networks that an optimizer's hook updates. They are sent to
-            joining groups and compared between replicas. A forward must not change them.
+            joining groups and compared between replicas. A forward must not change them. If the script registers
+            the model itself, it must pass ``advanced_by_optimizer=True``.
         check_finite: exclude a group with infinite or NaN gradients from that step. True checks all values, at the cost
             of one pass over them. "sample" checks a few thousand values per bucket, and none in a process with a
             ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.

@@ -236,7 +236,7 @@ class Manager(NativeManager):
 
         Outside a step (before ``start_quorum``, or after ``should_commit`` or the backward of a wrapped model) nothing
         is exchanged and the tensor is unchanged, because groups that join and leave cannot agree on what to reduce
-        there.
+        there. Such a call is refused if its result scales the gradients, and otherwise warns once.
 
         Args:
             tensor: a dense tensor.
@@ -314,7 +314,10 @@ class Manager(NativeManager):
         saved when the next step begins, or in ``shutdown``. Under DiLoCo and LocalSGD it is the state of the last sync.
 
         A failed write is reported, and training continues. If no step follows, ``shutdown`` waits until the checkpoint is
-        complete, and another group writes it if the writer dies or fails.
+        complete, and another group writes it if the writer dies or fails. ``shutdown`` waits for a write in the background
+        for at most ``busy_timeout``.
+
+        A checkpoint is a folder ``step-STEP-QUORUM``, and includes checksums.
 
         Args:
             folder: a path or an fsspec URL, where the checkpoints are kept as one safetensors file per rank.
@@ -341,7 +344,9 @@ class Manager(NativeManager):
         cannot be loaded gives only a warning.
 
         Args:
-            folder: a path or an fsspec URL. If it names one checkpoint's folder or file, no other is considered.
+            folder: a path or an fsspec URL. If it names one checkpoint's folder or file, no other is considered. The run
+                keeps that checkpoint, because a restart of all groups loads it again, and its own checkpoints count as
+                newer than those that it left behind.
 
         Raises:
             StateError: all checkpoints are damaged, or were saved with other state or another number of ranks per group.
@@ -385,6 +390,10 @@ class Manager(NativeManager):
         They are averaged only with the same rank of the other groups. All other plain tensors of the wrapped models then
         count as replicated: they start from rank 0's values, and are averaged within the group too. Call it on every rank,
         before the first step; ``[]`` declares that everything is replicated. Without a call the layout is detected.
+
+        The gradients of rank-local parts are not divided by the number of ranks. Replicated parameters are compared
+        between ranks after steps 1, 2 and 8, and then according to ``digest_every``. If they differ in every group, the run
+        ends and names them. Ranks whose first gradients are identical get a warning, because they may share their data.
 
         Raises:
             ManagerError: after the first step.

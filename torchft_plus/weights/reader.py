@@ -90,6 +90,14 @@ class WeightReader:
     version into one copy in host memory before it changes anything, and serves that copy to other readers. Use it
     from one thread, in the process that created it.
 
+    The first two readers download a version from all learners at once. Each later reader downloads from two earlier
+    ones, which pass on every 4 MiB piece as it arrives. A reader whose sources fail or stall turns to the learners. It
+    serves on the interface that leads to the Lighthouse, or on ``TORCHFT_PLUS_BIND``.
+
+    Versions never go back by ``version.head.order``, except after a total loss: readers then follow as soon as the
+    learners publish the step from which they resume. After a restart of the Lighthouse, learners and readers report
+    again within two seconds.
+
     Example::
 
         reader = WeightReader("policy", actor)
@@ -182,7 +190,8 @@ class WeightReader:
             target is then unchanged.
 
         Raises:
-            WeightMismatchError: The target's names, shapes or dtypes differ from the published ones. It is unchanged.
+            WeightMismatchError: The target's names, shapes or dtypes differ from the published ones, or it ties
+                tensors that the learners do not. It is unchanged.
             LighthouseRefused: The token or the TLS settings are wrong.
         """
         if self._target is None:

@@ -55,7 +55,8 @@ class Learner:
         max_value: Clip their elements to this value.
         loss_keys: The outputs of ``loss`` to sum. Default: those whose names begin with "loss".
         averaged_buffers: Glob patterns of the buffers that a forward changes. They are averaged in each update, as
-            are those of a ``ValueNorm``. All other buffers are shared without averaging.
+            are those of a ``ValueNorm``. All other buffers are shared without averaging, and it is an error if the
+            first forward changes one. Default: BatchNorm's statistics and ``KLPENPPOLoss.beta``.
 
     Raises:
         SettingsError: An argument is invalid.
@@ -167,10 +168,11 @@ class Learner:
 
         Args:
             source: A collector or another iterable of batches, or a function that returns one batch. A collector's
-                ``update_policy_weights_()`` is called before each collection.
+                ``update_policy_weights_()`` is called before each collection. If that needs arguments, pass a function.
             updates: The number of updates in a round.
             stop: The number of updates of the whole run. Default: one round for each batch of ``source``, if that is a
-                list or a collector with ``total_frames``, after the rounds of earlier calls.
+                list or a collector with ``total_frames``, after the rounds of earlier calls. A function or generator
+                needs ``stop``, because it begins again in a restarted group.
             reseed: Before the first collection, seed torch and the collector from torch's seed, the group, the rank and
                 the step. Groups then see different episodes, and a restarted group does not repeat its own.
 

@@ -23,8 +23,13 @@ from torchft_plus.torchft_api.manager import Manager
 def replicate(trainer: stock.Trainer, manager: Manager) -> Learner:
     """Make ``trainer.train()`` run as one replica group, and return its ``Learner``. Call it after registering hooks.
 
-    ``total_frames`` and ``init_random_frames`` count the frames of one group. A restarted group continues at the run's
-    frame count, with its exploration and learning-rate schedules, and with an empty replay buffer.
+    ``total_frames`` and ``init_random_frames`` count the frames of one rank. A restarted group continues at the run's
+    frame count, with its targets, exploration and learning-rate schedules, and with an empty replay buffer. TD3's actor
+    loss is computed before the critics' update of the same step, and not after it.
+
+    These are refused: the trainer's own checkpoints, ``async_collection``, the Ray backend, a collector that writes to a
+    replay buffer, ``process_loss`` hooks, ``EarlyStopping``, ``RewardNormalizer``, offline pretraining, an overridden
+    ``compute_loss``, and optimization steppers other than the default one and TD3's.
 
     Raises:
         SettingsError: The trainer uses something that cannot be replicated. The message names it.
