@@ -1,4 +1,11 @@
-"""Runs a script that was given no Lighthouse as one group, for debugging. Rank 0 serves a Lighthouse on a thread."""
+"""Runs a script that was given no Lighthouse as one group, for debugging. Rank 0 serves a Lighthouse on a thread.
+
+It raises an error instead if the job may have several groups:
+
+- ``REPLICA_ID``, ``REPLICA_GROUP_ID`` or an empty ``TORCHFT_LIGHTHOUSE`` is set, or ``NUM_REPLICA_GROUPS`` is not 1.
+- The script passes ``replica_id``, ``job_id`` or a ``min_replica_size`` above 1, or splits its data for several groups.
+- The scheduler runs an array, numbered pods, or more tasks or nodes than the ``torch.distributed`` job has.
+"""
 
 from __future__ import annotations
 

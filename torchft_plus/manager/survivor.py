@@ -7,6 +7,9 @@ shard (``state.joiner.kept``).
 
 A retained tensor is reused only if its checksum matches what the donors serve. The launcher reports the old incarnation's
 exit only when all its ranks have unwound or died.
+
+The whole group restarts instead if the survivors do not unwind within ``stop_grace_s``, a second rank exits, the incarnation
+has not contributed yet, the exit status is 2 or 75 to 80, or a budget requires a delay or another host.
 """
 
 from __future__ import annotations

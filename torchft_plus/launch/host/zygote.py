@@ -6,6 +6,8 @@ channel or thread, and does not initialise the GPU driver, because none of these
 
 A rank is forked twice, so that the launcher, which adopts orphans, becomes its parent. Like a rank that was started cold, it
 then outlives the zygote, dies with the launcher, and gives the launcher its exit status.
+
+A forked rank's ``/proc/PID/environ`` is the zygote's. A dead zygote is replaced once all groups train.
 """
 
 from __future__ import annotations
