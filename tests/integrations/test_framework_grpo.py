@@ -5,7 +5,7 @@ from statistics import mean
 import pytest
 import torch
 import trl
-from framework_runs import HERE, run
+from framework_runs import HERE, Run, run
 
 from torchft_plus import SettingsError
 from torchft_plus.rl.trl import GRPOTrainer
@@ -90,6 +90,21 @@ def test_groups_of_two_ranks_resume_and_return_within_a_generation_batch(fsdp, t
         for prompt in row["prompts"]:
             rounds.setdefault(prompt, set()).add(((row["step"] - 1) // 3, row["name"]))
     assert {len(one) for one in rounds.values()} == {1}
+
+
+@pytest.mark.long
+def test_a_constant_batch_and_a_resume_with_other_groups_are_refused(tmp_path, monkeypatch):
+    grpo(tmp_path, {"max_steps": 2, "save_steps": 2})
+    with pytest.raises(
+        AssertionError, match=r"SettingsError: .*saved with 2 ranks.* as many ranks\. Or load"
+    ):
+        grpo(tmp_path, {"max_steps": 4}, groups=1, resume=True)
+    assert max(row["step"] for row in Run(tmp_path).rows("generated")) == 2
+    monkeypatch.setenv("TORCHFT_PLUS_BATCH", "constant")
+    with pytest.raises(
+        AssertionError, match='SettingsError: batch="constant" is not possible with GRPOTrainer'
+    ):
+        grpo(tmp_path / "constant", {"max_steps": 2}, groups=1)
 
 
 @pytest.mark.parametrize("name", ["sync_ref_model", "use_adaptive_entropy"])

@@ -63,6 +63,8 @@ class Job:
         self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []
         self.loader: StepLoader | None = None
+        self._obstacle = ""
+        """What makes ``batch="constant"`` impossible for the loader, if anything."""
         self._expected: Mapping[str, int] = {}
         """The positions of the checkpoint that the framework is loading."""
         self.stopping = False
@@ -151,7 +153,7 @@ class Job:
             found = split_of(loader)[0]
             return found if seed is None else replace(found, seed=seed)
 
-        mode = self._mode(batch, default_batch, obstacle)
+        mode, self._obstacle = self._mode(batch, default_batch, obstacle), obstacle
         try:
             if mode == "elastic":
                 split()
@@ -217,10 +219,10 @@ class Job:
     def _refuse_other_layout(self) -> None:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
         if self.loader is not None and (change := self.loader._layout_change()):  # pyright: ignore[reportPrivateUsage]
+            otherwise = "" if self._obstacle else ' or else batch="constant" and its virtual_groups'
             raise SettingsError(
                 f"{change}, so the steps and the schedule would differ: resume with the same batch size, accumulation and "
-                'data, and with as many ranks or else batch="constant" and its virtual_groups. Or load only the weights, and '
-                "start a new run"
+                f"data, and with as many ranks{otherwise}. Or load only the weights, and start a new run"
             )
 
     def share_decisions(self, get: Callable[[], object], set: Callable[[Any], object]) -> None:
