@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 STEPS, INJECTED_AT, BATCH, RANKS = 24, 13, 8, 4
+STOCK_BACKWARD = torch.autograd.backward
 ROWS = torch.randn(STEPS * BATCH * RANKS, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
 
@@ -33,7 +34,7 @@ def train(folder: Path) -> None:
     model, optimizer, loader = ft.prepare(manager, *build(), DataLoader(ROWS, BATCH), batch="constant")
     for step in loader.steps(STEPS):
         if step.number == INJECTED_AT and not (folder / "injected").exists():
-            wait_for_injection(model, manager.data_rank(), folder)
+            wait_for_injection(manager.data_rank(), folder)
         for rows in step:
             loss_of(model, rows).backward()
         optimizer.step()
@@ -42,9 +43,9 @@ def train(folder: Path) -> None:
     manager.shutdown()
 
 
-def wait_for_injection(model, rank: int, folder: Path) -> None:
+def wait_for_injection(rank: int, folder: Path) -> None:
     end_s = time.monotonic() + 60
-    while rank == RANKS - 1 and not model.module.bias._backward_hooks:
+    while rank == RANKS - 1 and torch.autograd.backward is STOCK_BACKWARD:
         assert time.monotonic() < end_s
         time.sleep(0.01)
     if rank == RANKS - 1:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import logging
+import math
 import os
 import resource
 import socket
@@ -16,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -207,28 +207,20 @@ def _parameters() -> list[torch.Tensor]:
     return [one for group in groups for one in group["params"] if one.requires_grad]
 
 
-def _compute_nan(for_s: float) -> None:
-    """Produce a NaN gradient in the next backward."""
+def scale_next_backward(factor: float) -> None:
+    """Multiply the gradients of the next backward by ``factor``. Hooks on the parameters would not fire under FSDP2."""
+    backward = torch.autograd.backward
 
-    def spoil(gradient: torch.Tensor) -> torch.Tensor:
-        for hook in hooks:
-            hook.remove()
-        return gradient * float("nan")
+    def scaled(tensors: Any, *arguments: Any, **named: Any) -> None:
+        torch.autograd.backward = backward
+        roots: Any = [tensors] if isinstance(tensors, torch.Tensor) else tensors
+        with contextlib.ExitStack() as hooks:
+            for root in roots:
+                if isinstance(root, torch.Tensor):
+                    hooks.enter_context(root.register_hook(lambda gradient: gradient * factor))
+            backward(tensors, *arguments, **named)
 
-    hooks = [one.register_hook(spoil) for one in _parameters()]
-
-
-def _compute_spike(for_s: float) -> None:
-    """Multiply the next gradient of each parameter by ``SPIKE``."""
-
-    def spoil(index: int, gradient: torch.Tensor) -> torch.Tensor:
-        if (hook := hooks.pop(index, None)) is None:
-            return gradient
-        hook.remove()
-        return gradient * SPIKE
-
-    hooks: dict[int, Any] = {}
-    hooks.update({index: one.register_hook(partial(spoil, index)) for index, one in enumerate(_parameters())})
+    torch.autograd.backward = scaled
 
 
 def _flip_bit(for_s: float) -> None:
@@ -247,7 +239,7 @@ _FAULTS: dict[str, Callable[[float], None]] = {
     "full_disk": _fill_disk,
     "corrupt": _corrupt,
     "clock": _jump_clock,
-    "nan": _compute_nan,
-    "spike": _compute_spike,
+    "nan": lambda for_s: scale_next_backward(math.nan),
+    "spike": lambda for_s: scale_next_backward(SPIKE),
     "flip": _flip_bit,
 }
