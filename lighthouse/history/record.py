@@ -82,6 +82,8 @@ class RunRecord:
         """The last error message that a trainer logged for each exit status."""
         self.spikes: Counter[str] = Counter()
         """The number of gradient spikes by their ``action``."""
+        self.applied_outliers: set[str] = set()
+        """The groups with a spike that reached the model while most others had none. Their hosts may be faulty."""
         self.unseen_events = 0
         self.skipped_samples = 0
         """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
@@ -220,6 +222,8 @@ class RunRecord:
         )
         if action != "applied":
             self._surviving.discard(event.subject)
+        elif event.fields.get("alone"):
+            self.applied_outliers.add(event.replica_id)
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
         self.total_losses.append(text)

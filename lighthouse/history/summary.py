@@ -193,9 +193,13 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     found += [
         f'{one.count} batches of absent groups{samples} were skipped (batch = "wait" or "constant" trains on them)'
         for one in summary.incidents
-        if one.kind == "batches_skipped"
+        # A loader takes a group whose batch was dropped for an absent one.
+        if one.kind == "batches_skipped" and one.count > record.spikes["dropped"]
     ]
     found += ["batches were dropped for gradient spikes"] * ("dropped" in record.spikes)
+    if record.applied_outliers:
+        names = ", ".join(sorted(record.applied_outliers))
+        found.append(f"gradient spikes of {names} were applied, which most other groups did not have")
     found += record.output.reservations() + record.programs.reservations()
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")

@@ -263,3 +263,18 @@ def test_a_rank_that_starts_before_the_launcher_logs_its_spawn_keeps_its_timelin
     moments = {one.name: (round(one.after_s, 3), one.note) for one in failure.moments}
     assert (moments["restarted"], moments["program up"]) == ((0.1, "zygote"), (0.1, ""))
     assert moments["in a quorum"][0] == 0.2
+
+
+@pytest.mark.parametrize(
+    ("action", "alone", "expected"),
+    [
+        ("applied", True, ["gradient spikes of b were applied, which most other groups did not have"]),
+        ("applied", False, []),
+        ("dropped", True, ["batches were dropped for gradient spikes"]),
+    ],
+)
+def test_a_spike_that_an_undisturbed_run_may_not_have_had_is_a_reservation(action, alone, expected):
+    spike = event("b", 31, "spike", step=30, action=action, alone=alone, text="gradient spike in step 30")
+    summary = summary_of(start(), steps(1, 30), [spike], finish())
+    assert summary.reservations == expected
+    assert [one.kind for one in summary.incidents] == ["spike"]
