@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import contract_hangs
+import contract_recipe
 import safetensors.torch
 import torch
 from contract_recipe import SAVE_EVERY, STEPS
@@ -76,6 +77,11 @@ class Actions:
     def sleep(self):
         time.sleep(self._fault.seconds)
 
+    def spike(self):
+        from torchft_plus.manager import faults
+
+        faults.scale_next_backward(faults.SPIKE)
+
     def hang(self):
         self._probe.note("killed")  # The launcher's watchdog will do that.
         time.sleep(3_600)
@@ -109,6 +115,7 @@ class Probe:
         self.rank, self.ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         self.groups = int(os.environ.get("NUM_REPLICA_GROUPS", 1))
         self.manager = None
+        contract_recipe.bad_batch = self.options.get("bad_batch")
         self._restarted = any(row["group"] == self.group for row in self.rows("killed"))
         self._faults = [Fault(**one) for one in plan["faults"]]
         self._reached, self._outcome, self._pause_s, self._in_point = {}, None, 0.05, False

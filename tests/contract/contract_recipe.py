@@ -13,6 +13,8 @@ EPOCHS, STEPS, BATCH = 2, 24, 4
 SAVE_EVERY, KEEP = 4, 2
 INNER_STEPS = 2
 """Under DiLoCo, a step is a sync after this many batches."""
+bad_batch = None
+"""The index of a step of each epoch in which one sample of the first rank has a huge label. Only the ranks set it."""
 
 
 class Regressor(nn.Module):
@@ -39,7 +41,10 @@ def make_loader(ranks=1):
     """Return a loader of one epoch, in which each sample is repeated for each of ``ranks`` ranks."""
     x = torch.randn(STEPS // EPOCHS * BATCH, 4, generator=torch.Generator().manual_seed(1))
     x = x.repeat_interleave(ranks, 0)
-    return DataLoader(TensorDataset(x, x.sin().sum(1, keepdim=True)), BATCH)
+    labels = x.sin().sum(1, keepdim=True)
+    if bad_batch is not None:
+        labels[bad_batch * BATCH * ranks] = 1e5
+    return DataLoader(TensorDataset(x, labels), BATCH)
 
 
 def window(sync):
@@ -54,10 +59,11 @@ def step(model, optimizer, batch):
     optimizer.step()
 
 
-def plain_torch():
+def plain_torch(without=None):
+    """``without`` is the index of a batch that each epoch leaves out."""
     model = Regressor()
     optimizer = make_optimizer(model)
-    for batch in list(make_loader()) * EPOCHS:
+    for batch in [one for index, one in enumerate(make_loader()) if index != without] * EPOCHS:
         step(model, optimizer, batch)
     return model.state_dict()
 

@@ -100,10 +100,10 @@ def checkpoints(output):
     return {int(path.name.rpartition("-")[2]): path for path in output.glob("checkpoints/step-*")}
 
 
-def final_weights(output):
+def final_weights(output, step=recipe.STEPS):
     import torch.distributed.checkpoint as dcp
 
-    reader = dcp.FileSystemReader(output / f"checkpoints/step-{recipe.STEPS}")
+    reader = dcp.FileSystemReader(output / f"checkpoints/step-{step}")
     weights = {
         name: torch.empty(entry.size)
         for name, entry in reader.read_metadata().state_dict_metadata.items()
@@ -114,11 +114,11 @@ def final_weights(output):
     return weights
 
 
-def expected_weights(job):
+def expected_weights(job, step=recipe.STEPS):
     """Return the weights of the stock trainer, on as many ranks as a group has."""
     from ports import free_port  # The ranks, which import this module too, do not have it on their path.
 
-    if job.ranks not in _expected:
+    if (job.ranks, step) not in _expected:
         stock = type(job)(job.name, job.ranks, job.folder / "stock")
         folder, arguments = stock.prepare((), {})
         (folder / "run.toml").write_text(RUN_FILE)
@@ -133,5 +133,5 @@ def expected_weights(job):
         finally:
             for one in ranks:
                 one.kill()
-        _expected[job.ranks] = final_weights(stock.output)
-    return _expected[job.ranks]
+        _expected[job.ranks, step] = final_weights(stock.output, step)
+    return _expected[job.ranks, step]

@@ -113,6 +113,10 @@ class Disturbance:
     def _act(self, action, argument=""):
         if action == "scale":
             assert not cli.main(["scale", argument, "--address", os.environ["TORCHFT_LIGHTHOUSE"]])
+        elif action == "spike":
+            from torchft_plus.manager import faults
+
+            faults.scale_next_backward(faults.SPIKE)
         elif action == "sleep":
             time.sleep(float(argument))
         else:

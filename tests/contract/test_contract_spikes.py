@@ -1,0 +1,115 @@
+"""What every front end does with a gradient spike (docs/spikes.md)."""
+
+import contract_recipe as recipe
+import pytest
+import torch
+from contract_probe import Fault
+from contract_rig import ENVIRONMENT
+from same_result_rig import Run, read_lines, stock_results
+
+AFTER = 13
+SKIP = 'fault_tolerance.on_spike = "skip"\n'
+CONSTANT = 'fault_tolerance.batch = "constant"'
+RECOMPUTING = ("titan", "trainer", "lightning")
+"""The rig's other scripts have flat loops, which cannot compute another group's batch."""
+long = pytest.mark.long
+
+
+def skipping(job):
+    return SKIP + CONSTANT * (job.name in RECOMPUTING)
+
+
+def faulty_host(job):
+    return Fault("spike", "step", AFTER, group=1, rank=job.ranks - 1)
+
+
+def spikes(run):
+    """Return the group, the step and the action of each spike event."""
+    return [
+        (file.name.partition(".")[0], one["step"], one["action"])
+        for file in sorted(run.folder.glob("run/events/replica_*.jsonl"))
+        for one in read_lines(file)
+        if one["kind"] == "spike"
+    ]
+
+
+@pytest.mark.feature("Gradient spikes are reported")
+@long
+def test_by_default_a_spike_is_applied_and_named_in_the_verdict(job):
+    """It comes in the last step, because these models would not recover from it."""
+    run = job.launch(Fault("spike", "step", recipe.STEPS - 1, group=1, rank=job.ranks - 1))
+    assert run.status == 0 and spikes(run) == [("replica_1", recipe.STEPS, "applied")], run
+    assert "spikes of replica_1 were applied" in run.verdict and "all promises kept" not in run.verdict, run
+    assert f"replica_1: gradient spike in {'sync' if job.name == 'diloco' else 'step'} 24" in run.console, run
+    assert job.name == "diloco" or "up to position" in run.console, run
+    with pytest.raises(AssertionError, match="not close"):
+        job.assert_right_output()
+
+
+@pytest.mark.feature('`on_spike = "skip"`')
+@long
+def test_a_faulty_host_does_not_change_the_result(job):
+    run = job.launch(faulty_host(job), keys=skipping(job))
+    action = "recomputed" if job.name in RECOMPUTING else "dropped"
+    assert spikes(run) == [("replica_1", AFTER + 1, action)], run
+    assert run.status == 0 and ("were dropped" in run.verdict) == (action == "dropped"), run
+    job.assert_right_output()
+
+
+@pytest.mark.front_ends("plain", "trainer", "accelerate", "lightning")
+@long
+def test_a_bad_batch_is_left_out(job):
+    """If only the batch is dropped, the step remains, and the other group's batch equals the intact one."""
+    run, recomputes = job.launch(keys=skipping(job), bad_batch=10), job.name in RECOMPUTING
+    action = "skipped" if recomputes else "dropped"
+    assert run.status == 0 and [one[1:] for one in spikes(run)] == [(11, action), (23, action)], run
+    assert f"were {action}" in run.verdict and "absent" not in run.verdict and not run.summary["failures"], (
+        run
+    )
+    expected = recipe.plain_torch(without=10 if recomputes else None)
+    torch.testing.assert_close(job.front_end.final_weights(job.output), dict(expected), rtol=0, atol=1e-5)
+
+
+@pytest.mark.front_ends("titan")
+@long
+def test_steps_with_a_spike_in_all_groups_are_left_out(job):
+    """All batches are equal, so the run ends where the stock trainer is one checkpoint before its end."""
+    steps = range(AFTER, AFTER + recipe.SAVE_EVERY)
+    run = job.launch(*(Fault("spike", "step", step, always=True) for step in steps), keys=skipping(job))
+    assert spikes(run) == [(f"replica_{group}", step + 1, "skipped") for group in (0, 1) for step in steps], (
+        run
+    )
+    assert run.status == 0 and "steps were skipped" in run.verdict, run
+    expected = job.front_end.expected_weights(job, recipe.STEPS - len(steps))
+    torch.testing.assert_close(job.front_end.final_weights(job.output), expected, rtol=0, atol=1e-5)
+
+
+OWN_DATA = {
+    "own": [
+        pytest.param(1, {}, id="plain"),
+        pytest.param(2, {"tokens": 1}, id="tokens", marks=long),
+        pytest.param(2, {"fsdp": 1}, id="fsdp2", marks=long),
+    ],
+    "frameworks": [
+        pytest.param(ranks, {"framework": name}, id=f"{name}-{ranks}", marks=long)
+        for name in ("trainer", "accelerate", "lightning")
+        for ranks in (1, 2)
+    ],
+}
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("ranks", "options"), OWN_DATA[ENVIRONMENT])
+def test_a_faulty_hosts_own_batches_are_recomputed(tmp_path, tmp_path_factory, ranks, options):
+    """Here each rank has other data, and the oracle is the stock job under torchrun."""
+    port, stock = (
+        ("same_result_job.py",) * 2
+        if "framework" in options
+        else ("same_result_port.py", "same_result_stock.py")
+    )
+    run = Run(tmp_path, 2, ranks, SKIP + CONSTANT, port, faults=[("spike", 1, AFTER, 1)], **options)
+    assert run.status == 0 and run.results and spikes(run) == [("replica_1", AFTER + 1, "recomputed")], run
+    expected = stock_results(tmp_path_factory, stock, options.__contains__)(run.world_size, options)
+    for own in run.results:
+        torch.testing.assert_close(own, expected.get("state", expected), rtol=0, atol=1e-5)
