@@ -151,7 +151,9 @@ def _chaos_parser() -> Parser:
     kinds = textwrap.fill(f"kinds: {', '.join(KINDS)}", 100, subsequent_indent="       ")
     parser = file_parser("chaos", _CHAOS, f"{kinds}\n\n{statuses}")
     parser.add_argument(
-        "--kinds", default="", help="comma-separated kinds of faults (default: all that the run allows)"
+        "--kinds",
+        default="",
+        help="comma-separated kinds of faults (default: all that the run allows, except spike)",
     )
     parser.add_argument(
         "--targets",
@@ -183,6 +185,8 @@ def _kinds(text: str, run_file: RunFile) -> list[str]:
             return "a Lighthouse that the launcher starts"
         if KINDS[name].hangs and name not in OF_LIGHTHOUSE and not hang_limits(run_file).evicted_ms:
             return "launch.evicted_timeout_s above 0"
+        if name == "spike" and run_file.fault_tolerance.on_spike == "off":
+            return 'fault_tolerance.on_spike other than "off"'
         least = max(
             KINDS[name].least_groups, run_file.fault_tolerance.min_replica_size + (name not in OF_LIGHTHOUSE)
         )
@@ -194,7 +198,9 @@ def _kinds(text: str, run_file: RunFile) -> list[str]:
             raise ConfigError(f"--kinds has {name!r}{near or ', expected some of ' + ', '.join(KINDS)}")
         if obstacle(name):
             raise ConfigError(f"--kinds has {name}, which needs {obstacle(name)}: leave it out.")
-    usual = [name for name in KINDS if name != "notice" or run_file.launch.restarts.spare_hosts]
+    # A spike may damage the model, and under DiLoCo the inner optimizer may absorb it.
+    on_request = ("spike",) if run_file.launch.restarts.spare_hosts else ("spike", "notice")
+    usual = [name for name in KINDS if name not in on_request]
     if not (kinds := list(filter(None, text.split(","))) or [name for name in usual if not obstacle(name)]):
         raise ConfigError("no kind of fault can be injected into this run: raise launch.replicas.")
     return kinds

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from lighthouse.history.event import Event
 from torchft_plus.launch.chaos import Injection
+from torchft_plus.manager.core.spikes import WARM_UP_STEPS
 
 RECOVERY_S = 600.0
 """All groups must be training again within this time after a fault has ended."""
@@ -29,6 +30,8 @@ class Kind:
     least_groups: int = 2
     hangs: bool = False
     """Whether the fault lasts until the launcher's watchdog ends it."""
+    least_steps: int = 0
+    """The steps that this launch must have committed before the fault can be noticed."""
 
 
 KINDS = {
@@ -55,10 +58,11 @@ KINDS = {
     "corrupt": Kind("kill", True, "refetched"),
     "clock": Kind("clock", False),
     "nan": Kind("nan", False, "nonfinite"),
+    "spike": Kind("spike", None, "spike", least_steps=2 * WARM_UP_STEPS),  # A skipped step is not measured.
     "flip": Kind("flip", False, "divergence", least_groups=3),
 }
 OF_LIGHTHOUSE = ("kill_lighthouse", "freeze_lighthouse")
-_OF_ONE_RANK = ("kill_rank", "kill_host", "hang", "hang_gil", "freeze", "nan", "flip")
+_OF_ONE_RANK = ("kill_rank", "kill_host", "hang", "hang_gil", "freeze", "nan", "spike", "flip")
 
 
 @dataclass(slots=True)
@@ -109,10 +113,12 @@ class ChaosPlan:
         self._open: Trial | None = None
         self._due_s: float | None = None
         self._resume: Injection | None = None
-        self._step = 0
+        self._step = self._commits = 0
+        self._least_steps = max((KINDS[name].least_steps for name in options.kinds), default=0)
 
     def feed(self, event: Event, now_s: float) -> None:
-        self._step = max(self._step, event.integer("step") if event.kind == "commit" else 0)
+        if event.kind == "commit" and event.integer("step") > self._step:
+            self._step, self._commits = event.integer("step"), self._commits + 1
         if (trial := self._open) is None:
             return
         if event.kind != "stacks" or f"{event.subject}.{event.integer('rank')}" == trial.target:
@@ -136,7 +142,7 @@ class ChaosPlan:
         is_calm = self._groups.issubset(training)
         if self._open is not None:
             return self._watch(self._open, now_s, is_calm)
-        if not is_calm or self.finished:
+        if not is_calm or self.finished or self._commits < self._least_steps:
             return []
         self._due_s = now_s + self._options.every_s if self._due_s is None else self._due_s
         if now_s < self._due_s:
