@@ -3,10 +3,10 @@
 import pytest
 from sharded_job import run
 
-pytestmark = pytest.mark.timeout(200)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(200)]
 
 
-@pytest.mark.parametrize("gpu", ["cuda", pytest.param("rocm", marks=pytest.mark.long)])
+@pytest.mark.parametrize("gpu", ["cuda", "rocm"])
 def test_sharded_gradients_give_the_result_of_ddp(gpu):
     results = run(2, gpu)
     for got, expected, sizes, *_ in results:

@@ -1,16 +1,14 @@
-"""Two groups of four replicated ranks send one gradient between them, and compute what torch's DDP computes on eight ranks."""
+"""Two groups of replicated ranks send one gradient between them, and compute what torch's DDP computes on all those ranks."""
 
 import pytest
 from sharded_job import BROKEN_STEP, STEPS, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 
-RANKS = 4
 
-
-@pytest.fixture(scope="module")
-def results():
-    return run(RANKS)
+@pytest.fixture(scope="module", params=[2, pytest.param(4, marks=pytest.mark.long)])
+def results(request):
+    return run(request.param)
 
 
 def test_the_result_is_that_of_ddp_despite_a_failure_a_nan_and_an_unfrozen_parameter(results):
@@ -27,5 +25,5 @@ def test_a_failed_reduction_is_repeated_without_computing_again(results):
 
 def test_a_group_sends_one_gradient_to_the_other_groups(results):
     gradient_bytes = 8 * len(results[0][0])
-    sent = sum(min(sizes) for _, _, sizes, *_ in results[:RANKS])
+    sent = sum(min(sizes) for _, _, sizes, *_ in results[: len(results) // 2])
     assert 0.99 <= sent / gradient_bytes <= 1.05
