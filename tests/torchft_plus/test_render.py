@@ -151,6 +151,11 @@ def test_all_three_ask_for_the_gpus_of_a_host(call: Call, words: str, gpus: int)
     assert task["resources"] == ({"accelerators": f"H100:{gpus}"} if gpus else {"cpus": "8+"})
 
 
+def test_skypilot_asks_for_the_fast_network_on_request(call: Call) -> None:
+    task = yaml.safe_load(call("skypilot --accelerator H100 --launch.gpus_per_rank 1 --network-tier best"))
+    assert task["resources"] == {"accelerators": "H100:1", "network_tier": "best"}
+
+
 def test_slurm_and_skypilot_ask_for_the_hosts_and_gpus_of_workers(call: Call) -> None:
     text = f'{PLAIN}[[launch.workers]]\nname = "a"\ncommand = ["true"]\ncount = 5\nhosts = 2\ngpus = 1'
     assert {"--nodes=4", "--gpus-per-node=3"} <= set(call("slurm", text).split())

@@ -377,6 +377,11 @@ def _skypilot_parser() -> Parser:
         "--accelerator", default="", help="the GPU type, such as H100; the count comes from the run file"
     )
     parser.add_argument(
+        "--network-tier",
+        choices=("standard", "best"),
+        help="best asks for the cloud's fast network, such as InfiniBand, and excludes clouds where SkyPilot has none",
+    )
+    parser.add_argument(
         "--setup",
         help="commands that each node runs first (default: install Python 3.11, torch and the package in this directory)",
     )
@@ -405,7 +410,9 @@ def _skypilot(options: argparse.Namespace) -> int:
             " from the run file."
         )
     setup = skypilot.default_setup(run, options.accelerator) if options.setup is None else options.setup
-    return _print_yaml(skypilot.task(run, name, setup, options.accelerator, options.port))
+    return _print_yaml(
+        skypilot.task(run, name, setup, options.accelerator, options.port, options.network_tier)
+    )
 
 
 def _examples_parser() -> Parser:

@@ -55,7 +55,14 @@ def default_setup(run: RunFile, accelerator: str) -> str:
     return _ROCM_SETUP if is_amd else SETUP
 
 
-def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUNCHER_PORT) -> dict[str, Any]:
+def task(
+    run: RunFile,
+    name: str,
+    setup: str,
+    accelerator: str,
+    port: int = LAUNCHER_PORT,
+    network_tier: str | None = None,
+) -> dict[str, Any]:
     """Return a task with one node per host. The first node also runs the launcher and the Lighthouse.
 
     Args:
@@ -64,6 +71,7 @@ def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUN
         setup: The commands that install torch and this package.
         accelerator: The GPU type, such as "H100", or empty for none.
         port: The port on which the launcher listens.
+        network_tier: SkyPilot's setting of that name, or None to leave it out.
     """
     launch, layout, size = run.launch, run.worker_layout, run.launch.cluster.hosts_per_replica
     groups = range(-(-launch.host_count // size))
@@ -71,10 +79,13 @@ def task(run: RunFile, name: str, setup: str, accelerator: str, port: int = LAUN
     gpus = layout.most_gpus or launch.ranks_per_host
     beside = sum(map(layout.slots, layout.beside_groups))
     cpus = max([2 * launch.ranks_per_host + beside, *map(layout.slots, layout.dedicated)])
+    resources = {"accelerators": f"{accelerator}:{gpus}"} if accelerator else {"cpus": f"{cpus}+"}
+    if network_tier is not None:
+        resources["network_tier"] = network_tier
     return {
         "name": name,
         "num_nodes": len(hosts),
-        "resources": {"accelerators": f"{accelerator}:{gpus}"} if accelerator else {"cpus": f"{cpus}+"},
+        "resources": resources,
         "workdir": ".",
         "secrets": {TOKEN_VARIABLE: None},
         "setup": setup,
