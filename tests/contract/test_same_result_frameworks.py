@@ -141,6 +141,17 @@ def test_wait_gives_the_same_result_and_elastic_does_not(tmp_path, stock, framew
 
 
 @long
+def test_trainer_counts_the_tokens_and_operations_of_the_job_under_wait(tmp_path, stock):
+    options = {"keys": 'fault_tolerance.batch = "wait"', "batch": "wait", "faults": [("kill", 0, 4, 2)]}
+    run = launch(tmp_path, "trainer", groups=2, ranks=2, **options)
+    expected = stock(4, run.options)
+    assert run.status == 0 and run.results and any(run.folder.glob("fault-*")), run
+    for own in run.results:
+        assert own["counts"][-1] == expected["counts"][-1] > 0
+        torch.testing.assert_close(own["gigaflops"], expected["gigaflops"], rtol=1e-6, atol=0)
+
+
+@long
 @each_framework
 def test_a_death_in_a_top_up_and_in_the_last_step_of_an_epoch(tmp_path, stock, framework):
     faults = [("kill", 0, 3, 1), ("kill", 1, 3, 3), ("kill", 2, 17, 1)]

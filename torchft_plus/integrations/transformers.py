@@ -34,6 +34,7 @@ from torchft_plus.integrations.trainer_data import TrainerLoaders
 from torchft_plus.integrations.trainer_hub import HubUploads
 from torchft_plus.integrations.trainer_loss import RunningLoss
 from torchft_plus.integrations.trainer_schedule import SharedSchedule
+from torchft_plus.integrations.trainer_totals import JobTotals
 from torchft_plus.integrations.trainer_turns import TrainerTurns
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -103,6 +104,8 @@ class FaultTolerantMixin(HubUploads):
         self._loaders: TrainerLoaders | None = None
         self._turns: TrainerTurns | None = None
         """None unless the batch is constant."""
+        self._job_totals: JobTotals | None = None
+        """None if the batch is constant, where the turns do the counting."""
         super().__init__(*args, **kwargs)
         refuse(
             {
@@ -244,8 +247,14 @@ class FaultTolerantMixin(HubUploads):
         if loader.batch == "constant":
             self._turns = TrainerTurns(self, self._job, train_on, weights.scale)
             self._replace_methods(training_step=self._train_in_turns, get_batch_samples=self._draw_turn)
-        else:
-            self._replace_methods(training_step=train_on)
+            return
+        totals = self._job_totals = JobTotals(self.manager, self)
+
+        def count_and_train_on(model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
+            totals.count(inputs)
+            return train_on(model, inputs, num_items_in_batch)
+
+        self._replace_methods(training_step=count_and_train_on)
 
     def _replace_methods(self, **methods: Callable[..., Any]) -> None:
         for name, method in methods.items():
@@ -415,12 +424,16 @@ class FaultTolerantMixin(HubUploads):
             self._backward(loss, **kwargs)
             return
         self.manager.average_scalars({"loss": self._loss * self._weight, "weight": self._weight})
+        if self._job_totals is not None:
+            self._job_totals.offer()
         self._job.before_backward()
         self._backward(loss, **kwargs)
         self._step_finished()
 
     def _step_finished(self) -> None:
         self._job.after_backward()
+        if self._job_totals is not None:
+            self._job_totals.step_finished()
         self._counted_step = self.manager.current_step()
 
     def _follow_run(self) -> None:
