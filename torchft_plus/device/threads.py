@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Any, TypeVar
 
 import torch
 
 from torchft_plus.device.runtime import runtime
 
+_T = TypeVar("_T")
+_R = TypeVar("_R")
 _training: list[torch.cuda.Stream] = []
 """The training thread's stream, if this process uses a GPU. Each process is one rank."""
 _callbacks = ThreadPoolExecutor(256, "callbacks")
@@ -35,6 +38,40 @@ def become_helper(purpose: str) -> None:
     for stream in _training:
         runtime().enter_thread(stream.device.index)
         torch.cuda.set_stream(side_stream(stream.device, purpose))
+
+
+def map_on_helpers(call: Callable[[_T], _R], items: Sequence[_T], threads: int, purpose: str) -> list[_R]:
+    """Return ``call`` of each item, computed on up to ``threads`` threads, of which the caller is one.
+
+    All threads have ended when this returns or raises.
+    """
+    left, results, errors = deque(enumerate(items)), dict[int, _R](), list[BaseException]()
+
+    def work(is_helper: bool) -> None:
+        try:
+            if is_helper:
+                become_helper(purpose)
+            while not errors:
+                try:
+                    index, item = left.popleft()
+                except IndexError:
+                    return
+                results[index] = call(item)
+        except BaseException as error:  # noqa: BLE001 - raised again on the caller's thread
+            errors.append(error)
+
+    helpers: list[threading.Thread] = []
+    with suppress(RuntimeError):  # Out of threads: the caller does the rest.
+        for _ in range(min(threads, len(items)) - 1):
+            helper = threading.Thread(target=work, args=(True,), name=f"{purpose}-worker", daemon=True)
+            helper.start()
+            helpers.append(helper)
+    work(False)
+    for helper in helpers:
+        helper.join()
+    if errors:
+        raise errors.pop(0)
+    return [results[index] for index in range(len(items))]
 
 
 def training_stream() -> AbstractContextManager[Any]:

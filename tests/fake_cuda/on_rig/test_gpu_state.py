@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import safetensors.torch
@@ -16,7 +17,7 @@ from torchft_plus.device.threads import become_helper, note_training_thread
 from torchft_plus.manager.job.contents import copied_contents
 from torchft_plus.manager.job.files import write_file
 from torchft_plus.sentinel.whole import WholeDigest
-from torchft_plus.state import CatchUp, StateError, StateRegistry, StateServer, fetch_state
+from torchft_plus.state import CatchUp, StateRegistry, StateServer, fetch_state
 from torchft_plus.state.model.copies import written
 from torchft_plus.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
 from torchft_plus.state.model.manifest import PIECE_BYTES
@@ -162,27 +163,59 @@ def test_a_check_round_reads_the_device_once() -> None:
 
 
 def _record(rank: Rank, spare_mb: int) -> int:
+    fake = Fake()
     joiner, model = _replica(0.0)
-    catch_up, optimizer = CatchUp(joiner, 200 * MB), torch.optim.SGD(model.parameters())
+    catch_up, optimizer = (
+        CatchUp(joiner, 200 * MB),
+        torch.optim.SGD(model.parameters(), lr=1.0, foreach=False),
+    )
     catch_up.begin(HEAD)
-    fetch_state(joiner, HEAD, [_serve(_replica(1.0)[0]).address])
+    report = fetch_state(joiner, HEAD, [_serve(_replica(1.0)[0]).address])
     eventually(lambda: catch_up.take_values(0))
     for one in model:
-        one.grad = one.detach()
-    before, Fake()["memory_mb"] = (
-        Fake()["pinned_bytes"],
-        (torch.cuda.max_memory_reserved() // MB + spare_mb) * 10 // 9,
-    )
-    with pytest.raises(StateError, match="catch_up_max_mb"):
-        for _ in range(64):
-            catch_up.record([optimizer])
-    assert catch_up.peak[1] == 192 * MB
-    return (Fake()["pinned_bytes"] - before) // MB
+        one.grad = torch.zeros_like(one)
+    fake["memory_mb"] = (torch.cuda.max_memory_reserved() // MB + spare_mb) * 10 // 9
+    pinned, copied, fake["jitter_us"] = fake["pinned_bytes"], fake["bytes_to_host"], 2_000
+    for _ in range(4):
+        torch._foreach_add_([one.grad for one in model], 1)
+        catch_up.record([optimizer])
+    assert catch_up.is_full() and catch_up.peak[1] == 192 * MB
+    assert fake["pinned_bytes"] - pinned <= 16 * MB and fake["violations"] == 0
+    copied, fake["memory_mb"] = fake["bytes_to_host"] - copied, 4_000
+    assert catch_up.replay(report)
+    assert all(torch.equal(one.cpu(), torch.arange(3 * MB) - 10.0) for one in model)
+    return copied // MB
 
 
-@pytest.mark.parametrize(("spare_mb", "pinned_mb"), [(4, 192), (54, 128), (200, 0)])
-def test_the_record_is_bounded_and_pins_memory_only_without_headroom(spare_mb: int, pinned_mb: int) -> None:
-    assert run_ranks(_record, 1, spare_mb) == [pinned_mb]
+@pytest.mark.parametrize(("spare_mb", "host_mb"), [(4, 192), (78, 120), (300, 0)])
+def test_the_record_goes_through_the_ring_only_without_headroom(spare_mb: int, host_mb: int) -> None:
+    assert run_ranks(_record, 1, spare_mb) == [host_mb]
+
+
+def _update_while_sending(rank: Rank) -> None:
+    (donor, model), (joiner, received) = _replica(1.0), _replica(0.0)
+    server, send, updated = _serve(donor), HttpChannel.send, threading.Event()
+    sending = threading.Event()
+
+    def held(*arguments: object) -> None:
+        sending.set()
+        assert updated.wait(60)
+        send(*arguments)
+
+    HttpChannel.send = held
+    with ThreadPoolExecutor(1) as pool, torch.no_grad():
+        fetch = pool.submit(fetch_state, joiner, HEAD, [server.address], transfer_stall_ms=60_000)
+        assert sending.wait(60)
+        server.before_update()
+        torch._foreach_add_(list(model), 1)
+        torch.cuda.synchronize()
+        updated.set()
+        assert fetch.result(60).refetched_bytes == 0
+    assert all(torch.equal(one + 1, theirs) for one, theirs in zip(received, model, strict=True))
+
+
+def test_an_update_during_a_download_makes_no_piece_arrive_twice() -> None:
+    run_ranks(_update_while_sending, 1)
 
 
 def _donate_with_optimizer(rank: Rank, has_state: bool) -> int:
@@ -192,16 +225,14 @@ def _donate_with_optimizer(rank: Rank, has_state: bool) -> int:
     for one in model if has_state else ():
         optimizer.state[one]["momentum_buffer"] = torch.zeros_like(one)
     Fake()["memory_mb"] = (torch.cuda.max_memory_reserved() // MB + 120) * 10 // 9
-    before = Fake()["pinned_bytes"]
     _serve(registry).before_update()
-    return (Fake()["pinned_bytes"] - before) // MB
+    assert Fake()["pinned_bytes"] <= 16 * MB
+    return Fake()["bytes_to_host"] // MB
 
 
-@pytest.mark.parametrize(("has_state", "pinned_mb"), [(False, 64), (True, 0)])
-def test_a_donor_leaves_room_only_for_optimizer_state_that_is_missing(
-    has_state: bool, pinned_mb: int
-) -> None:
-    assert run_ranks(_donate_with_optimizer, 1, has_state) == [pinned_mb]
+@pytest.mark.parametrize(("has_state", "host_mb"), [(False, 48), (True, 0)])
+def test_a_donor_leaves_room_only_for_optimizer_state_that_is_missing(has_state: bool, host_mb: int) -> None:
+    assert run_ranks(_donate_with_optimizer, 1, has_state) == [host_mb]
 
 
 def _drop_elsewhere(rank: Rank, ours: bool) -> int:

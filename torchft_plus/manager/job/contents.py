@@ -42,6 +42,7 @@ def copied_contents(state: StateRegistry, head: Head) -> Contents:
     snapshot, lock = state.snapshot(), threading.Condition()
     version = Version(head, snapshot, state.signature(), lock)
     version.pin = Pin(expected=1, deadline=math.inf)
+    version.memory.recurs = True
     version.memory.detach()
     memory, size_bytes = version.memory, version.size_bytes
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Iterator
+from dataclasses import replace
 
 import xxhash
 
@@ -13,7 +14,7 @@ from torchft_plus.state.donor.version_memory import Piece
 from torchft_plus.state.donor.version_store import NotServed, NotYetServed, VersionStore
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.manifest import PIECE_BYTES, TORN, TRAILER_BYTES, head_name, parse_head, trailer
-from torchft_plus.state.model.staging import SendStaging
+from torchft_plus.state.model.staging import SendStaging, Staged
 from torchft_plus.state.transport.http import (
     CHECKSUM_HEADER,
     HttpError,
@@ -158,7 +159,7 @@ class ReaderSession:
             self._stream.write([answer, header[start:end]])
             # We send the file from a copy, because its reader cannot request a piece again
             # that training changed while it was sent.
-            for _, memory in _on_host(self._pieces(version, hold, copy=True), self._staging):
+            for _, memory in self._on_host(version, hold, copy=True):
                 self._stream.write(memory)
                 hold.start = _end_of_piece(hold.start, hold)
             return hold.start >= hold.end
@@ -182,7 +183,7 @@ class ReaderSession:
             return True
         with version.hold(start, end) as hold:
             self._require(version, hold)
-            for piece, memory in _on_host(self._pieces(version, hold, copy=False), self._staging):
+            for piece, memory in self._on_host(version, hold, copy=False):
                 checksum = xxhash.xxh3_128()
                 channel.send(ahead, memory, checksum.update)
                 with self._store.changed:
@@ -213,17 +214,34 @@ class ReaderSession:
             yield piece
             start = _end_of_piece(start, hold)
 
+    def _on_host(
+        self, version: Version, hold: Hold, *, copy: bool
+    ) -> Iterator[tuple[Piece, list[memoryview]]]:
+        """Yield each piece with its bytes in host memory. While an accelerator's piece is sent, the next is being copied.
 
-def _on_host(pieces: Iterator[Piece], staging: SendStaging) -> Iterator[tuple[Piece, list[memoryview]]]:
-    """Yield each piece with its bytes in host memory. While an accelerator's piece is sent, the next is being copied."""
-    begun = ((piece, staging.begin(piece.spans, piece.written)) for piece in pieces)
-    current = next(begun, None)
-    while current is not None:
-        piece, staged = current
-        memory = staged.wait()
-        following = next(begun, None) if staged.is_copy else None
-        yield piece, memory
-        current = following or next(begun, None)
+        The caller advances ``hold.start`` after each piece.
+        """
+
+        def begin() -> Iterator[tuple[Piece, Staged]]:
+            pieces = self._pieces(version, hold, copy=copy)
+            return ((piece, self._staging.begin(piece.spans, piece.written)) for piece in pieces)
+
+        current = next(begun := begin(), None)
+        while current is not None:
+            piece, staged = current
+            memory = staged.wait()
+            if staged.is_whole_copy:
+                with self._store.changed:
+                    intact = version.memory.is_intact(piece)
+                if (
+                    not intact
+                ):  # Training took the tensors back meanwhile, so read the version's copy of them.
+                    current = next(begun := begin(), None)
+                    continue
+                piece = replace(piece, live=False)
+            following = next(begun, None) if staged.is_copy else None
+            yield piece, memory
+            current = following or next(begun, None)
 
 
 def _end_of_piece(start: int, hold: Hold) -> int:

@@ -6,8 +6,8 @@ a reader.
 
 The copy starts in the background while ``finish_step`` waits for the other groups, and works backward, because readers
 start at the front. Copying in ``start_step`` would waste memory, since readers may finish during the backward pass.
-Huge pages were slower, and freeing the copies gradually did not shorten any step. A donor does not copy only its own
-share, because half of the version would be gone if the other donor died.
+Huge pages were slower, and freeing the copies gradually did not shorten any step. A joiner with more than two donors
+begins by releasing what it will fetch from the others (``joiner.shares``), so each copies only a part.
 
 If a script modifies a tensor within the step, the version is dropped, and for the next minute the donor copies such
 tensors at every boundary. The manifest's digest catches writes that version counters miss.
@@ -29,6 +29,7 @@ from torchft_plus.state.model.checksums import (
     Hasher,
     Range,
     checksums_from,
+    for_each_range,
     ranges_of,
     shared_indices,
     state_digest,
@@ -151,22 +152,27 @@ class Version:
         """
         hasher = Hasher()
         ranges = unread = ranges_of(self._segments, shared_indices(self._segments))
+        queued: dict[Range, Piece] = {}
+        again: list[Range] = []
+
+        def add(key: Range) -> None:
+            segment = self._segments[key[0]]
+            with self._changed:
+                piece = self.memory.read(segment.offset + key[1], segment.offset + key[2], copy=False)
+            for event in piece.written:
+                event.wait()
+            data = next((memory.tensor[a:b] for memory, a, b in piece.spans), _NO_BYTES)
+            if not hasher.add(key, data, segment.device):
+                queued[key] = piece
+            elif not self._is_intact(piece):
+                again.append(key)
+
         while unread:
-            queued: dict[Range, Piece] = {}
-            again: list[Range] = []
-            for key in unread:
-                segment = self._segments[key[0]]
-                with self._changed:
-                    piece = self.memory.read(segment.offset + key[1], segment.offset + key[2], copy=False)
-                for event in piece.written:
-                    event.wait()
-                data = next((memory.tensor[a:b] for memory, a, b in piece.spans), _NO_BYTES)
-                if not hasher.add(key, data, segment.device):
-                    queued[key] = piece
-                elif not self._is_intact(piece):
-                    again.append(key)
+            for_each_range(add, unread, lambda index: self._segments[index].device == "cpu")
             hasher.finish()
             unread = again + [key for key, piece in queued.items() if not self._is_intact(piece)]
+            queued.clear()
+            again.clear()
         return checksums_from(ranges, hasher.finish())
 
     def _is_intact(self, piece: Piece) -> bool:

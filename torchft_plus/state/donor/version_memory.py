@@ -2,8 +2,7 @@
 
 Just before the training thread modifies its tensors, the data that readers still need is copied and the rest is
 released. Host tensors are copied into one block, at their offsets in the data, and another thread can do that ahead
-of time. GPU tensors are copied to pinned host memory in the same way, unless the GPU has enough free memory for the
-copies.
+of time. GPU tensors are copied there too, through a pinned ring, unless the GPU has enough free memory for the copies.
 
 A script may modify its tensors earlier (SAM perturbs the weights within the step). Autograd's version counters
 reveal this: a tensor whose counter advanced before it was copied is *lost*, and any piece of it sent in the
@@ -13,7 +12,6 @@ operations that are still running.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from threading import Condition
@@ -27,10 +25,12 @@ from torchft_plus.state.model.load_plan import parts_between
 from torchft_plus.state.model.memory import is_plain_memory, lies_on_host
 from torchft_plus.state.model.segments import Segment, gather
 from torchft_plus.state.model.sources import CapturedTensor
-from torchft_plus.state.model.staging import Bytes, Span, copy_to_pinned
+from torchft_plus.state.model.staging import Bytes, Span, copy_through_ring, copy_to_pinned
 
+_ACCELERATOR_BATCH_BYTES = 64 << 20
+"""Enough to keep all buffers of the ring busy."""
 IN_HAND_DEADLINE_S = 30.0
-"""How long ``detach`` waits for the batch (a few megabytes, or one tensor) that ``copy_ahead`` is copying."""
+"""How long ``detach`` waits for the batch (at most 64 MiB, or one tensor) that ``copy_ahead`` is copying."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +72,10 @@ class VersionMemory:
         """Whether the version still refers to the memory of training tensors."""
         self.may_grow = True
         """Whether an optimizer may still allocate its state, for which copies on a GPU must leave room."""
+        self.recurs = False
+        """Whether such copies are made regularly. Those from a GPU then go to pinned memory, which torch reuses."""
+        self._stays_on_device: bool | None = None
+        """Whether the GPU has room for the copies. None until the first copy."""
         self._version = version
         self._segments = segments
         self._needs = needs
@@ -197,6 +201,8 @@ class VersionMemory:
             MemoryError: There is not enough memory for the copies.
             TimeoutError: The batch that ``copy_ahead`` is copying did not finish in time.
         """
+        if self._stays_on_device is not False:  # Ask again, because a reader may have connected since.
+            self._stays_on_device = self._has_headroom()
         if self._stays_on_device:
             self._copy_accelerator()
         while True:
@@ -236,8 +242,10 @@ class VersionMemory:
 
     def _copy_batch(self, *, ahead: bool) -> bool:
         """Copy the next batch of tensors to the host. Returns False if none is left."""
-        _ = self._stays_on_device  # Query the driver outside the lock.
+        fits = self._stays_on_device is None and self._has_headroom()  # Query the driver without the lock.
         with self._changed:
+            if self._stays_on_device is None:
+                self._stays_on_device = fits
             if self._uncopied is None:
                 self._uncopied = self._for_host(self._live_tensors())
             if not self._uncopied:
@@ -245,14 +253,17 @@ class VersionMemory:
             batch = self._uncopied.pop()  # back to front, because readers start at the front
             sources = self._needed(batch)
             on_host = any(map(lies_on_host, sources.values()))
-            targets = self._targets(sources) if on_host else []
+            pins = self.recurs and not on_host
+            targets = self._targets(sources) if sources and not pins else []
             self._in_hand = self._in_hand or ahead
         try:
             if sources:
                 if on_host:
                     copy_on_host(targets, list(sources.values()))
-                else:
+                elif pins:
                     targets = copy_to_pinned(list(sources.values()), self._written)
+                else:
+                    copy_through_ring(targets, list(sources.values()), self._written)
                 with self._changed:
                     self._keep(sources, targets)
         finally:
@@ -262,13 +273,17 @@ class VersionMemory:
                     self._changed.notify_all()
         return True
 
-    @functools.cached_property
-    def _stays_on_device(self) -> bool:
-        """Whether the GPU has room for the copies. First evaluated after a backward, so the step's peak usage is known."""
-        there = [memory for memory in self._live_tensors().values() if not lies_on_host(memory)]
+    def _has_headroom(self) -> bool:
+        """Return whether the GPU has room for what readers need. Call after a backward, when the step's peak is known."""
+        with self._changed:
+            there = {index: one for index, one in self._live_tensors().items() if not lies_on_host(one)}
+            segments = self._segments
+            needed = [index for index in there if self._needs(segments[index].offset, segments[index].end)]
+        # An optimizer's new state is as large as if the whole version were needed.
+        size_bytes = sum(len(there[index]) for index in (there if self.may_grow else needed))
         return all(
-            has_headroom(device, sum(map(len, there)), self.may_grow)
-            for device in {memory.device for memory in there}
+            has_headroom(device, size_bytes, self.may_grow)
+            for device in {memory.device for memory in there.values()}
         )
 
     def _for_host(self, tensors: dict[int, torch.Tensor]) -> list[tuple[int, ...]]:
@@ -277,7 +292,8 @@ class VersionMemory:
             batch
             for on_host in ((True,) if self._stays_on_device else (True, False))
             for batch in batches(
-                (index, len(one)) for index, one in tensors.items() if lies_on_host(one) == on_host
+                ((index, len(one)) for index, one in tensors.items() if lies_on_host(one) == on_host),
+                None if on_host or self.recurs else _ACCELERATOR_BATCH_BYTES,
             )
         ]
 

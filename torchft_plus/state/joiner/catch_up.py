@@ -22,11 +22,12 @@ from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.collective import may_be_collective
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.joiner.loaded import check_loaded
-from torchft_plus.state.model.copies import spare_bytes
+from torchft_plus.state.model.copies import spare_bytes, written
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import head_name
-from torchft_plus.state.model.memory import lies_on_host
+from torchft_plus.state.model.memory import bytes_of, is_plain_memory, lies_on_host
 from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.staging import copy_through_ring
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,8 +72,11 @@ class _Copier:
     def __init__(self, step_bytes: Callable[[], int]) -> None:
         self._step_bytes = step_bytes
         self._room: dict[torch.device, int] = {}
+        self._pending: list[tuple[torch.Tensor, torch.Tensor]] = []
+        """The (target, source) bytes that ``finish`` copies to the host."""
 
     def copy(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a copy, which is valid after ``finish``."""
         if tensor.is_cuda and tensor.layout is torch.strided:
             if tensor.device not in self._room:
                 self._room[tensor.device] = spare_bytes(tensor.device) - self._step_bytes()
@@ -80,7 +84,21 @@ class _Copier:
                 self._room[tensor.device] -= tensor.nbytes
                 with suppress(torch.OutOfMemoryError):
                     return tensor.clone()
-        return _to_host(tensor)
+        if lies_on_host(tensor):
+            return tensor.clone()
+        is_dense = type(tensor) is torch.Tensor and tensor.layout is torch.strided
+        if not (tensor.is_cuda and is_dense and is_plain_memory(tensor)):
+            return tensor.to("cpu", copy=True)
+        host = torch.empty_like(tensor, device="cpu")
+        self._pending.append((bytes_of(host), bytes_of(tensor)))
+        return host
+
+    def finish(self) -> None:
+        """Complete the copies to the host."""
+        pending, self._pending = self._pending, []
+        if pending:
+            targets, sources = zip(*pending, strict=True)
+            copy_through_ring(targets, sources, written(sources))
 
 
 def _save_gradient(gradient: torch.Tensor | None, copier: _Copier) -> _Gradient | None:
@@ -94,17 +112,6 @@ def _save_gradient(gradient: torch.Tensor | None, copier: _Copier) -> _Gradient 
     with torch.no_grad():
         local = gradient.to_local()
     return _Gradient(copier.copy(local), local.device, layout)
-
-
-def _to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a host copy. From an accelerator the copy is asynchronous, since a wait here would stall all groups."""
-    if lies_on_host(tensor):
-        return tensor.clone()
-    try:
-        host = torch.empty_like(tensor, device="cpu", pin_memory=True)
-    except RuntimeError:  # pinned memory is unavailable or exhausted
-        return tensor.to("cpu", copy=True)
-    return host.copy_(tensor, non_blocking=True)
 
 
 Options = dict[str, Any]
@@ -152,19 +159,20 @@ class _Step:
 
 
 def _record_bytes(optimizer: Optimizer) -> int:
-    """Return the host memory needed to copy an optimizer's gradients. torch rounds pinned memory up to a power of two."""
+    """Return the memory needed to copy an optimizer's gradients."""
     gradients = [parameter.grad for parameter in _parameters(optimizer) if parameter.grad is not None]
     locals_ = [one.to_local() if isinstance(one, DTensor) else one for one in gradients]
-    sizes = [(one.numel() * one.element_size(), lies_on_host(one)) for one in locals_]
-    return sum(size if on_host else 1 << (size - 1).bit_length() for size, on_host in sizes)
+    return sum(one.numel() * one.element_size() for one in locals_)
 
 
 def _save_part(optimizer: Optimizer, copier: _Copier) -> _Part:
     # A scheduler warns if it steps before optimizer.step() was called. That call is only deferred here.
     vars(optimizer)["_opt_called"] = True
+    gradients = tuple(_save_gradient(parameter.grad, copier) for parameter in _parameters(optimizer))
+    copier.finish()
     return _Part(
         optimizer,
-        tuple(_save_gradient(parameter.grad, copier) for parameter in _parameters(optimizer)),
+        gradients,
         tuple(_copy_options(group) for group in optimizer.param_groups),
         _record_bytes(optimizer),
     )

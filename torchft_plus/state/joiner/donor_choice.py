@@ -43,6 +43,12 @@ class DonorChoice:
         with self._changed:
             return next((d for d in self._donors if self._digests.get(d) == self._chosen), "another donor")
 
+    @property
+    def agreeing(self) -> list[str]:
+        """The donors that have reported the chosen digest so far, by replica rank."""
+        with self._changed:
+            return [donor for donor in self._donors if self._digests.get(donor, "") == self._chosen]
+
     def failed(self, donor: str) -> None:
         """Record that ``donor`` could not provide a manifest."""
         with self._changed:

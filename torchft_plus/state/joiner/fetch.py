@@ -20,6 +20,7 @@ from torchft_plus.state.joiner.donor_choice import CHOICE_GRACE_S, DonorChoice
 from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal
 from torchft_plus.state.joiner.fetch_worker import FetchWorker, describe, is_too_slow
 from torchft_plus.state.joiner.retries import Retries
+from torchft_plus.state.joiner.shares import Share, is_replaceable, shares_of
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import Manifest, head_name, parse_manifest
 from torchft_plus.state.model.registry import StateRegistry
@@ -72,8 +73,8 @@ def fetch_state(
     applied on the training thread (``apply_values`` at the version's head, then ``apply_tensors``). Optimizer state
     that does not exist here yet is allocated as the manifest describes.
 
-    All donors are used at once, and share the work according to their speed. When a donor fails, the others take
-    over its outstanding pieces:
+    All donors are used at once, and share the work according to their speed. In a large download, each piece is
+    kept by only two of them (``shares``). When a donor fails, the others take over its outstanding pieces:
 
     - A donor that stalls or violates the protocol is retried once, then dropped.
     - A donor that refuses a request is dropped immediately.
@@ -146,6 +147,7 @@ class _Load:
     donor: str
     plan: LoadPlan
     stripes: Stripes
+    shares: dict[str, Share]
 
 
 class _Fetch:
@@ -373,7 +375,8 @@ class _Fetch:
         self._registry.begin_load(manifest)
         shard = kept.take()
         present = plan.reuse(shard, self._compared) if self._only_differing else ()
-        return _Load(address, plan, Stripes(manifest.size_bytes, present))
+        stripes = Stripes(manifest.size_bytes, present)
+        return _Load(address, plan, stripes, shares_of(self._choice.agreeing, stripes.pieces))
 
     def _compared(self, count: int) -> None:
         self._check_running()
@@ -386,7 +389,8 @@ class _Fetch:
     def _work(self, address: str, connection: DonorConnection | None = None) -> None:
         """Fetch stripes from one donor until nothing is wanted, or the donor has failed too often."""
         assert self._load is not None
-        worker = FetchWorker(self, address, self._load.plan, self._load.stripes, connection)
+        load = self._load
+        worker = FetchWorker(self, address, load.plan, load.stripes, connection, load.shares.get(address))
         with self._changed:
             self._workers.append(worker)
         worker.run()
@@ -400,7 +404,9 @@ class _Fetch:
             return
         for worker in self._workers:
             if is_too_slow(*worker.pace(), max(one.best_bytes_per_s for one in self._workers)):
-                worker.replace()
+                others = {one.address for one in self._workers if one is not worker and not one.is_left_out}
+                if is_replaceable(self._load.shares, worker.address, others):
+                    worker.replace()
 
     def contributed(self, address: str, stripes: Stripes) -> None:
         """Record that a stripe from ``address`` was verified."""

@@ -13,6 +13,7 @@ from lighthouse.common.security import describe_tls_error
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.donor_connection import DonorConnection, Verdict
 from torchft_plus.state.joiner.retries import Retries
+from torchft_plus.state.joiner.shares import Share
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import PIECE_BYTES
 from torchft_plus.state.transport.http import TooSlow
@@ -89,6 +90,7 @@ class FetchWorker:
         plan: The destination of the bytes.
         stripes: The shared work queue.
         connection: An open connection to start with.
+        share: The pieces that the donor keeps. It is told to release the rest. None for all.
     """
 
     def __init__(
@@ -98,9 +100,13 @@ class FetchWorker:
         plan: LoadPlan,
         stripes: Stripes,
         connection: DonorConnection | None = None,
+        share: Share | None = None,
     ) -> None:
         self._host = host
-        self._address = address
+        self.address = address
+        self._share = share
+        self._unkept = stripes.outside(share) if share else []
+        """Byte ranges to release with the next request."""
         self._staging = plan.receive_staging()
         self._stripes = stripes
         self._connection = connection
@@ -150,6 +156,11 @@ class FetchWorker:
         owed_bytes = sum(end - start for start, end in (self._stripes.span(*one) for one in asked))
         return max(1, owed_bytes - received_bytes), received_bytes / max(seconds, 1e-9), seconds
 
+    @property
+    def is_left_out(self) -> bool:
+        """Whether this worker will take no more stripes."""
+        return self._left_out
+
     def replace(self) -> None:
         """Make the worker return its outstanding stripes to the queue and exit. Safe to call from any thread."""
         self._left_out = True
@@ -161,17 +172,20 @@ class FetchWorker:
 
     def _ask_ahead(self) -> None:
         while len(self._asked) < STRIPES_AHEAD:
-            stripe = self._stripes.take(self._host.width, *self._stripe_pieces(), wait=not self._asked)
+            stripe = self._stripes.take(
+                self._host.width, *self._stripe_pieces(), wait=not self._asked, within=self._share
+            )
             if stripe is None:
                 return
             if not self._asked:
                 self._begin_to_wait()
             self._asked.append(stripe)
             if self._connection is None:
-                self._connection = self._host.connect(self._address)
+                self._connection = self._host.connect(self.address)
                 self._announced = 0
             verified = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
-            self._connection.ask(*self._stripes.span(*stripe), verified)
+            self._connection.ask(*self._stripes.span(*stripe), self._unkept + verified)
+            self._unkept = []
             self._announced += len(verified)
 
     def _stripe_pieces(self) -> tuple[int, int]:
@@ -209,11 +223,11 @@ class FetchWorker:
         damaged = [piece for piece, verdict in verdicts.items() if verdict is Verdict.DAMAGED]
         if damaged:
             self._host.note(
-                f"donor {self._address}: pieces {damaged} arrived corrupted and will be fetched again"
+                f"donor {self.address}: pieces {damaged} arrived corrupted and will be fetched again"
             )
         self._stripes.settle(first, last, bad, self._received_bytes)
         if len(bad) < last - first:
-            self._host.contributed(self._address, self._stripes)
+            self._host.contributed(self.address, self._stripes)
 
     def _fail(self, error: OSError | StateError) -> None:
         self._disconnect()
@@ -231,7 +245,7 @@ class FetchWorker:
 
     def _note(self, what: str) -> None:
         if what not in self._noted:  # Retries tend to repeat the same few errors, so report each only once.
-            self._host.note(f"donor {self._address}: {what}")
+            self._host.note(f"donor {self.address}: {what}")
             self._noted.add(what)
 
     def _give_back(self) -> None:

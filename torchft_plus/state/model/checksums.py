@@ -10,17 +10,20 @@ tensor without reading all of it.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 
 import torch
 import xxhash
 
+from torchft_plus.device.threads import map_on_helpers
 from torchft_plus.state.model.digest import chunk_sums
 from torchft_plus.state.model.segments import Segment
 
 PROBE_BYTES = 64 << 10
 _PROBE_HASH_BYTES = 4
 _HOST_RANGE_BYTES, _DEVICE_RANGE_BYTES = 4 << 20, 64 << 20
+_MOST_THREADS, _LEAST_BYTES_A_THREAD = 4, 16 << 20
 
 Range = tuple[int, int, int]
 """The index of a segment, and the bytes ``[first, last)`` within it."""
@@ -35,6 +38,19 @@ def ranges_of(segments: Sequence[Segment], indices: Iterable[int]) -> list[Range
         starts = [0, *range(PROBE_BYTES, size_bytes, step)]
         ranges += [(index, *pair) for pair in zip(starts, [*starts[1:], size_bytes], strict=True)]
     return ranges
+
+
+def for_each_range(
+    call: Callable[[Range], None], ranges: Sequence[Range], on_host: Callable[[int], bool]
+) -> None:
+    """Call ``call`` with each range: on several threads for the segments ``on_host``, and on this one for the others."""
+    here = [key for key in ranges if on_host(key[0])]
+    for key in ranges:
+        if not on_host(key[0]):
+            call(key)
+    size_bytes = sum(last - first for _, first, last in here)
+    threads = min(_MOST_THREADS, os.cpu_count() or 1, size_bytes // _LEAST_BYTES_A_THREAD)
+    map_on_helpers(call, here, threads, "state")
 
 
 class Hasher:
@@ -97,15 +113,20 @@ def checksums_of(
         segments: All segments of the version.
         indices: The segments to read.
         bytes_at: Returns the bytes of the segment with this index. Called once for each.
-        on_bytes: Called with the size of each range that was read.
+        on_bytes: Called, on any thread, with the size of each range that was read. It may raise to stop.
     """
     hasher, ranges = Hasher(), ranges_of(segments, indices)
-    data = torch.empty(0)
-    for key in ranges:
+    data: dict[int, torch.Tensor] = {}
+
+    def add(key: Range) -> None:
         index, first, last = key
-        data = data if first else bytes_at(index)
-        hasher.add(key, data[first:last], segments[index].device)
+        hasher.add(key, data[index][first:last], segments[index].device)
         on_bytes(last - first)
+
+    for index in dict.fromkeys(key[0] for key in ranges):
+        data[index] = bytes_at(index)
+        on_bytes(0)
+    for_each_range(add, ranges, lambda index: segments[index].device == "cpu" and data[index].is_cpu)
     return checksums_from(ranges, hasher.finish())
 
 

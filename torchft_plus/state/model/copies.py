@@ -13,7 +13,9 @@ _BATCH_TENSORS = 256
 """Maximum number of tensors per call, which keeps the Python overhead of a batch below a millisecond."""
 
 
-def batches(sizes_bytes: Iterable[tuple[int, int]]) -> Iterator[tuple[int, ...]]:
+def batches(
+    sizes_bytes: Iterable[tuple[int, int]], most_bytes: int | None = None
+) -> Iterator[tuple[int, ...]]:
     """Group (index, size) pairs into batches that are copied in one call each, so that other threads can run in between.
 
     Yields:
@@ -22,7 +24,9 @@ def batches(sizes_bytes: Iterable[tuple[int, int]]) -> Iterator[tuple[int, ...]]
     batch: list[int] = []
     batch_bytes = 0
     for index, size_bytes in sizes_bytes:
-        if batch and (batch_bytes + size_bytes > _BATCH_BYTES or len(batch) == _BATCH_TENSORS):
+        if batch and (
+            batch_bytes + size_bytes > (most_bytes or _BATCH_BYTES) or len(batch) == _BATCH_TENSORS
+        ):
             yield tuple(batch)
             batch, batch_bytes = [], 0
         batch.append(index)

@@ -12,8 +12,12 @@ from dataclasses import dataclass
 
 import torch
 
-from torchft_plus.device.threads import side_stream
+from torchft_plus.device.threads import map_on_helpers, side_stream
+from torchft_plus.state.model.copies import batches, copy_on_host
 from torchft_plus.state.model.memory import lies_on_host
+
+RING_BUFFERS = 4
+RING_BUFFER_BYTES = 4 << 20
 
 
 def pinned(size_bytes: int) -> torch.Tensor:
@@ -107,6 +111,8 @@ class Staged:
 
     _memory: list[memoryview]
     _buffer: _Buffer | None = None
+    is_whole_copy: bool = False
+    """Whether all of the piece is copied, so that no later write can tear it."""
 
     @property
     def is_copy(self) -> bool:
@@ -149,7 +155,7 @@ class SendStaging:
             stream.follow(written)
             stream.copy(host, part)
             views.append(host.numpy().data)
-        return Staged(views, buffer)
+        return Staged(views, buffer, len(there) == len(parts))
 
 
 def copy_to_pinned(sources: Sequence[torch.Tensor], written: Sequence[torch.Event]) -> list[torch.Tensor]:
@@ -160,6 +166,34 @@ def copy_to_pinned(sources: Sequence[torch.Tensor], written: Sequence[torch.Even
         buffer.stream(source.device, written).copy(target, source)
     buffer.wait()
     return targets
+
+
+def copy_through_ring(
+    targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], written: Sequence[torch.Event]
+) -> None:
+    """Copy accelerator bytes to pageable ``targets`` through a few pinned buffers, after ``written``. Blocks until done.
+
+    Pinning as much memory would delay the kernels of other threads, and torch would keep it afterwards. Each buffer has
+    its own thread, because the page faults in the targets take most of the time.
+    """
+    parts = [
+        pair
+        for target, source in zip(targets, sources, strict=True)
+        for pair in zip(target.split(RING_BUFFER_BYTES), source.split(RING_BUFFER_BYTES), strict=True)
+    ]
+    ring = deque(_Buffer() for _ in range(RING_BUFFERS))
+
+    def copy(batch: tuple[int, ...]) -> None:
+        buffer, there = ring.pop(), [parts[index][1] for index in batch]
+        places = buffer.reserve(there)
+        for place, source in zip(places, there, strict=True):
+            buffer.stream(source.device, written).copy(place, source)
+        buffer.wait()
+        copy_on_host([parts[index][0] for index in batch], places)
+        ring.append(buffer)
+
+    sizes_bytes = ((index, len(source)) for index, (_, source) in enumerate(parts))
+    map_on_helpers(copy, list(batches(sizes_bytes, RING_BUFFER_BYTES)), RING_BUFFERS, "state")
 
 
 class ReceiveStaging:

@@ -58,6 +58,17 @@ class Stripes:
         """Return the bytes ``[start, end)`` of a range of pieces that ``take`` returned, or of a part of it."""
         return self._pieces[first][0], self._pieces[last - 1][1]
 
+    def outside(self, share: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Return the byte ranges of the data that lie outside the pieces of ``share``."""
+        spans = sorted(self.span(first, last) for first, last in share if first < last)
+        edges = [0, *(edge for span in spans for edge in span), self.size_bytes]
+        return [(start, end) for start, end in zip(edges[::2], edges[1::2], strict=True) if start < end]
+
+    @property
+    def pieces(self) -> int:
+        """Number of pieces to fetch in all."""
+        return len(self._pieces)
+
     @property
     def complete(self) -> bool:
         """True if every piece is verified."""
@@ -85,6 +96,7 @@ class Stripes:
         most_pieces: int = MAX_STRIPE_PIECES,
         *,
         wait: bool = True,
+        within: Sequence[tuple[int, int]] | None = None,
     ) -> tuple[int, int] | None:
         """Take a range of pieces to fetch.
 
@@ -97,27 +109,40 @@ class Stripes:
                 Capped at a fair share.
             most_pieces: Maximum, for a connection known to be slow.
             wait: Whether to block while all remaining pieces are in flight elsewhere and might be requeued.
+            within: The ranges of pieces that the connection's donor keeps, in order of preference. None for all.
 
         Returns:
             The range ``[first, last)`` of pieces. None if no work is left or, without ``wait``, if none is
                 available now.
         """
+        within = within or [(0, self.pieces)]
         with self._changed:
-            while wait and not self._wanted and self._under_way and not self._stopped:
+            while (found := self._find(within)) is None and wait and self._under_way and not self._stopped:
                 self._idle += 1
                 self._changed.wait()
                 self._idle -= 1
-            if not self._wanted or self._stopped:
+            if found is None or self._stopped:
                 return None
-            first, last = self._wanted.pop()
-            waiting = last - first + sum(end - start for start, end in self._wanted)
+            index, first, last = found
+            waiting = sum(end - start for start, end in self._wanted)
             share = waiting if connections == 1 else waiting // (_SHARE * connections)
             count = max(min(least_pieces, waiting // connections), share, 1)
             count = min(count, most_pieces, last - first)
-            if first + count < last:
-                self._wanted.append((first + count, last))
+            start, end = self._wanted[index]
+            self._wanted[index : index + 1] = [
+                (a, b) for a, b in ((first + count, end), (start, first)) if a < b
+            ]
             self._under_way += 1
             return first, first + count
+
+    def _find(self, within: Sequence[tuple[int, int]]) -> tuple[int, int, int] | None:
+        """Return the index of the next wanted range that overlaps ``within``, and the overlap."""
+        for low, high in within:
+            for index in reversed(range(len(self._wanted))):
+                first, last = max(low, self._wanted[index][0]), min(high, self._wanted[index][1])
+                if first < last:
+                    return index, first, last
+        return None
 
     def settle(self, first: int, last: int, bad: list[int], received_bytes: int) -> None:
         """Finish a range that ``take`` returned.
