@@ -1,6 +1,7 @@
 """Runs the script TRAINER_INNER with fetches that last some steps on rank 0, so that a returning group has to replay.
 
 TRAINER_REPLAY: "wrong" spoils a weight in each replayed step of the group's last rank, and "hangs" never ends that step.
+With "undigestable", that rank also has no memory for the digests of a check.
 TRAINER_MUST_REPLAY=1: the first fetch is known to allow a replay, so a pause in the steps does not end it.
 """
 
@@ -16,6 +17,7 @@ import torch
 
 from torchft_plus.manager.agent.system import System
 from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state.joiner.catch_up import CatchUp
 
 STEPS = 5
@@ -41,11 +43,17 @@ def fetch_slowly(*arguments, **named):
     return report
 
 
+def run_out_of_memory(*arguments):
+    raise torch.OutOfMemoryError("no room for the digests")
+
+
 def replay_badly(self, update):
     replay_update(self, update)
     if int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1:
         if os.environ["TRAINER_REPLAY"] == "hangs":
             time.sleep(1_000)
+        if os.environ["TRAINER_REPLAY"] == "undigestable":
+            WholeDigest._read_devices = run_out_of_memory
         with torch.no_grad():
             local_part(update.parts[0].optimizer.param_groups[0]["params"][0]).add_(0.01)
 

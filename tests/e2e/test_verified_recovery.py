@@ -54,6 +54,15 @@ def test_a_wrong_replay_is_dropped_once_and_later_recoveries_do_not_replay(
         assert_no_inner_step_lost(cluster, A)
 
 
+@LONG
+def test_a_replay_that_cannot_be_digested_is_dropped(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, GROUPS, replay="undigestable", **around("trainer.py"))
+    replayed, fetched_exactly = bring_back(cluster, B, must_replay=1)
+    assert replayed > 0 and fetched_exactly == 0
+    assert "could not be verified" in (cluster.folder / f"{B}.0.log").read_text()
+    finish(cluster, GROUPS, [A])
+
+
 def test_a_constant_batch_with_a_wrong_replay_matches_plain_torch(make_cluster: MakeCluster) -> None:
     options = {"shards": SHARDS, "noisy": 0, "options": '{"audit_every": 1}', "replay": "wrong"}
     cluster = make_cluster(expected=2, **around("constant_trainer.py"), **options)
