@@ -26,9 +26,14 @@ class Listing:
     """Whether it also measures torchft."""
 
     @property
+    def folder(self) -> str:
+        """The name of its package."""
+        return self.name.replace("-", "_")
+
+    @property
     def bench(self) -> Bench:
         """Its ``bench`` module."""
-        return importlib.import_module(f"benchmarks.{self.name}.bench")
+        return importlib.import_module(f"benchmarks.{self.folder}.bench")
 
     @property
     def purpose(self) -> str:
@@ -37,7 +42,7 @@ class Listing:
 
     def of_page(self, function: str, result: Result) -> Any:
         """Call ``lines`` or ``draw`` of its ``page`` module on a result; None if there is no such function."""
-        module = f"benchmarks.{self.name}.page"
+        module = f"benchmarks.{self.folder}.page"
         page = importlib.util.find_spec(module) and importlib.import_module(module)
         return getattr(page, function)(result) if hasattr(page, function) else None
 
@@ -68,6 +73,7 @@ _LISTINGS = (
     Listing("weights", 15, "--size-mb 16 --rounds 1 --transfers 2 --step-ms 50", torchft=False),
     Listing("straggler", 15, "--rounds 1 --calm-steps 20"),
     Listing("rig", 20, "--kills 1", by_default=False, torchft=False),
+    Listing("real-size", 20, "--models 8b", by_default=False, torchft=False),
     Listing("compression", 10, "--rounds 2 --sizes 2 --width 64 --layers 1", torchft=False),
     Listing(
         "experiment",

@@ -32,7 +32,10 @@ def test_each_bench_takes_the_arguments_of_its_listing(name: str, quick: bool) -
 
 
 def test_every_folder_with_a_bench_is_in_the_table() -> None:
-    assert {path.parent.name for path in ROOT.glob("scripts/benchmarks/*/bench.py")} == {*BENCHES, "harness"}
+    assert {path.parent.name for path in ROOT.glob("scripts/benchmarks/*/bench.py")} == {
+        *(one.folder for one in BENCHES.values()),
+        "harness",
+    }
 
 
 def test_quick_results_go_to_their_own_folder_and_never_into_the_docs(
