@@ -57,8 +57,10 @@ class Probe:
         if manager is None or (outcome := manager.last_outcome) is self.seen or outcome.refused:
             return
         self.seen, step = outcome, manager.current_step()
-        rank = manager.data_rank()
-        self.write("steps", step=step, counter=counter, rank=rank, contributed=outcome.contributed)
+        rank, shards = manager.data_rank(), manager.ranks._shards is not None
+        self.write(
+            "steps", step=step, counter=counter, rank=rank, contributed=outcome.contributed, shards=shards
+        )
         (self.folder / f"committed-{step}").touch()
         if outcome.contributed:
             (self.folder / f"contributed-{step}-{self.name}").touch()

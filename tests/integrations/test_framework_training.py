@@ -100,6 +100,7 @@ def test_groups_of_two_ranks_survive_a_kill_and_a_sigterm(framework, tmp_path):
     job = run(tmp_path, framework, ranks=2, epochs=25, faults=faults, resume=True)
     assert_like_plain_torch(job, framework, 75, world=4)
     assert {tuple(one) for one in job.ranks_by_step()} == {(0, 1, 2, 3), (0, 1), (2, 3)}
+    assert all(row["shards"] for row in job.rows("steps")), "each rank sends one shard to the other group"
 
 
 @pytest.mark.long
