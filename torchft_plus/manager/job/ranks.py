@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -28,6 +29,7 @@ from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import Ended, ManagerError, StepOutcome, StepPlan
 from torchft_plus.reduce.local_tensors import gradient_entry, local_gradient
 from torchft_plus.reduce.model_buffers import BufferPlace
+from torchft_plus.reduce.ordered_norms import ordered_norms
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.reduce.sharded import GroupShards
@@ -69,6 +71,8 @@ class GroupRanks(StepObserver):
         self._group: WithinGroup | None = None
         self._shards: GroupShards | None = None
         self._sharded: list[GradientReducer] = []
+        self._norms = ExitStack()
+        """Holds ``ordered_norms`` from the first step until the Manager closes, in a group of more than two GPUs."""
 
     def declare(self, layout: Layout) -> None:
         """Follow ``layout`` from now on. It has no effect in a group of one rank."""
@@ -98,6 +102,9 @@ class GroupRanks(StepObserver):
             self._layout, averaged=[named for named in self._layout.averaged if id(named[1]) not in covered]
         )
         self._runtime.loop.without_communicator = self._scatter_rest
+        logger.info(
+            "each of this group's %d ranks sends one shard of the gradients to the other groups", self.size
+        )
 
     def exchange(self, topic: str, value: object, timeout_ms: int | None = None) -> list[Any]:
         """Return the JSON values of all ranks. This also works before the first step.
@@ -119,6 +126,10 @@ class GroupRanks(StepObserver):
     def attached(self, reduction: AttachedReduction) -> None:
         if self.reducer is None and isinstance(reduction, GradientReducer):
             self.reducer = reduction
+
+    def first_start(self) -> None:
+        if self.size > 2 and self.reducer is not None and torch.cuda.is_initialized():
+            self._norms.enter_context(ordered_norms())
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         core = self._runtime.loop.core
@@ -150,6 +161,7 @@ class GroupRanks(StepObserver):
             self._average()
 
     def close(self, wait: bool) -> None:
+        self._norms.close()
         if self._group is not None:
             self._group.close(wait)
         if self._shards is not None:
