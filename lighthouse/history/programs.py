@@ -1,4 +1,4 @@
-"""Finds the groups that run another program than the run began with. Pure, with bounded memory."""
+"""Finds the groups that run another program than they should, and the updates that did not complete. Pure, with bounded memory."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from lighthouse.history.event import Event
 _NAMED = 4
 _MOST_PARTS = 100_000
 _MOST_GROUPS = 64
+_UNAPPLIED = {"reverted": "was reverted", "failed": "is unfinished"}
 
 
 def changed_parts(first: Mapping[str, object], own: Mapping[str, object]) -> list[str]:
@@ -32,9 +33,17 @@ class Programs:
         """By version, the value with which each part was first reported."""
         self._groups: set[str] = set()
         self._changed: set[str] = set()
+        self._unapplied: dict[int, str] = {}
+        """By version, how an update that did not complete has ended."""
+        self._counted: set[int] = set()
+        """The versions whose gradients are part of a committed step."""
 
     def add(self, event: Event) -> str | None:
         """Process one event, and return a message if it shows a difference."""
+        if event.kind == "commit" and event.fields.get("contributed"):
+            self._counted.add(event.integer("version"))
+        elif event.kind == "update" and (outcome := _UNAPPLIED.get(event.text("state"))):
+            self._unapplied[event.integer("version")] = outcome
         found = event.fields.get("parts") if event.kind == "program" else None
         if not isinstance(found, dict):
             return None
@@ -52,7 +61,12 @@ class Programs:
         )
 
     def reservations(self) -> list[str]:
-        """Return the caveat for the verdict."""
-        if not self._groups:
-            return []
-        return [f"{some(self._groups)} ran another program, which differs in {some(self._changed)}"]
+        """Return the caveats for the verdict."""
+        found = [
+            f"the update to version {version} {outcome}"
+            + ", and that version's gradients are in the result" * (version in self._counted)
+            for version, outcome in self._unapplied.items()
+        ]
+        if self._groups:
+            found.append(f"{some(self._groups)} ran another program, which differs in {some(self._changed)}")
+        return found

@@ -15,7 +15,7 @@ from lighthouse.common.strangers import raise_descriptor_limit
 from torchft_plus.communicators.base import Backend
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.device.threads import note_training_thread
-from torchft_plus.manager import exit_report, faults, group_store, survivor
+from torchft_plus.manager import exit_report, faults, group_store, same_program, survivor
 from torchft_plus.manager.agent.agent import Agent, RankAgent
 from torchft_plus.manager.agent.builder import CommunicatorBuilder, serve_store
 from torchft_plus.manager.agent.dispatcher import Dispatcher
@@ -264,6 +264,7 @@ class Runtime:
             self.events.close()
             self.events.share = self.unsent_events.put
             self._begin_events(self.events)
+            same_program.report(self.settings, self.events)
 
     def _begin_events(self, events: EventLog) -> None:
         settings = self.settings

@@ -19,8 +19,8 @@ _EVENT_BYTES = 3_000
 _KEY = 'on_program_change = "refuse"'
 
 
-def check(settings: Settings, version: int = 0) -> None:
-    """Compare this rank's program with that of the run's first rank, if a change is to be refused.
+def check(settings: Settings) -> None:
+    """Compare this rank's program with that of its version's first rank, if a change is to be refused.
 
     Raises:
         SettingsError: the program differs, or cannot be compared.
@@ -29,7 +29,7 @@ def check(settings: Settings, version: int = 0) -> None:
         return
     if not (folder := os.environ.get(ENVIRONMENT_VARIABLE)):
         raise SettingsError(f"{_KEY} needs a folder that all groups share: set {ENVIRONMENT_VARIABLE}")
-    own, path = fingerprint(), Path(folder, f"program.{version}.json")
+    own, path = fingerprint(), Path(folder, f"program.{settings.version}.json")
     try:
         first = _first(path, own)
     except (OSError, ValueError) as error:
@@ -41,11 +41,11 @@ def check(settings: Settings, version: int = 0) -> None:
         )
 
 
-def report(settings: Settings, events: EventLog, version: int = 0) -> None:
+def report(settings: Settings, events: EventLog) -> None:
     """Log the fingerprint, from one rank on each host of the group."""
     if settings.group_rank == 0 or os.environ.get("LOCAL_RANK") == "0":
         for parts in _pieces(fingerprint()):
-            events.emit("program", parts=parts, version=version)
+            events.emit("program", parts=parts, version=settings.version)
 
 
 def _first(path: Path, own: Mapping[str, str]) -> dict[str, str]:

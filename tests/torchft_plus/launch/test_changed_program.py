@@ -106,3 +106,14 @@ def test_only_shared_parts_of_the_same_version_are_compared():
     assert add("b", 2, {"train.py": "4"}) is None and programs.reservations() == []
     assert add("c", 1, {"train.py": "1", "late.py": "5"}).endswith("differs in late.py")
     assert programs.reservations() == ["c ran another program, which differs in late.py"]
+
+
+def test_the_verdict_names_the_updates_that_did_not_complete():
+    programs = Programs()
+    for version, state, contributed in ((2, "reverted", False), (3, "completed", True), (4, "failed", True)):
+        programs.add(Event("a", 0, 0.0, "commit", fields={"version": version, "contributed": contributed}))
+        programs.add(Event("launcher", 0, 0.0, "update", fields={"version": version, "state": state}))
+    assert programs.reservations() == [
+        "the update to version 2 was reverted",
+        "the update to version 4 is unfinished, and that version's gradients are in the result",
+    ]
