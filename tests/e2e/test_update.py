@@ -48,6 +48,7 @@ torch.save(model.state_dict(), os.environ["REPLICA_ID"] + ".pt")
 manager.shutdown()
 """
 COMMAND = [sys.executable, "-m", "torchft_plus"]
+SPARE = ("--launch.spare_hosts=1", "--launch.gpus_per_rank=1", "--launch.env.CUDA_VISIBLE_DEVICES=0,1,2,3")
 
 
 def start(folder: Path, *more: str) -> subprocess.Popen[bytes]:
@@ -73,11 +74,19 @@ def update(folder: Path, old: str, new: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(tmp_path: Path) -> None:
+@pytest.mark.parametrize("spare", [(), SPARE], ids=["standbys", "successors"])
+def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(
+    tmp_path: Path, spare: tuple[str, ...]
+) -> None:
     updated, plain = tmp_path / "updated", tmp_path / "plain"
     updated.mkdir()
     plain.mkdir()
-    with start(updated, "--launch.copy_code=true", "--launch.env.PAUSE_S=0.3") as run:
+    keys = (
+        "--launch.copy_code=true",
+        "--launch.env.PAUSE_S=0.3",
+        "--fault_tolerance.on_program_change=refuse",
+    )
+    with start(updated, *keys, *spare) as run:
         try:
             while not commits(updated):
                 assert run.poll() is None
@@ -100,6 +109,10 @@ def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(tm
     counted = [one for one in commits(updated) if one["contributed"]]
     assert {one["version"] for one in counted} == {1, 5} and all(one["micro_batches"] == 6 for one in counted)
     assert [one["version"] for one in counted if one["step"] == last] == [5, 5, 5]
+    reservations = json.loads((updated / "run/summary.json").read_text())["reservations"]
+    assert [one for one in reservations if "version" in one or "program" in one] == [
+        f"the update to version {number} was reverted" for number in (2, 3, 4)
+    ]
     (plain / "last").write_text(str(last))
     with start(plain) as run:
         assert run.wait() == 0

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from scripted import Scripted
 
+from lighthouse.common.messages import Process
 from torchft_plus.manager.core.rank_core import RankCore
 from torchft_plus.manager.core.succession import Succession
 from torchft_plus.manager.core.topology import TreeShape
@@ -47,6 +48,23 @@ def test_every_step_has_all_groups(mode: str) -> None:
     commits = {(one.fields["contributors"], one.fields["skipped"]) for one in run.events("commit")}
     assert commits == {(run.world.settings.groups, False)}
     assert not run.events("top_up") and not run.events("refused")
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@pytest.mark.parametrize("groups", [1, 3])
+@pytest.mark.parametrize("mode", ["constant", "constant without top-ups", "wait"])
+def test_a_canary_takes_over_only_after_its_audit(mode: str, groups: int, is_changed: bool) -> None:
+    batch = pb.BatchPolicy(shards=groups, wait=True) if mode == "wait" else MODES[mode]["batch"]
+    run = migrating(**MODES[mode] | {"batch": batch}, groups=groups, canaries=True)
+    run.cluster.steps.canaries[Process("replica_0", f"{groups + 1:03d}")] = is_changed
+    play(run)
+    hits = run.world.hits
+    assert bool(hits["an audit ends a canary"]) == is_changed
+    assert (
+        bool(hits["a canary's gradient counts"]) == bool(hits["a successor takes over"]) == (not is_changed)
+    )
+    commits = {(one.fields["contributors"], one.fields["skipped"]) for one in run.events("commit")}
+    assert commits == {(groups, False)} and not run.events("refused")
 
 
 def test_the_predecessor_stays_if_its_successor_dies() -> None:

@@ -106,7 +106,7 @@ class Incarnations:
     ) -> None:
         self.current: dict[str, Incarnation] = {}
         self.standbys: dict[str, Incarnation] = {}
-        self.version_for: Callable[[str, bool], tuple[int, bool]] = lambda replica_id, is_standby: (0, False)
+        self.version_for: Callable[[str, bool], tuple[int, bool]] = lambda replica_id, overlaps: (0, False)
         """Returns the version of a new incarnation, and whether it is a canary."""
         self.successors: dict[str, Incarnation] = {}
         self.predecessors: dict[str, Incarnation] = {}
@@ -135,6 +135,7 @@ class Incarnations:
                 "seen_exits": sorted(one.seen_exits),
                 "announced": "spawn" in one.handled,
                 "successor": (following := self.successors.get(name)) and [following.id, following.hosts],
+                "successor_version": following.version if following else 0,
             }
             for name, one in self.current.items()
         }
@@ -149,6 +150,7 @@ class Incarnations:
             self.current[name] = self._all[one.id] = one
             if following := fields.get("successor"):
                 successor = Incarnation(name, following[0], tuple(following[1]), "successor")
+                successor.version = fields.get("successor_version", 0)
                 self.successors[name] = self._all[successor.id] = successor
 
     # --- orders ---------------------------------------------------------------------------------------------
@@ -233,8 +235,8 @@ class Incarnations:
 
     def _start(self, incarnation: Incarnation, predecessor: str = "", dead_rank: int = 0) -> None:
         self._all[incarnation.id] = incarnation
-        is_standby = incarnation.origin == "standby"
-        incarnation.version, is_canary = self.version_for(incarnation.replica_id, is_standby)
+        overlaps = incarnation.origin in ("standby", "successor")
+        incarnation.version, is_canary = self.version_for(incarnation.replica_id, overlaps)
         if incarnation.predecessor is not None:  # Its surviving ranks keep their code.
             incarnation.version = incarnation.predecessor.version
         incarnation.start = pb.StartIncarnation(

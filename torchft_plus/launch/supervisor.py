@@ -78,6 +78,7 @@ from torchft_plus.launch.policy.interface import (
     StartStandby,
     StartSuccessor,
     StopRequested,
+    SuccessorExited,
     Terminate,
     Unwound,
 )
@@ -600,7 +601,10 @@ class Supervisor:
 
     def _watch_incarnations(self, now_s: float) -> None:
         for change in self._successors.poll(now_s):
-            self._decide(change, now_s)
+            if isinstance(change, SuccessorExited):
+                self._lose_successor(change, now_s)
+            else:
+                self._decide(change, now_s)
         # Check the standbys first, so that a dead one is not promoted.
         for standby in list(self._incarnations.standbys.values()):
             if standby is self._incarnations.standbys.get(standby.replica_id):  # A revert drops several.
@@ -679,6 +683,12 @@ class Supervisor:
         has_left = replica.done is False or (incarnation.had_successor and replica.done is None)
         return not (incarnation.made_to_leave or incarnation.stop_requested or has_left)
 
+    def _lose_successor(self, exited: SuccessorExited, now_s: float) -> None:
+        successor = self._incarnations.successors[exited.replica_id]
+        self._decide(exited, now_s)
+        if self._updater is not None:
+            self._updater.replacement_failed(successor, exited.reason)
+
     def _watch_standby(self, standby: Incarnation, now_s: float) -> None:
         fields = {"replica_id": standby.replica_id, "pids": standby.pids}
         if (exits := standby.take_exits()) or standby.lost:
@@ -691,7 +701,7 @@ class Supervisor:
             self._incarnations.kill_standby(standby.replica_id)
             self._decide(StandbyExited(standby.replica_id), now_s)
             if self._updater is not None:
-                self._updater.standby_failed(standby, why)
+                self._updater.replacement_failed(standby, why)
         elif standby.is_ready and standby.once("ready"):
             self._log.emit("standby", **fields, state="ready")
 

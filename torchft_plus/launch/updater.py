@@ -16,7 +16,7 @@ from torchft_plus.launch import versions
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ACTIVE, Phase
-from torchft_plus.launch.policy.interface import PolicyEvent, Prepare, RankExited
+from torchft_plus.launch.policy.interface import PolicyEvent, Prepare, RankExited, SuccessorExited
 from torchft_plus.launch.policy.rollout import Action, GroupState, Report, Rollout
 
 logger = logging.getLogger(__name__)
@@ -82,30 +82,31 @@ class Updater:
         self._fail(f"{event.replica_id} failed on version {incarnation.version}: {cause}")
         return replace(event, status=exit_status.TRY_AGAIN, finished=False, injected=True)
 
-    def standby_failed(self, standby: Incarnation, cause: str) -> None:
-        """Revert if the standby ran the new version."""
-        if standby.version == self._rollout.target:
-            self._fail(f"{standby.replica_id} did not start on version {standby.version}: {cause}")
+    def replacement_failed(self, one: Incarnation, cause: str) -> None:
+        """Revert if a standby or successor that has ended ran the new version."""
+        if one.version == self._rollout.target:
+            self._fail(f"{one.replica_id} failed on version {one.version}: {cause}")
 
     def tick(self, now_s: float) -> None:
         """Take a request, and advance the update."""
-        rollout = self._rollout
+        rollout, now_ms = self._rollout, int(1000 * now_s)
         if now_s >= self._look_s:
             self._look_s = now_s + _LOOK_S
-            self._take_request()
+            self._take_request(now_ms)
         if rollout.stage and self._policy.is_ending:
             self._apply(rollout.abandon("the run is ending"))
         elif rollout.stage:
-            self._apply(rollout.advance(self._groups(), self._least_groups(), time.time()))
+            self._apply(rollout.advance(self._groups(now_ms), self._least_groups(), time.time()))
 
     def _least_groups(self) -> int:
         return max(1, self._least, self._history.min_replica_size, self._history.needed_groups)
 
-    def _groups(self) -> dict[str, GroupState]:
+    def _groups(self, now_ms: int) -> dict[str, GroupState]:
         progress, found = self._history.progress, dict[str, GroupState]()
         out_of_sync = progress.out_of_sync
         for name, group in self._policy.groups.items():
             one, standby = self._incarnations.current.get(name), self._incarnations.standbys.get(name)
+            successor = self._incarnations.successors.get(name)
             if group.is_live and one is not None and name in progress.replicas:
                 found[name] = GroupState(
                     one.version if group.phase in ACTIVE else 0,
@@ -114,17 +115,20 @@ class Updater:
                     standby.version if standby else 0,
                     standby is not None and standby.is_ready,
                     group.phase is Phase.RUNNING and not one.proven,
+                    successor.version if successor else 0,
+                    self._policy.may_renew(name, now_ms),
+                    bool(group.vacated),
                 )
         return found
 
-    def _take_request(self) -> None:
+    def _take_request(self, now_ms: int) -> None:
         if (request := versions.read(self._folder / versions.REQUEST)) is None:
             return
         try:
             (self._folder / versions.REQUEST).unlink()
         except OSError:  # The command has withdrawn it.
             return
-        if refusal := self._refusal():
+        if refusal := self._refusal(now_ms):
             self._answer(request["version"], "refused", [f"nothing was changed, because {refusal}"])
             return
         self._lines = []
@@ -132,7 +136,7 @@ class Updater:
             self._rollout.begin(request["version"], request["audits"], request["timeout_s"], time.time())
         )
 
-    def _refusal(self) -> str:
+    def _refusal(self, now_ms: int) -> str:
         least, count = self._least_groups(), sum(group.is_live for group in self._policy.groups.values())
         if self._policy.is_ending:
             return "the run is ending"
@@ -140,8 +144,8 @@ class Updater:
             return f"the update to version {self._rollout.target} is in progress"
         if not self._history.progress.step:
             return "the run has not committed a step yet: try again when it has"
-        if count <= least:
-            return f"the run has {count} and needs {least} of its groups while one is replaced: add a group first"
+        if count <= least and not any(self._policy.may_renew(name, now_ms) for name in self._policy.groups):
+            return f"the run has {count} and needs {least} of its groups while one is replaced: add a group or a spare host"
         return ""
 
     def _fail(self, reason: str) -> None:
@@ -166,10 +170,13 @@ class Updater:
                 self._decide(action)
 
     def _drop_outdated(self) -> None:
-        """Kill the standbys of another version than a restart would run, so that they are never promoted."""
+        """Kill the standbys of another version than a restart would run, and the successors of a reverted one."""
         for name, standby in list(self._incarnations.standbys.items()):
             if standby.version != self._rollout.version_for(name, False)[0]:
                 self._decide(Prepare(name, starts=False))
+        for name, successor in list(self._incarnations.successors.items()):
+            if self._rollout.stage == "reverting" and successor.version != self._rollout.stable:
+                self._decide(SuccessorExited(name, "its version is being reverted"))
 
     def _answer(self, number: int, state: str, lines: list[str]) -> None:
         with contextlib.suppress(OSError):

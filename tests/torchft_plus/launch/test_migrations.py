@@ -25,6 +25,7 @@ from torchft_plus.launch.policy.interface import (
     PredecessorGone,
     Progressed,
     PromoteSuccessor,
+    Renew,
     Start,
     StartSuccessor,
     SuccessorExited,
@@ -56,6 +57,20 @@ def test_a_drained_host_is_given_up_only_after_its_group_has_exited() -> None:
     moved = {"replica_id": A, "left": "host_a", "host": "spare", "reason": "is drained"}
     assert policy.at(4, PredecessorGone(A)) == [Emit("moved", moved)]
     assert is_refused(policy.at(5, DrainWanted("2", B))) and policy.deadline_ms() is None
+
+
+def test_an_update_passes_one_spare_from_group_to_group() -> None:
+    policy = policy_with("spare")
+    assert orders(policy.at(1, Renew(A), Renew(B))) == [StartSuccessor(A, ("spare",))]
+    assert orders(policy.at(2, TookOver(A), Renew(B))) == [PromoteSuccessor(A)]
+    assert orders(policy.at(3, PredecessorGone(A), Renew(B))) == [StartSuccessor(B, ("host_a",))]
+
+
+def test_a_group_whose_update_has_failed_trains_on_and_gets_a_successor_for_a_notice() -> None:
+    policy = policy_with("spare")
+    policy.at(1, Renew(A))
+    assert orders(policy.at(2, SuccessorExited(A, "SyntaxError"))) == [KillSuccessor(A)]
+    assert orders(policy.at(3, Notice("host_a", 100_000))) == [StartSuccessor(A, ("spare",))]
 
 
 def test_a_drain_without_a_successor_is_left_to_the_lighthouse() -> None:

@@ -12,7 +12,7 @@ from torchft_plus.commands.updating import refused_keys
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.launch import versions
-from torchft_plus.launch.policy.interface import Prepare
+from torchft_plus.launch.policy.interface import Prepare, Renew
 from torchft_plus.launch.policy.rollout import GroupState, Report, Rollout
 
 
@@ -85,6 +85,29 @@ def test_no_group_leaves_while_one_that_must_stay_takes_no_step() -> None:
         run.tick(stuck="a")
         assert run.groups["c"].version == 1
     assert run.states == ["reverting", "reverted"]
+
+
+def test_a_group_gets_one_successor_if_a_spare_is_free_and_then_a_standby() -> None:
+    rollout, free = Rollout(), GroupState(1, may_renew=True)
+    rollout.begin(2, True, 20, 0)
+
+    def advance(state: GroupState) -> list:
+        return rollout.advance({"a": state}, 1, 1)
+
+    assert advance(free) + advance(free) == [Renew("a")] and rollout.version_for("a", True) == (2, True)
+    assert advance(GroupState(1, successor=2)) == []
+    assert advance(free) == [Prepare("a")]
+
+
+def test_the_next_group_waits_for_the_hosts_that_the_last_one_is_leaving() -> None:
+    rollout = Rollout(target=2, stage="rolling", until_s=20, moving="a")
+    assert rollout.advance({"a": GroupState(1), "b": GroupState(2, is_vacating=True)}, 1, 1) == []
+    assert rollout.advance({"a": GroupState(1, may_renew=True), "b": GroupState(2)}, 1, 2) == [Renew("a")]
+
+
+def test_an_update_is_not_complete_while_a_successor_on_the_old_version_is_starting() -> None:
+    rollout = Rollout(target=2, stage="rolling", until_s=20)
+    assert not any(rollout.advance({"a": GroupState(2, successor=1)}, 1, now) for now in range(3))
 
 
 def run_with(*arguments: str) -> RunFile:

@@ -54,6 +54,7 @@ from torchft_plus.launch.policy.interface import (
     Progressed,
     Promote,
     RankExited,
+    Renew,
     ReplaceRank,
     Retire,
     Say,
@@ -187,6 +188,8 @@ class RestartPolicy:
                 self._slow(self.groups[event.replica_id], event)
             case Prepare(replica_id, starts):
                 self._prepare(self.groups[replica_id], starts)
+            case Renew(replica_id):
+                self._migrations.renew(self.groups[replica_id], now_ms)
             case Retire(replica_id):
                 self._ask_to_leave(self.groups[replica_id], keeps_standby=True)
             case StopRequested(reason):
@@ -214,6 +217,10 @@ class RestartPolicy:
         return not self._ending and all(
             group.phase in ENDED or group.trains for group in self.groups.values()
         )
+
+    def may_renew(self, replica_id: str, now_ms: int) -> bool:
+        """Return whether ``Renew`` would start a successor now."""
+        return self._migrations.may_start(self.groups[replica_id], now_ms)
 
     @property
     def wanted(self) -> list[str]:

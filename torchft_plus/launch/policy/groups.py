@@ -42,6 +42,7 @@ class SupervisedIncarnation:
     took_over: bool = False
     """Whether it has replaced its predecessor in a running quorum."""
     had_successor: bool = False
+    """Whether it has had its one successor for a drain or a notice. That of an update does not count."""
     drain_wanted: bool = False
     """Whether its successor is due to an operator's drain."""
     saves: bool = False

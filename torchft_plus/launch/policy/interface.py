@@ -182,6 +182,13 @@ class Prepare:
 
 
 @dataclass(frozen=True, slots=True)
+class Renew:
+    """Replace a group's incarnation with a successor, if it can get one. The hosts that it leaves become spares."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class Retire:
     """Make a group's incarnation leave after its step, so that its standby takes over."""
 
@@ -229,6 +236,7 @@ class PredecessorGone:
 
 PolicyEvent = (
     Prepare
+    | Renew
     | Retire
     | DrainWanted
     | Notice

@@ -1,4 +1,4 @@
-"""Moves groups off drained hosts and hosts with a preemption notice, with a successor if spares are free. Pure.
+"""Moves groups to spare hosts with a successor: after a drain or a preemption notice, and for an update. Pure.
 
 The groups arrange the handover themselves (rule M26). This module decides when a successor starts, and what happens if
 it fails or a deadline comes first.
@@ -57,16 +57,28 @@ class Migrations:
             host.notice_ms is not None for host in hosts
         )
 
+    def may_start(self, group: SupervisedGroup, now_ms: int) -> bool:
+        """Return whether the group can get a successor now."""
+        one = group.incarnation
+        is_leaving = one.drained or one.removed or one.saves or one.finishing or one.ended_ranks
+        is_free = group.trains and not (is_leaving or group.successor_hosts or group.vacated)
+        return bool(self._timeout_ms) and is_free and self._placement.has_room(now_ms)
+
     def drain(self, order: DrainWanted, now_ms: int) -> None:
         """Start a successor if that is possible. After a refusal, the Lighthouse drains the group at once."""
         group, text = self._placement.groups.get(order.replica_id), ""
         if group is not None and group.successor_hosts:
             group.incarnation.drain_wanted, text = True, "its successor has already been started"
-        elif group is not None and order.in_sync and self._may_start(group, now_ms):
-            group.incarnation.drain_wanted = True
+        elif group is not None and order.in_sync and self.may_start(group, now_ms):
+            group.incarnation.drain_wanted = group.incarnation.had_successor = True
             self._start(group, now_ms)
             text = f"it will leave once its successor on {_names(group.successor_hosts)} has caught up"
         self._do(Emit("answer", {"id": order.id, "refused": not text, "text": text, "order": "drain"}))
+
+    def renew(self, group: SupervisedGroup, now_ms: int) -> None:
+        """Start a successor for an update, if that is possible. If it fails, the group trains on."""
+        if self.may_start(group, now_ms):
+            self._start(group, now_ms)
 
     def notice(self, event: Notice, now_ms: int) -> SupervisedGroup | None:
         """Record a notice, unless the host already has an earlier deadline. Return the group that must leave the host."""
@@ -119,7 +131,8 @@ class Migrations:
         noticed = [one for one in groups if one.phase is Phase.RUNNING and one.has_notice and not is_ending]
         noticed = [one for one in noticed if not one.incarnation.finishing]
         for group in noticed:
-            if not group.incarnation.had_successor and self._may_start(group, now_ms):
+            if not group.incarnation.had_successor and self.may_start(group, now_ms):
+                group.incarnation.had_successor = True
                 self._start(group, now_ms)
         times = [*self._save_if_none_stays(noticed, now_ms), *map(self._leave_ms, noticed)]
         times += [*(one.successor_until_ms for one in groups), *(host.spared_ms for host in hosts)]
@@ -174,15 +187,9 @@ class Migrations:
             if host.notice_ms is not None
         )
 
-    def _may_start(self, group: SupervisedGroup, now_ms: int) -> bool:
-        one = group.incarnation
-        is_leaving = one.drained or one.removed or one.saves or one.finishing or one.ended_ranks
-        is_free = group.trains and not (is_leaving or group.successor_hosts or group.vacated)
-        return bool(self._timeout_ms) and is_free and self._placement.has_room(now_ms)
-
     def _start(self, group: SupervisedGroup, now_ms: int) -> None:
         group.successor_hosts, group.successor_until_ms = self._placement.reserve(), now_ms + self._timeout_ms
-        group.incarnation.had_successor = self.is_active = True
+        self.is_active = True
         self._do(StartSuccessor(group.replica_id, tuple(host.name for host in group.successor_hosts)))
         self._log(group, "started", f"gets a successor on {_names(group.successor_hosts)}")
 

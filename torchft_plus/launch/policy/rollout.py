@@ -1,7 +1,8 @@
 """Decides how an update moves the groups to a new version, and back if that fails (docs/updates.md). Pure.
 
-A group's next incarnation is first built as a standby. Only then does the old one leave. Decisions follow from the groups'
-present state, so a launcher that adopts the run continues from the fields of ``Rollout`` alone.
+A group's next incarnation is a successor if spares are free, and otherwise a standby. The old one leaves only when that is
+ready. Decisions follow from the groups' present state, so a launcher that adopts the run continues from the fields of
+``Rollout`` alone.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from torchft_plus.launch.policy.interface import Prepare, Retire
+from torchft_plus.launch.policy.interface import Prepare, Renew, Retire
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,12 @@ class GroupState:
     standby_is_ready: bool = False
     is_on_trial: bool = False
     """Whether it runs, is not leaving, and has not passed its checks yet."""
+    successor: int = 0
+    """The version of its successor, or 0."""
+    may_renew: bool = False
+    """Whether it can get a successor now."""
+    is_vacating: bool = False
+    """Whether its predecessor still occupies hosts that are about to become spares."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +43,7 @@ class Report:
     text: str
 
 
-Action = Prepare | Retire | Report
+Action = Prepare | Renew | Retire | Report
 
 
 @dataclass(slots=True)
@@ -55,6 +62,8 @@ class Rollout:
     """The group that is being replaced."""
     ready_step: int | None = None
     """The run's step when that group's standby was ready."""
+    renewed: bool = False
+    """Whether that group has been given a successor. It gets only one, and then a standby."""
     reason: str = ""
 
     def begin(self, target: int, audits: bool, timeout_s: float, now_s: float) -> list[Action]:
@@ -63,9 +72,12 @@ class Rollout:
         self._enter("canary", now_s)
         return [Report("started", f"Updating from version {self.stable} to version {target}.")]
 
-    def version_for(self, replica_id: str, is_standby: bool) -> tuple[int, bool]:
-        """Return the version of a group's new incarnation, and whether it must pass an audit."""
-        if self.stage == "canary" and is_standby and replica_id == self.moving:
+    def version_for(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
+        """Return the version of a group's new incarnation, and whether it must pass an audit.
+
+        ``overlaps`` means that it is a standby or a successor. Only these can be the canary.
+        """
+        if self.stage == "canary" and overlaps and replica_id == self.moving:
             return self.target, self.audits
         return (self.target if self.stage == "rolling" else self.stable), False
 
@@ -88,11 +100,11 @@ class Rollout:
         if not self.stage:
             return []
         wanted, moving = self.stable if self.stage == "reverting" else self.target, groups.get(self.moving)
-        if moving is not None and moving.version == wanted and moving.trains:
+        left = [name for name, one in groups.items() if {one.version, one.successor} - {0, wanted}]
+        if moving is not None and moving.trains and self.moving not in left:
             name, was_canary = self.moving, self.stage == "canary"
             self._enter("rolling" if was_canary else self.stage, now_s)
             return [Report("passed" if was_canary else "replaced", f"{name} trains on version {wanted}.")]
-        left = [name for name, one in groups.items() if one.version not in (0, wanted)]
         if self.stage == "reverting" and (untried := [name for name in left if groups[name].is_on_trial]):
             return [Retire(name) for name in untried]
         if not left and moving is None and self.stage != "canary":
@@ -103,7 +115,12 @@ class Rollout:
         if moving is None:
             self.moving = next((name for name in reversed(left) if groups[name].trains), "")
             return []
-        if moving.version == wanted or not moving.trains:
+        if moving.successor or not moving.trains:
+            return []
+        if not self.renewed and moving.may_renew:
+            self.renewed = True
+            return [Renew(self.moving)]
+        if not self.renewed and any(one.is_vacating for one in groups.values()):
             return []
         if moving.standby != wanted:
             self.ready_step = None
@@ -133,3 +150,4 @@ class Rollout:
 
     def _enter(self, stage: str, now_s: float) -> None:
         self.stage, self.moving, self.ready_step, self.until_s = stage, "", None, now_s + self.timeout_s
+        self.renewed = False
