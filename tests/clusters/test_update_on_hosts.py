@@ -13,19 +13,23 @@ from torchft_plus.launch.host.ports import PortPicker
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
 
 
-def test_the_next_launcher_completes_an_update(make_run: Callable[..., ClusterRun]) -> None:
+@pytest.mark.parametrize("spares", [0, 1])
+def test_the_next_launcher_completes_an_update(make_run: Callable[..., ClusterRun], spares: int) -> None:
     address = f"127.0.0.1:{PortPicker().pick()}"
-    run = make_run(3, f'backend = "agents"\nadopt = true\ncopy_code = true\nbind = "{address}"')
+    run = make_run(
+        3, f'backend = "agents"\nadopt = true\ncopy_code = true\nbind = "{address}"\nspare_hosts = {spares}'
+    )
     run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
     run.launch()
     run.until((run.folder / "versions/state.json").exists, "the copy")
-    for host in ("host-0-0", "host-1-0", "host-2-0"):
+    for host in ("host-0-0", "host-1-0", "host-2-0", "host-3-0")[: 3 + spares]:
         run.start(
             host, [*PROGRAM, "agent", "run.toml", "--launcher", address, "--folder", "run", "--host", host]
         )
     run.await_all()
     update = run.start("update", [*PROGRAM, "update", "run"])
     run.until(lambda: run.events("launcher", "update", state="passed"), "the canary")
+    run.until(lambda: len(run.events("launcher", "migration", state="started")) >= 2 * spares, "a successor")
     kill([run.launcher.pid, *run.life("replica_0")["pids"]])
     run.launch()
     run.until(lambda: update.poll() is not None, "the end of the update")

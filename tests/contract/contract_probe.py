@@ -13,6 +13,7 @@ import os
 import re
 import resource
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -70,6 +71,14 @@ class Actions:
     def kill_job(self):
         os.kill(os.getppid(), signal.SIGKILL)  # The launcher, with which all ranks die.
         os.kill(os.getpid(), signal.SIGKILL)
+
+    def drain(self):
+        words = ["drain", os.environ["REPLICA_ID"], "--yes", "--address", str(self._probe.folder / "run")]
+        subprocess.run([sys.executable, "-m", "torchft_plus", *words], check=True, timeout=60)
+
+    def notice(self):
+        """Needs a ``launch.notice_command`` that prints this file."""
+        (self._probe.folder / f"notice.host_{self._probe.group}").write_text("500")
 
     def full_disk(self):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -164,11 +173,16 @@ class Probe:
         self._outcome, writer = outcome, self.manager.participating_rank() == 0
         self.note("step", step=step, contributed=outcome.contributed, writer=writer)
         self.point("step")
-        if outcome.contributors == self.groups:
+        if outcome.contributors == self.groups and not self._awaits_a_move():
             self._pause_s = 0.05
         elif outcome.contributed and step < STEPS:  # Slow down more and more until the missing group is back.
             self._pause_s = min(5.0, self._pause_s * 1.6)
             time.sleep(self._pause_s)
+
+    def _awaits_a_move(self):
+        """Return whether fewer groups than ``options["moves"]`` have moved to other hosts."""
+        moves = self.options.get("moves", 0)
+        return moves and len(launcher_events(self.folder, "moved")) < moves
 
     def hand_over(self, name, is_main, barrier):
         """If the test asks for it, let the main process write a file slowly, which all read after ``barrier()``."""
@@ -280,6 +294,10 @@ def _create(path):
 def read_rows(folder, kind):
     file = folder / f"{kind}.jsonl"
     return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+
+def launcher_events(folder, kind):
+    return [one for one in read_rows(folder / "run/events", "launcher") if one["kind"] == kind]
 
 
 def damage(checkpoint):

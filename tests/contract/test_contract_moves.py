@@ -1,0 +1,40 @@
+"""With spare hosts, a drain and a preemption notice leave no step short of a group."""
+
+import pytest
+from contract_probe import Fault, launcher_events, read_rows
+from contract_recipe import STEPS
+
+KEYS = """
+launch.gpus_per_rank = 1
+launch.env.CUDA_VISIBLE_DEVICES = "0,1,2,3,4,5,6,7"
+launch.spare_hosts = 2
+launch.notice_command = ["sh", "-c", "cat notice.$TORCHFT_PLUS_HOST"]
+launch.notice_every_s = 0.5
+"""
+DRAIN, NOTICE = Fault("drain", "step", 2, group=0), Fault("notice", "step", 2, group=1)
+
+
+def check_moves(job, *faults):
+    run = job.launch(*faults, keys=KEYS, moves=len(faults))
+    assert run.status == 0 and not run.summary["failures"] and "not written" not in run.verdict, run
+    job.assert_right_output()
+    assert (run.folder / "exported").exists(), run
+    moved = {one["replica_id"] for one in launcher_events(run.folder, "moved")}
+    assert moved == {f"replica_{one.group}" for one in faults}, run
+    for name in moved:
+        events = read_rows(run.folder / "run/events", f"{name}.0")
+        commits = [one for one in events if one["kind"] == "commit"]
+        assert {one["contributors"] for one in commits} == {2} and commits[-1]["step"] == STEPS, run
+        kinds = [one["kind"] for one in events]
+        assert kinds.count("start") == 2 and "program" in kinds[kinds.index("start", kinds.index("commit")) :]
+
+
+@pytest.mark.front_ends("plain", ranks=(1,))
+def test_a_successor_takes_over_from_a_drained_writer(job):
+    check_moves(job, DRAIN)
+
+
+@pytest.mark.feature("A successor takes over after a drain or a notice")
+@pytest.mark.long
+def test_successors_take_over_from_a_drained_group_and_from_one_with_a_notice(job):
+    check_moves(job, DRAIN, NOTICE)
