@@ -14,6 +14,7 @@ import threading
 
 from lighthouse.common import exit_status
 from torchft_plus.process import last_words
+from torchft_plus.process.pidfd import open_pidfd
 
 
 @functools.cache
@@ -36,7 +37,7 @@ def claim_rank() -> socket.socket:
         )
     if rank != os.getpid():
         with contextlib.suppress(OSError):
-            threading.Thread(target=_end_with, args=(os.pidfd_open(rank),), name="rank", daemon=True).start()
+            threading.Thread(target=_end_with, args=(open_pidfd(rank),), name="rank", daemon=True).start()
     return claim
 
 

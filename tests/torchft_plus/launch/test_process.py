@@ -83,3 +83,14 @@ def test_ports_are_below_the_ephemeral_range_and_never_the_same() -> None:
     ports = [picker.pick() for _ in range(50)]
     assert len(set(ports)) == 50
     assert max(ports) < ephemeral_start()
+
+
+def test_a_python_without_pidfd_functions_follows_its_child(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("pidfd_open", "P_PIDFD"):
+        monkeypatch.delattr(os, name, raising=False)
+    child = ChildProcess(["sh", "-c", "exit 3"], os.environ, tmp_path / "log")
+    assert not os.get_inheritable(child.pidfd)
+    wait_gone(child)
+    assert child.reap() and child.exit_status() == 3

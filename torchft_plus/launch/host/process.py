@@ -17,6 +17,7 @@ from pathlib import Path
 
 from lighthouse.common.log_file import limit_of
 from torchft_plus.launch.host.output import Output
+from torchft_plus.process.pidfd import open_pidfd
 
 PF_EXITING = 0x4
 _FLAGS, _EXIT_CODE = 6, 49  # positions after the command name in /proc/PID/stat (proc(5): fields 9 and 52)
@@ -93,7 +94,7 @@ class ChildProcess:
         self._status: int | None = None
         self._reaped = False
         self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
-        self.pidfd = os.pidfd_open(pid)
+        self.pidfd = open_pidfd(pid)
 
     @property
     def forked(self) -> bool:
@@ -115,7 +116,7 @@ class ChildProcess:
         """Return whether the process is gone. The rest of its session is killed before its id can be reused."""
         if self._reaped:
             return True
-        if os.waitid(os.P_PIDFD, self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+        if os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return False
         self.signal(signal.SIGKILL)
         self._status = (

@@ -30,6 +30,7 @@ from typing import Any
 from torchft_plus.device.environment import driver_is_initialised
 from torchft_plus.launch.host import prctl
 from torchft_plus.process import heap, loaded_program
+from torchft_plus.process.pidfd import open_pidfd
 
 READY = b"ready"
 ORDER_BYTES = 1 << 17
@@ -124,7 +125,7 @@ def _serve(channel: socket.socket, launcher_pid: int) -> None:
 
 def _fork_orphan() -> None:
     """Fork and exit. Returns in the child, once it has been adopted."""
-    parent = os.pidfd_open(os.getpid())
+    parent = open_pidfd(os.getpid())
     if os.fork():
         os._exit(0)
     select.select([parent], [], [], _ORPHANED_S)
