@@ -22,6 +22,7 @@ from torchft_plus.launch.fleet import Arrival, Runs, Updates
 from torchft_plus.launch.host.main import HEARTBEAT_S, REPLACED
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.process import succession
 
 ADDRESS_FILE = "launcher.address"
 _OWNER_FILE = "launcher.id"
@@ -288,7 +289,7 @@ class RemoteFleet:
                 event is not None
                 and is_name(line.log)
                 and line.log not in OWN_LOGS
-                and counts(event.replica_id)
+                and (counts(event.replica_id) or event.kind in succession.OUTLASTING)
             ):
                 events.append(event := replace(event, time=event.time + agent.clock.offset_s))
                 if line.log not in self._copies:

@@ -14,6 +14,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.launch import versions
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ACTIVE, Phase
 from torchft_plus.launch.policy.interface import PolicyEvent, Prepare, RankExited, SuccessorExited
@@ -108,9 +109,14 @@ class Updater:
             one, standby = self._incarnations.current.get(name), self._incarnations.standbys.get(name)
             successor = self._incarnations.successors.get(name)
             if group.is_live and one is not None and name in progress.replicas:
+                # After an adoption, a standby that is ordered before the agents have reconnected would count as lost.
+                is_reachable = all(host.state is HostState.UP for host in group.hosts)
                 found[name] = GroupState(
                     one.version if group.phase in ACTIVE else 0,
-                    group.trains and one.proven and not (group.incarnation.drained or name in out_of_sync),
+                    is_reachable
+                    and group.trains
+                    and one.proven
+                    and not (group.incarnation.drained or name in out_of_sync),
                     progress.replicas[name].furthest_step,
                     standby.version if standby else 0,
                     standby is not None and standby.is_ready,

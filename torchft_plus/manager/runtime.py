@@ -258,7 +258,7 @@ class Runtime:
     def _hand_over(self, has_taken_over: bool) -> None:
         """Only one incarnation of a group writes to its event log at a time."""
         if not has_taken_over:
-            succession.log_aside(self.events, f"{self.settings.replica_id}.{self.settings.group_rank}")
+            succession.hand_over(self.events, f"{self.settings.replica_id}.{self.settings.group_rank}")
         elif succession.overlaps():
             succession.take_over()
             self.events.close()

@@ -5,6 +5,7 @@ A successor logs into a subfolder until it has taken over, and its predecessor d
 
 from __future__ import annotations
 
+import json
 import os
 
 from lighthouse.common.events import EventLog
@@ -12,6 +13,8 @@ from lighthouse.common.events import EventLog
 VARIABLE = "TORCHFT_PLUS_PREDECESSOR"
 """The launcher sets it to the incarnation that this one will replace."""
 FOLDER = "handover"
+OUTLASTING = ("saved", "not_saved")
+"""The events that count although their incarnation has been replaced. A writer saves its last step after the handover."""
 
 _overlaps: list[bool] = []
 
@@ -26,6 +29,18 @@ def log_aside(events: EventLog, name: str) -> None:
     _overlaps[:] = [True]
     events.close()
     events.open_from_environment(f"{FOLDER}/{name}")
+
+
+def hand_over(events: EventLog, name: str) -> None:
+    """Leave the group's log to the successor, except for the ``OUTLASTING`` events."""
+    log_aside(events, name)
+    of_group = EventLog.from_environment(name, name)
+
+    def copy(line: bytes) -> None:
+        if (event := json.loads(line))["kind"] in OUTLASTING:
+            of_group.emit(**event)
+
+    events.share = copy
 
 
 def take_over() -> None:
