@@ -55,6 +55,14 @@ class EventLog:
         if folder := os.environ.get(ENVIRONMENT_VARIABLE):
             self._file = LogFile(Path(folder) / f"{name}.jsonl", limit_of(os.environ))
 
+    def divert(self, name: str, share: Callable[[bytes], None] | None = None) -> None:
+        """Continue in the file for another name and with another ``share``. No event of another thread is lost."""
+        with self._lock:
+            if self._file is not None:
+                self._file.close()
+            self.open_from_environment(name)
+            self.share = share
+
     def emit(self, kind: str, **fields: Any) -> None:
         """Write one event. ``fields`` are plain JSON values."""
         if self._file is None and self.share is None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 
 from lighthouse.common.events import EventLog
 
@@ -24,23 +25,21 @@ def overlaps() -> bool:
     return _overlaps[0] if _overlaps else bool(os.environ.get(VARIABLE))
 
 
-def log_aside(events: EventLog, name: str) -> None:
+def log_aside(events: EventLog, name: str, share: Callable[[bytes], None] | None = None) -> None:
     """Write ``events`` to a file that the launcher and the Lighthouse do not read."""
     _overlaps[:] = [True]
-    events.close()
-    events.open_from_environment(f"{FOLDER}/{name}")
+    events.divert(f"{FOLDER}/{name}", share)
 
 
 def hand_over(events: EventLog, name: str) -> None:
     """Leave the group's log to the successor, except for the ``OUTLASTING`` events."""
-    log_aside(events, name)
     of_group = EventLog.from_environment(name, name)
 
     def copy(line: bytes) -> None:
         if (event := json.loads(line))["kind"] in OUTLASTING:
             of_group.emit(**event)
 
-    events.share = copy
+    log_aside(events, name, copy)
 
 
 def take_over() -> None:
