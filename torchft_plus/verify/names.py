@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 
 _NOT_OUTPUT = re.compile(
     r"(^|/)(__pycache__|\.triton|\.nv|wandb|structured_logs|\.config|\.cache/(huggingface|torch\w*|matplotlib|fontconfig|pip))/"
-    r"|\.lock$|(^|/)cache-\w+\.arrow$"
+    r"|\.(lock|pyc)$|(^|/)cache-\w+\.arrow$"
 )
 _UNFINISHED = re.compile(r"(^|/)\.[^/]*\.partial(/|$)")
 _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"

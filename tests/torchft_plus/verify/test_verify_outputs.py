@@ -298,5 +298,10 @@ def test_what_is_left_out():
         "time/step",
         "tokens/s",
     ]
-    paths = ["__pycache__/a.pyc", "out/rng_state_0.pth", str(Path.home() / ".cache/nanochat/model.pt")]
-    assert list(map(is_output, paths)) == [False, False, True]
+    paths = [
+        "/prefix/a.cpython-311.pyc",
+        "__pycache__/a.pyc",
+        "out/rng_state_0.pth",
+        str(Path.home() / ".cache/nanochat/model.pt"),
+    ]
+    assert list(map(is_output, paths)) == [False, False, False, True]
