@@ -28,7 +28,7 @@ _seen_modules: set[str] = set()
 def note_modules() -> None:
     """Add the modules that were imported since the last call. Call it before a long wait, in which their files may change."""
     standard = sysconfig.get_path("stdlib") + os.sep
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         # Lazy modules import something when an attribute is read, so this looks only at what is already there.
         try:
             members = cast("dict[str, object]", object.__getattribute__(module, "__dict__"))
