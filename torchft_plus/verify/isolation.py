@@ -63,6 +63,7 @@ def written(layers: Path) -> Iterator[tuple[Path, Path]]:
 
 def remove(layers: Path) -> None:
     """Delete the layers of a process that has ended."""
+    # overlayfs creates a folder without permissions in each of its work directories.
     for work in layers.glob("*/work/work"):
         work.chmod(0o700)
     shutil.rmtree(layers, ignore_errors=True)

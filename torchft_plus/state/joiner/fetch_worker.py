@@ -90,7 +90,8 @@ class FetchWorker:
         plan: The destination of the bytes.
         stripes: The shared work queue.
         connection: An open connection to start with.
-        share: The pieces that the donor keeps. It is told to release the rest. None for all.
+        share: The ranges of pieces to fetch from this donor, which can then free the other pieces.
+            If None, the donor keeps the whole state.
     """
 
     def __init__(
