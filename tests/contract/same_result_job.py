@@ -68,4 +68,8 @@ def shard_on_cpus():
 
 if __name__ == "__main__":
     probe = Probe()
+    if probe.is_stock:
+        # The group must outlive torch's DDP. As its last owner, DDP would hold the GIL while it joins gloo's
+        # threads, and deadlock if one of them still needs the GIL to free the last all-reduce.
+        torch.distributed.destroy_process_group = lambda group=None: None
     importlib.import_module(f"same_result_{probe.options['framework']}").train(probe)

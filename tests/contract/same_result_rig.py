@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,9 @@ def run_python(arguments, folder, deadline_s=300):
     process = Forked(list(map(str, arguments)), os.environ | variables, folder / "console.txt", PRELOAD)
     try:
         return process.wait(deadline_s + 100)
+    except subprocess.TimeoutExpired:
+        output = without_noise(folder / "console.txt")[-1500:]
+        pytest.fail(f"the job did not end. It wrote {sorted(os.listdir(folder))}, and printed:\n{output}")
     finally:
         process.kill()
         process.wait()

@@ -34,4 +34,4 @@ for epoch in range(recipe.epochs):
 result = recipe.result()
 if dist.get_rank() == 0:
     torch.save({"state": result, "losses": losses}, recipe.folder / "result.pt")
-dist.destroy_process_group()
+# The process group is not destroyed, because it must outlive DDP: see same_result_job.py.
