@@ -25,12 +25,13 @@ from torchft_plus.manager.agent.transport import FrameConnection, PeerRefused
 
 pytestmark = pytest.mark.e2e
 
-TODAY = "0.2.0"
+TODAY = "0.3.0"
+COMMITS = {"0.2.0": "a05e62d"}
 TOKEN = Security("a-token-for-both-releases")
 
 
 def sources(release):
-    return ROOT if release == TODAY else checkout(release)
+    return ROOT if release == TODAY else checkout(COMMITS.get(release, release))
 
 
 class MixedCluster(Cluster):
@@ -89,6 +90,7 @@ def cluster(tmp_path):
     [
         ("5e2441e", Security()),
         ("bf1a26e", TOKEN),
+        ("0.2.0", TOKEN),
         pytest.param("bf1a26e", Security(), marks=pytest.mark.long),
     ],
 )
@@ -127,7 +129,7 @@ def test_a_job_is_upgraded_lighthouse_first(cluster, release, security):
     assert [cluster.wait(group) for group in "ab"] == [0, 0]
 
     cluster.train(TODAY, "a", "b")
-    cluster.assert_refused("late", release, TODAY, "0.1.0")
+    cluster.assert_refused("late", release, TODAY, "0.1.0" if release in RELEASES else release)
     end(cluster, ["a", "b"])
 
 

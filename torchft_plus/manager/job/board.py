@@ -100,12 +100,6 @@ class BoardLink:
                 self._one_stream(target_of(choices[attempt % len(choices)]))
             except (grpc.RpcError, OSError, ValueError, wire.DecodeError) as error:
                 logger.debug("the Lighthouse's board is unreachable: %s", error)
-                # A Lighthouse of an earlier release has no board.
-                if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    logger.warning("this Lighthouse is too old for barriers and takeovers: upgrade it")
-                    with self._changed:
-                        self._closed = True
-                        self._changed.notify_all()
             with self._changed:
                 if self._changed.wait_for(lambda: self._closed, _RETRY_S):
                     return
