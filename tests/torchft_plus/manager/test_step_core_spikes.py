@@ -67,6 +67,12 @@ def test_by_default_a_spike_is_applied_and_logged_with_its_position() -> None:
     assert (commit.skip, commit.contributors, commit.history.peak) == (False, 2, 1)
 
 
+def test_a_spike_in_a_step_that_is_skipped_for_another_reason_is_not_logged_as_applied() -> None:
+    did = Driver().step(peer(1) | {"replaced": True}, norm=300, history=WARM)
+    assert did.of["commit"].skip and "spike" not in did.of["log skip"]["reason"]
+    assert did.of["log spike"]["action"] == "skipped"
+
+
 def test_a_group_without_a_history_judges_by_that_of_the_others() -> None:
     assert "log spike" in Driver().step(peer(1) | {"history": WARM}, norm=300)
 

@@ -300,6 +300,8 @@ class Voting:
         elif self._compare_replicas(blocks) in (Action.GO_ON, Action.WARN):
             if norms and norms.action is spikes.Action.SKIPPED:
                 summary = replace(summary, skip=True, spiked=True)
+            elif norms and summary.skip and norms.action is spikes.Action.APPLIED:
+                norms = norms._replace(action=spikes.Action.SKIPPED)
             self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage, norms)
             attempt.phase, attempt.since_ms = Phase.VOTED, now_ms
             attempt.heard.yes |= 1 << member.rank
