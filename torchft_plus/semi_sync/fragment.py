@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import cast
 
@@ -60,14 +61,17 @@ class Fragment:
         Returns:
             Whether all of it is finite, and its norm.
         """
-        found: list[torch.Tensor] = []
+        differences: list[torch.Tensor] = []
         norms: list[tuple[torch.Tensor, float]] = []
         for shared, local in zip(self.shared, self.local, strict=True):
             difference = local_part(shared.detach()) - local_part(local.detach())
-            found += extremes(difference, sample=False)
+            differences.append(difference)
             norms.append(norm_of(difference, sample=False))
             set_gradient(shared, difference)
-        return examine(found, norms)
+        _, norm = examine([], norms)
+        if math.isfinite(norm):  # Then so are all values.
+            return True, norm
+        return examine([bound for tensor in differences for bound in extremes(tensor, sample=False)], norms)
 
     def clear_pseudo_gradient(self) -> None:
         """Free the pseudo-gradient."""
