@@ -117,3 +117,17 @@ def test_the_verdict_names_the_updates_that_did_not_complete():
         "the update to version 2 was reverted",
         "the update to version 4 is unfinished, and that version's gradients are in the result",
     ]
+
+
+def test_modules_may_be_imported_while_the_fingerprint_is_taken(tmp_path):
+    """Any allocation can run the collector, and with it other Python code or threads."""
+    script = """
+import gc, itertools, sys
+from torchft_plus.process.loaded_program import fingerprint
+sys.modules.update({f"early_{number}": sys for number in range(5000)})  # More than the free list of tuples.
+late = itertools.count()
+gc.callbacks.append(lambda *_: sys.modules.setdefault(f"late_{next(late)}", sys))
+assert "package torchft_plus" in fingerprint()
+"""
+    ended = python(tmp_path, "-c", script)
+    assert ended.returncode == 0, ended.stderr
