@@ -5,7 +5,6 @@ By default, a new thread would create a context on device 0, and its work would 
 
 from __future__ import annotations
 
-import functools
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -21,6 +20,8 @@ _T = TypeVar("_T")
 _R = TypeVar("_R")
 _training: list[torch.cuda.Stream] = []
 """The training thread's stream, if this process uses a GPU. Each process is one rank."""
+_side_streams: dict[tuple[torch.device, str], torch.cuda.Stream] = {}
+"""Invariant: an entry is never replaced, so the work of all threads for one purpose is ordered."""
 _callbacks = ThreadPoolExecutor(256, "callbacks")
 """Runs future callbacks. It starts a new thread only when all existing ones are busy."""
 
@@ -79,11 +80,12 @@ def training_stream() -> AbstractContextManager[Any]:
     return torch.cuda.stream(_training[0]) if _training else nullcontext()
 
 
-@functools.cache
 def side_stream(device: torch.device, purpose: str) -> torch.cuda.Stream:
     """Return this process's private stream for ``purpose`` on a GPU. It is not part of torch's stream pool."""
-    with torch.cuda.device(device):
-        return torch.cuda.ExternalStream(runtime().create_stream(), device)
+    if (key := (device, purpose)) not in _side_streams:
+        with torch.cuda.device(device):
+            _side_streams.setdefault(key, torch.cuda.ExternalStream(runtime().create_stream(), device))
+    return _side_streams[key]
 
 
 def record_event(device: torch.device) -> Any:

@@ -890,12 +890,14 @@ class JoinCommand(_message.Message):
     def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class DonorsCommand(_message.Message):
-    __slots__ = ("head", "addresses")
+    __slots__ = ("head", "addresses", "siblings")
     HEAD_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    SIBLINGS_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    siblings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., siblings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BoundaryCommand(_message.Message):
     __slots__ = ("replay", "unverified")

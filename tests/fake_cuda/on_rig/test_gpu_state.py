@@ -18,6 +18,7 @@ from torchft_plus.manager.job.contents import copied_contents
 from torchft_plus.manager.job.files import write_file
 from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state import CatchUp, StateRegistry, StateServer, fetch_state
+from torchft_plus.state.joiner import siblings
 from torchft_plus.state.model.copies import written
 from torchft_plus.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
 from torchft_plus.state.model.manifest import PIECE_BYTES
@@ -246,3 +247,25 @@ def _drop_elsewhere(rank: Rank, ours: bool) -> int:
 
 def test_the_thread_that_drops_a_version_creates_no_cuda_context() -> None:
     assert [run_ranks(_drop_elsewhere, 1, ours) for ours in (True, False)] == [[0b10], [0b11]]
+
+
+def _share_a_download(rank: Rank) -> list[int]:
+    fake = Fake()
+    fake["jitter_us"], siblings.LEAST_BYTES, siblings.MEETING_S = 2_000, 1, 60
+    (donor, model), joiners = _replica(1.0), [_replica(0.0), _replica(0.0)]
+    addresses = [StateServer(registry).address for registry, _ in joiners]
+    donors = [_serve(donor).address for _ in joiners]
+
+    def fetch(place: int) -> int:
+        become_helper("state")
+        order = addresses[place:] + addresses[:place]
+        return fetch_state(joiners[place][0], HEAD, [donors[place]], _siblings=order).sibling_bytes // MB
+
+    shared_mb = list(ThreadPoolExecutor(2).map(fetch, range(2)))
+    assert all(all(map(torch.equal, received, model)) for _, received in joiners)
+    assert (fake["violations"], fake["helper_launches_on_default_stream"]) == (0, 0)
+    return shared_mb
+
+
+def test_ranks_pass_on_what_they_have_received_on_the_device() -> None:
+    assert run_ranks(_share_a_download, 1) == [[24, 24]]

@@ -286,6 +286,7 @@ class LeaderAgent(Agent):
             predecessor=settings.predecessor,
             tree=self.tree,
             batch=readies[0].batch,
+            state_addresses=tuple(ready.state_address for ready in readies),
         )
         self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
         self.core.progress = self._progress()

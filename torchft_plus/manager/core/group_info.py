@@ -49,3 +49,11 @@ class GroupInfo:
     """The running incarnation of this group that this one will replace (rule M26), or empty."""
     tree: TreeShape = DEFAULT_SHAPE
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)
+    state_addresses: tuple[str, ...] = ()
+    """As in ``PeerHello``. Unless ``state_interfaces`` says otherwise, the last IP address is that of the rank's host."""
+
+    def siblings_of(self, rank: int) -> list[str]:
+        """Return the state servers of the ranks on the host of ``rank``, beginning with its own."""
+        rotated = self.state_addresses[rank:] + self.state_addresses[:rank]
+        servers = [addresses.rpartition(",")[2] for addresses in rotated]
+        return [server for server in servers if server.rpartition(":")[0] == servers[0].rpartition(":")[0]]

@@ -169,7 +169,11 @@ class Membership:
         checked = [hello for hello in holders if not hello.awaits_trial]
         donors = [hello.state_addresses for hello in checked or holders]
         each = (
-            pb.DonorsCommand(head=from_head(base), addresses=[one[rank] for one in donors if rank < len(one)])
+            pb.DonorsCommand(
+                head=from_head(base),
+                addresses=[one[rank] for one in donors if rank < len(one)],
+                siblings=self.group.siblings_of(rank),
+            )
             for rank in range(self.group.group_world_size)
         )
         self._out.add(TellEach(tuple(pb.Command(donors=one) for one in each)))

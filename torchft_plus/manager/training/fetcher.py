@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from lighthouse.common.addresses import parse_address
@@ -62,6 +62,7 @@ class Fetcher:
         self._lock = threading.Lock()
         self._head: Head | None = None
         self._donors: list[str] = []
+        self._siblings: Sequence[str] = ()
         self._cancel = self._system.event()
         self._thread: threading.Thread | None = None
         self.report: FetchReport | None = None
@@ -73,10 +74,13 @@ class Fetcher:
         self.share = 0.0
         """The share of the state that the last fetch has received."""
 
-    def start(self, head: Head, donors: list[str]) -> None:
-        """Start fetching ``head``. A running fetch of the same head continues, and uses the new donors if it fails."""
+    def start(self, head: Head, donors: list[str], siblings: Sequence[str] = ()) -> None:
+        """Start fetching ``head``. A running fetch of the same head continues, and uses the new donors if it fails.
+
+        ``siblings`` are the state servers of this rank, and then of the group's other ranks on this host.
+        """
         with self._lock:
-            self._donors = donors
+            self._donors, self._siblings = donors, siblings
             if self._head == head:
                 return
             before = self._thread
@@ -156,6 +160,7 @@ class Fetcher:
             on_bytes=self._count_bytes,
             security=self._security,
             transport=self._transport,
+            _siblings=self._siblings,
         )
         with self._lock:
             if cancel.is_set():
@@ -167,6 +172,7 @@ class Fetcher:
             size_bytes=report.size_bytes,
             seconds=report.seconds,
             refetched_bytes=report.refetched_bytes,
+            sibling_bytes=report.sibling_bytes,
             notes=list(report.notes),
         )
         self._wake()

@@ -490,7 +490,8 @@ class StepLoop:
             digests = self._whole.digests(self.core.head, command.check.max_digests)
             self._carry_out(self.core.digested(digests, command.check.with_names))
         elif body == "donors":
-            self._fetcher.start(to_head(command.donors.head), list(command.donors.addresses))
+            donors = command.donors
+            self._fetcher.start(to_head(donors.head), list(donors.addresses), list(donors.siblings))
         elif body == "left":
             raise Left(self._mailbox.save_is_wanted)
         elif body == "fatal":

@@ -21,7 +21,7 @@ class Fetched:
 
     state: State
     donors_flips: list[frozenset[int]]
-    size_bytes = seconds = refetched_bytes = 0
+    size_bytes = seconds = refetched_bytes = sibling_bytes = 0
     notes = ()
 
 

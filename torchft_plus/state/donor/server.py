@@ -9,6 +9,7 @@ from lighthouse.common.security import (
     Security,
 )
 from torchft_plus.state.donor.gate import Gate
+from torchft_plus.state.donor.relay import RelaySession, relay_of
 from torchft_plus.state.donor.session import ReaderSession
 from torchft_plus.state.donor.version_store import VersionStore
 from torchft_plus.state.errors import StateError
@@ -40,7 +41,7 @@ class StateServer(VersionStore):
       ``transfer_stall_ms``.
     - ``withdraw()`` when this replica is no longer in sync. Nothing is served until the next ``publish``.
 
-    ``ReaderSession`` lists the endpoints.
+    ``ReaderSession`` and ``RelaySession`` list the endpoints.
 
     With a token, a connection starts with ``GET /v1/challenge`` and ``POST /v1/login?response=...``
     (``lighthouse.common.challenge``); any other request before that gets a 401. With TLS, readers must present a
@@ -88,10 +89,11 @@ class StateServer(VersionStore):
             second = Listener(second_host, 0, socket.SOMAXCONN)
             listeners[join_address(second_host, second.port)] = second
         self.addresses = tuple(listeners)
+        relay = relay_of(registry)
         self._gate = Gate(
             listeners,
             security or Security(),
-            lambda stream: ReaderSession(stream, self, transport),
+            lambda stream: RelaySession(stream, relay, ReaderSession(stream, self, transport)),
             lambda: self.stall_ms,
         )
 

@@ -74,11 +74,13 @@ class DonorConnection(Connection):
         OSError: The host cannot be resolved.
     """
 
+    _ROOT = "/v1/state/"
+
     def __init__(
         self, address: str, head: Head, reader: str, stall_ms: int, security: Security | None = None
     ) -> None:
         super().__init__(address, stall_ms, security)
-        self._path = f"/v1/state/{head_name(head)}"
+        self._path = self._ROOT + head_name(head)
         self._reader = f"reader={quote(reader)}"
         self._asked: deque[_Asked] = deque()
         """Requests whose responses are outstanding."""

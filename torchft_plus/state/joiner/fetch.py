@@ -7,15 +7,18 @@ import os
 import threading
 import time
 import uuid
+from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.device.threads import become_helper, training_stream
+from torchft_plus.state.donor.relay import Offer, relay_of
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.joiner import kept
+from torchft_plus.state.joiner import kept, siblings
 from torchft_plus.state.joiner.donor_choice import CHOICE_GRACE_S, DonorChoice
 from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal
 from torchft_plus.state.joiner.fetch_worker import FetchWorker, describe, is_too_slow
@@ -49,6 +52,8 @@ class FetchReport:
     """One message for each problem during the fetch."""
     plan: LoadPlan
     """Pass it to ``StateRegistry.apply_tensors`` or ``CatchUp.replay``, and ``plan.manifest.values`` to ``apply_values``."""
+    sibling_bytes: int = 0
+    """Bytes that came from other ranks of this group instead of the donors."""
 
 
 def fetch_state(
@@ -65,6 +70,7 @@ def fetch_state(
     transport: PieceTransport | None = None,
     only_differing: bool = True,
     on_bytes: Callable[[int], None] = lambda count: None,
+    _siblings: Sequence[str] = (),
 ) -> FetchReport:
     """Receive version ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
 
@@ -96,6 +102,7 @@ def fetch_state(
         transport: The transport for pieces from donors that support it. None uses HTTP.
         only_differing: Skip the tensors that already have the donors' checksum here, such as a frozen base model.
         on_bytes: Called on the fetch's threads with the size of each chunk that arrives or is compared.
+        _siblings: Internal. The state servers of this rank and then of its ``siblings``.
 
     Raises:
         StateError: The donors could not provide the whole version, it does not match the registered state, or the
@@ -115,8 +122,15 @@ def fetch_state(
         transport=transport,
         only_differing=only_differing,
         on_bytes=on_bytes,
+        host_ranks=_siblings,
     )
-    return fetch.run(cancel or threading.Event())
+    cancel, relay = cancel or threading.Event(), relay_of(registry)
+    try:
+        report = fetch.run(cancel)
+        relay.drain(transfer_stall_ms / 1000, cancel)  # A replay would change what the siblings still read.
+        return report
+    finally:
+        relay.withdraw()
 
 
 @contextmanager
@@ -167,7 +181,10 @@ class _Fetch:
         transport: PieceTransport | None,
         only_differing: bool,
         on_bytes: Callable[[int], None],
+        host_ranks: Sequence[str],
     ) -> None:
+        self._host_ranks, self._relay = host_ranks, relay_of(registry)
+        self._sibling_bytes = 0
         self._only_differing = only_differing
         self.stall_s = stall_ms / 1000
         self.width = connections * len(donors)
@@ -221,6 +238,7 @@ class _Fetch:
             refetched_bytes=stripes.refetched_bytes,
             notes=tuple(self._notes),
             plan=plan,
+            sibling_bytes=self._sibling_bytes,
         )
 
     # --- threads ---
@@ -290,6 +308,10 @@ class _Fetch:
 
     def _connect(self, address: str, transport: PieceTransport | None) -> DonorConnection:
         connection = DonorConnection(address, self._head, self._reader, self._stall_ms, self._security)
+        self._open_connection(connection, transport)
+        return connection
+
+    def _open_connection(self, connection: DonorConnection, transport: PieceTransport | None) -> None:
         with self._changed:
             self._open.add(connection)
         try:
@@ -301,7 +323,6 @@ class _Fetch:
         except (OSError, StateError):
             self.disconnect(connection)
             raise
-        return connection
 
     def disconnect(self, connection: DonorConnection) -> None:
         """Close a connection."""
@@ -376,6 +397,8 @@ class _Fetch:
         shard = kept.take()
         present = plan.reuse(shard, self._compared) if self._only_differing else ()
         stripes = Stripes(manifest.size_bytes, present)
+        if len(self._host_ranks) > 1:
+            self._share_with_siblings(Offer(siblings.key_of(manifest), plan, stripes))
         return _Load(address, plan, stripes, shares_of(self._choice.agreeing, stripes.pieces))
 
     def _compared(self, count: int) -> None:
@@ -411,6 +434,62 @@ class _Fetch:
     def contributed(self, address: str, stripes: Stripes) -> None:
         """Record that a stripe from ``address`` was verified."""
         self._contributed[address] = None
+        self._report_progress(stripes)
+
+    def _report_progress(self, stripes: Stripes) -> None:
+        self._relay.advance()
         self._on_progress(
             stripes.verified_bytes - stripes.present_bytes, stripes.size_bytes - stripes.present_bytes
         )
+
+    # --- siblings ---
+
+    def _share_with_siblings(self, offer: Offer) -> None:
+        """Offer this download, and start a thread for the blocks of each sibling that downloads the same state."""
+        self._relay.publish(offer)
+        if offer.stripes.size_bytes - offer.stripes.present_bytes < siblings.LEAST_BYTES:
+            return
+        own, *others = self._host_ranks
+        deadline = time.monotonic() + min(siblings.MEETING_S, self.stall_s / 2)
+        met = {
+            address: found for address in others if (found := self._meet_sibling(address, offer, deadline))
+        }
+        for address, blocks in siblings.take_blocks(
+            offer.plan.manifest, offer.stripes, own, list(met)
+        ).items():
+            self._start(partial(self._fetch_from_sibling, met[address], offer, blocks), address)
+
+    def _meet_sibling(self, address: str, offer: Offer, deadline: float) -> siblings.SiblingConnection | None:
+        connection = None
+        try:
+            connection = siblings.SiblingConnection(
+                address, self._head, offer.key, self._stall_ms, self._security
+            )
+            self._open_connection(connection, None)
+            connection.wait(0, 0, deadline - time.monotonic())
+            return connection
+        except (OSError, ValueError, StateError) as error:
+            _log.debug("the download is not shared with %s: %s", address, describe(error))
+            if connection is not None:
+                self.disconnect(connection)
+            return None
+
+    def _fetch_from_sibling(
+        self,
+        connection: siblings.SiblingConnection,
+        offer: Offer,
+        blocks: deque[siblings.Block],
+        address: str,
+    ) -> None:
+        def count(size_bytes: int) -> None:
+            with self._changed:
+                self._sibling_bytes += size_bytes
+            self._report_progress(offer.stripes)
+
+        try:
+            connection.fetch(blocks, offer.plan, offer.stripes, self.on_bytes, count)
+        except (OSError, StateError) as error:
+            if not self.stopped:
+                self.note(f"this group's rank at {address}: {describe(error)}, so the donors send its part")
+        finally:
+            self.disconnect(connection)
