@@ -122,3 +122,16 @@ def test_a_module_without_a_config_and_an_older_torchtitan_are_refused() -> None
         read(["--module", "llama3"], {})
     with pytest.raises(ConfigError, match=r"needs torchtitan 0\.3"):
         complete(read(LLAMA.split(), {}), (0, 2))
+
+
+@pytest.mark.torchtitan("0.4")
+@pytest.mark.parametrize("key", ["optim.enable_cuda_graph", "training.cuda_graph_per_microbatch_group"])
+def test_diloco_allows_only_the_cuda_graph_of_the_forward_and_backward(key: str) -> None:
+    Path("run.toml").write_text(
+        EXAMPLE.replace("enable = true", 'enable = true\nsemi_sync_method = "diloco"\nsync_steps = 5')
+    )
+    assert settings("--job.config_file run.toml").training.disable_cuda_graphs
+    line = "--job.config_file run.toml --training.disable_cuda_graphs false"
+    assert not settings(line).training.disable_cuda_graphs
+    with pytest.raises(ConfigError, match=f"{key} is true"):
+        settings(f"{line} --{key} true")

@@ -158,7 +158,10 @@ def _fit_to_fault_tolerance(made: Any, enabled: bool) -> list[str]:
         return []
     made.training.disable_cuda_graphs = True
     made.training.cuda_graph_per_microbatch_group = made.optim.enable_cuda_graph = False
-    return ["training.disable_cuda_graphs is set, because gradient hooks do not run in a graph's replay"]
+    return [
+        "training.disable_cuda_graphs is set, because gradient hooks do not run in a graph's replay. Under DiLoCo, the"
+        " run file may set it to false"
+    ]
 
 
 def _for_group(config: TitanConfig, *, in_sequences: bool) -> TitanConfig:

@@ -167,6 +167,26 @@ def _sharded(config: Any, session: Session) -> Any:
     return _copy_as(type("Config", (type(config),), {"build": build}), config)
 
 
+def _check_cuda_graphs(config: TitanConfig, made: Any) -> None:
+    """Allow the graph of a whole forward and backward in windows, which have no gradient hooks and set weights in place."""
+    if made.training.disable_cuda_graphs:
+        return
+    if config.fault_tolerance.windows.semi_sync_method is None:
+        raise ConfigError(
+            "training.disable_cuda_graphs is false, but gradient hooks do not run in a CUDA graph replay: remove"
+            " the setting, or use DiLoCo."
+        )
+    for key, is_set in (
+        ("optim.enable_cuda_graph", made.optim.enable_cuda_graph),
+        ("training.cuda_graph_per_microbatch_group", made.training.cuda_graph_per_microbatch_group),
+    ):
+        if is_set:
+            raise ConfigError(
+                f"{key} is true, but that graph keeps gradients or optimizer state that a recovery frees: remove the"
+                " setting."
+            )
+
+
 def settings(config: TitanConfig) -> Any:
     """Build torchtitan's config for the fault-tolerant trainer or, if fault tolerance is off, for the stock one.
 
@@ -177,11 +197,7 @@ def settings(config: TitanConfig) -> Any:
         made: Any = config.made or trainer_config(config)
         if not config.fault_tolerance.enable:
             return made
-        if not made.training.disable_cuda_graphs:
-            raise ConfigError(
-                "training.disable_cuda_graphs is false, but gradient hooks do not run in a CUDA graph replay: remove"
-                " the setting."
-            )
+        _check_cuda_graphs(config, made)
         refuse_qk_clip(config, _configs_in(made.model))
         trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
         return _copy_as(type("Config", (type(made),), {"_owner": trainer}), made)
