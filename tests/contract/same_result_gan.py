@@ -48,6 +48,13 @@ def plain_torch():
     return weights(*parts)
 
 
+def wait_for(condition):
+    deadline = time.monotonic() + 50
+    while not condition():
+        assert time.monotonic() < deadline, "the other group did not arrive"
+        time.sleep(0.02)
+
+
 def main(options):
     import torchft_plus as ft
 
@@ -63,7 +70,8 @@ def main(options):
     if options.get("no_replay"):
         constant = {"tensor": torch.zeros(1)}
         manager.state.register_tensors("no replay", lambda: constant)
-    pause_s = 0.3
+    if (folder / "fault-0").exists():
+        wait_for((folder / "paused").exists)
     for real in batches:
         update(*parts, real)
         if (
@@ -73,10 +81,14 @@ def main(options):
         ):
             (folder / "fault-0").touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        if (
-            manager.quorum_size() == 1
-        ):  # A request to join during this pause takes effect after the critic's step.
-            time.sleep(pause_s := min(5, 1.5 * pause_s))
+        if manager.quorum_size() == 1 and not (folder / "paused").exists():
+            # A request to join during this pause takes effect after the critic's step.
+            (folder / "paused").touch()
+            wait_for(
+                lambda: "replica_1 wants to join" in (folder / "run/events/replica_0.0.jsonl").read_text()
+            )
+        elif manager.num_participants() == 1:
+            time.sleep(0.3)  # Leave time for the recovery.
     torch.save(weights(*parts), folder / f"result-{manager.replica_id()}.pt")
     manager.shutdown()
 
