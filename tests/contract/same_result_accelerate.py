@@ -44,6 +44,10 @@ def train(probe):
     if options.get("resume"):
         accelerator.load_state(options["resume"])
 
+    if options.get("warm_up"):
+        with accelerator.manager.warm_up(model):
+            accelerator.backward(model(data.EXAMPLE).sum())
+
     def backward(batch):
         loss = F.cross_entropy(
             model(batch["input_ids"]).flatten(0, 1), batch["input_ids"].roll(1, 1).flatten()

@@ -7,6 +7,8 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRando
 
 SAMPLES, BATCH, LENGTH, WORDS = 203, 4, 8, 32
 """With three ranks, an epoch ends with a short batch and, with accumulation, a short step."""
+EXAMPLE = torch.arange(BATCH * LENGTH).view(BATCH, LENGTH) % WORDS
+"""A batch for warming up."""
 
 
 class Texts(Dataset):

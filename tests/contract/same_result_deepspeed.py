@@ -137,6 +137,9 @@ def with_accelerate(probe, options):
     probe.training_begins(lambda: accelerator.manager)
     if options.get("resume"):
         accelerator.load_state(options["resume"])
+    if options.get("warm_up"):
+        with accelerator.manager.warm_up(model):
+            accelerator.backward(model(input_ids=data.EXAMPLE, labels=data.EXAMPLE)["loss"])
 
     def backward(batch):
         loss = model(**batch)["loss"]

@@ -86,6 +86,14 @@ class Module(lightning.LightningModule):
     def val_dataloader(self):
         return DataLoader(data.Texts(), 64)
 
+    def on_train_start(self):
+        if self.options.get("warm_up"):
+            with (
+                self.trainer.strategy.manager.warm_up(self),
+                self.trainer.precision_plugin.train_step_context(),
+            ):
+                self.loss({"input_ids": data.EXAMPLE}).backward()
+
     def on_train_epoch_start(self):
         if self.options.get("data") != "stream":
             self.trainer.train_dataloader.dataset.set_epoch(self.current_epoch)

@@ -79,6 +79,11 @@ def train(probe):
             return super().training_step(model, inputs, num_items_in_batch)
 
     class Hooks(transformers.TrainerCallback):
+        def on_train_begin(self, *args, **kwargs):
+            if options.get("warm_up"):
+                with trainer.manager.warm_up(model := trainer.model_wrapped.train()):
+                    model(input_ids=data.EXAMPLE, labels=data.EXAMPLE).loss.backward()
+
         def on_epoch_begin(self, *args, **kwargs):
             if kind == "buckets":
                 loader.batch_sampler.smallest += 1

@@ -59,3 +59,9 @@ def test_bfloat16_differs_only_by_rounding(tmp_path, stock, stage):  # noqa: F81
     assert run.status == 0 and run.results and not run.events("divergence"), run
     torch.testing.assert_close(run.results[0], stock(4, run.options), rtol=2e-2, atol=5e-3)
     run.assert_recovered()
+
+
+@long
+def test_a_warm_up_is_refused(tmp_path):
+    run = launch(tmp_path, "deepspeed", groups=1, front="accelerate", stage=2, warm_up=1)
+    assert run.status != 0 and "warm_up() with DeepSpeed" in run.logs and not run.steps, run

@@ -21,7 +21,7 @@ long = pytest.mark.long
 
 FRAMEWORKS = ("trainer", "accelerate", "lightning")
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
-OF_THE_RUN = {"faults", "expected", "slow", "batch", "save_at", "resume", "resume_at"}
+OF_THE_RUN = {"faults", "expected", "slow", "batch", "save_at", "resume", "resume_at", "warm_up"}
 """The options that the stock job does not get."""
 UNDEALT = {"dispatch_batches": False}
 
@@ -232,3 +232,15 @@ def test_a_checkpoint_of_the_last_release_keeps_its_order(tmp_path, framework):
     resumed.results = [{name: own[name] for name in weights} for own in resumed.results]
     assert resumed.difference(weights) < 1e-5 and resumed.steps[0]["step"] == 6
     resumed.assert_recovered()
+
+
+@long
+@pytest.mark.feature("`warm_up` before a group joins", *FRAMEWORKS)
+@pytest.mark.parametrize(
+    "layout", [{"ranks": 1}, {"ranks": 2}, {"ranks": 2, "fsdp": 1}], ids=["1", "2", "fsdp"]
+)
+@each_framework
+def test_a_warm_up_does_not_change_the_result(tmp_path, stock, framework, layout):
+    run = launch(tmp_path, framework, groups=2, faults=TWO_KILLS[:1], warm_up=1, **layout)
+    assert_equals(run, stock)
+    run.assert_recovered()

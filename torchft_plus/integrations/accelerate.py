@@ -358,6 +358,9 @@ class Accelerator(_Accelerator):
         Raises:
             SettingsError: the batch does not come from the training loader.
         """
+        if self._job.manager.warming_up:
+            super().backward(loss, **kwargs)
+            return
         if self._loader is None or not self._loader.in_use:
             raise SettingsError(
                 "accelerator.backward() ran outside a loop over the training data. The first DataLoader that is passed "

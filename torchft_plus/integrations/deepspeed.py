@@ -95,9 +95,14 @@ class _Replica(StepObserver):
         self._step, engine.step = engine.step, self._collect
         engine.save_checkpoint = partial(self._save, engine.save_checkpoint)
         manager._observe(self)  # pyright: ignore[reportPrivateUsage]
+        # The engine would keep the gradients of a warm-up, and add them to the first step's.
+        self._warm_up_guard = engine.module.register_forward_pre_hook(
+            lambda *_: refuse({"warm_up() with DeepSpeed": manager.warming_up}, "Remove it")
+        )
 
     def first_start(self) -> None:
         job, engine = self._job, self._engine
+        self._warm_up_guard.remove()
         refuse(
             {
                 "load_checkpoint() of DeepSpeed's engine, which does not restore the data position": (
