@@ -125,7 +125,7 @@ def tell_events_of(
 ) -> None:
     """Send the events of a group whose stream has ended, or of a launcher if ``process`` is None."""
     sender, number = process and wire.process_out(process), events.first_line
-    left = deque(one for one in events.lines if len(one[1]) <= wire.MAX_EVENT_BYTES)
+    left = deque(line for line in events.lines if len(line[1]) <= wire.MAX_EVENT_BYTES)
     while batch := wire.take_batch(left):
         request = pb.TellRequest(
             job_id=job_id, events=wire.events_out(wire.Events(number, batch)), process=sender
@@ -196,9 +196,9 @@ def _call(
         if len(choices) == 1:
             return _call_one(choices[0], method, request, timeout_s, security, wait)
         failures: list[str] = []
-        for one in choices:
+        for choice in choices:
             try:
-                return _call_one(one, method, request, timeout_s / len(choices), security, wait=False)
+                return _call_one(choice, method, request, timeout_s / len(choices), security, wait=False)
             except LighthouseUnreachable as error:
                 failures.append(str(error))
         if not wait or time.monotonic() >= end_s:

@@ -106,8 +106,8 @@ class Dialer:
 
     def __init__(self, address: str, security: Security) -> None:
         if not address.startswith(IN_FILE):
-            for one in candidates(address):
-                target_of(one)
+            for candidate in candidates(address):
+                target_of(candidate)
         self._address, self._security = address, security
         self._attempts = itertools.count()
         self.dialled = ""

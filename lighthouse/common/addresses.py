@@ -74,8 +74,8 @@ def candidates(address: str) -> list[str]:
     if address.startswith(IN_FILE) and not is_address(address):
         address = Path(address.removeprefix(IN_FILE)).read_text(errors="replace").strip()
     found = address.split(",")
-    for one in found:
-        parse_address(one)
+    for candidate in found:
+        parse_address(candidate)
     return found
 
 
@@ -96,7 +96,7 @@ def route_to(host: str, port: int) -> str:
 
 def is_interface(name: str) -> bool:
     """Return whether this machine has a network interface of this name."""
-    return any(name == one for _, one in socket.if_nameindex())
+    return any(name == interface for _, interface in socket.if_nameindex())
 
 
 def numeric(host: str) -> str:

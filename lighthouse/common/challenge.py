@@ -100,5 +100,5 @@ def _mac(key: str, *parts: str) -> str:
     return hmac.digest(key.encode(), "\n".join(parts).encode(errors="replace"), "sha256").hex()
 
 
-def _equal(one: str, other: str) -> bool:
-    return hmac.compare_digest(one.encode(errors="replace"), other.encode())
+def _equal(first: str, other: str) -> bool:
+    return hmac.compare_digest(first.encode(errors="replace"), other.encode())

@@ -101,10 +101,10 @@ def _with_optional(signature: inspect.Signature, name: str) -> inspect.Signature
     first = list(signature.parameters).index(name)
     # A signature cannot have a required argument after an optional one.
     parameters[first:] = [
-        one.replace(default=...)
-        if one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD
-        else one
-        for one in parameters[first:]
+        parameter.replace(default=...)
+        if parameter.default is parameter.empty and parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        else parameter
+        for parameter in parameters[first:]
     ]
     if parameters[-1].kind is not inspect.Parameter.VAR_KEYWORD:
         parameters.append(inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD))
@@ -161,7 +161,7 @@ class MovedModules(MetaPathFinder, Loader):
         homes = self.homes[module.__name__]
         look_up = forward(module.__name__, homes, self.renamed)
         modules = [importlib.import_module(home) for home in homes.split()]
-        names = {name for one in modules for name in vars(one) if not name.startswith("_")}
+        names = {name for source in modules for name in vars(source) if not name.startswith("_")}
         names |= {old for old, new in self.renamed.items() if new in names}
         vars(module).update(__getattr__=look_up, __all__=sorted(names))
 

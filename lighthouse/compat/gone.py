@@ -30,10 +30,12 @@ def begins_with_job(words: Sequence[str], jobs: Sequence[pb.JobStatus]) -> bool:
     ):  # Today's form needs an open job. The old one also worked for a job that is only in the store.
         return True
     is_job = any(job.job_id == first for job in jobs)
-    is_replica = any(one.replica_id == first for one in processes)
+    is_replica = any(process.replica_id == first for process in processes)
     if is_job and is_replica:
-        is_job = any(one.replica_id == second for one in processes)
-        is_replica = any((one.replica_id, one.incarnation) == (first, second) for one in processes)
+        is_job = any(process.replica_id == second for process in processes)
+        is_replica = any(
+            (process.replica_id, process.incarnation) == (first, second) for process in processes
+        )
     if is_job == is_replica:
         raise BadUse(
             f"cannot tell whether {first!r} is a job or a replica: "

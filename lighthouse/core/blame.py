@@ -92,7 +92,9 @@ class Blame:
         last (candidates are ordered by oldest membership first).
         """
         names = {m.replica_id for m in members}
-        faults = Counter((one, other) for _, one, other in self._faults if one in names and other in names)
+        faults = Counter(
+            (accuser, other) for _, accuser, other in self._faults if accuser in names and other in names
+        )
         links = Counter(name for link in {*map(frozenset, faults), *self._evicted_links} for name in link)
         accusers = Counter(peer for _, peer in faults)
         mutual = Counter(peer for reporter, peer in faults if (peer, reporter) in faults)

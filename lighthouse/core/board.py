@@ -135,7 +135,11 @@ class Board:
 
     def closed(self, stream: object) -> None:
         """Record that a stream has ended."""
-        self._connections = {name: one for name, one in self._connections.items() if one.stream is not stream}
+        self._connections = {
+            name: connection
+            for name, connection in self._connections.items()
+            if connection.stream is not stream
+        }
 
     def exited(self, process: Process) -> None:
         """Record that a process is dead, although its stream may look open. An empty incarnation matches any."""
@@ -163,7 +167,7 @@ class Board:
         known = meeting.reports.get(report.process.replica_id)
         if report.committed or (known is not None and known.process == report.process):
             return False
-        return not any(one.report.head == report.head for one in self._connections.values())
+        return not any(connection.report.head == report.head for connection in self._connections.values())
 
     def _before_first_step(
         self, meeting: _Meeting, report: Attendance, view: JobView | None, now_ms: int
@@ -173,9 +177,9 @@ class Board:
         if view is not None and any(peer.connected and peer.state != "lost" for peer in view.peers):
             return Verdict.CONTINUE, ()
         starting = {
-            name: one.report
-            for name, one in self._connections.items()
-            if one.report.head is None and self._is_heard(meeting, name, now_ms)
+            name: connection.report
+            for name, connection in self._connections.items()
+            if connection.report.head is None and self._is_heard(meeting, name, now_ms)
         }
         if meeting.writer not in starting and not self._writer_has_passed(report.barriers, now_ms):
             since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
@@ -223,9 +227,11 @@ def _training(view: JobView | None, head: Head) -> dict[str, int]:
     members = () if quorum is None else quorum.members
     committed_head = quorum is not None and quorum.id == head.quorum_id
     continues_head = quorum is not None and quorum.base.step >= head.step
-    holders = {one.process for one in members if committed_head or (one.contributor and continues_head)}
+    holders = {
+        member.process for member in members if committed_head or (member.contributor and continues_head)
+    }
     # A joiner's position is that of its request, so it may look in sync.
-    joiners = {one.process for one in members} - holders
+    joiners = {member.process for member in members} - holders
     return {
         peer.process.replica_id: peer.position.progress.step
         for peer in view.peers

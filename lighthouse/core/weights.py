@@ -132,10 +132,10 @@ class WeightsDirectory:
             return
         self._expired_ms, oldest_ms = now_ms, now_ms - FORGET_AFTER_MS
         for topic, listing in list(self._listings.items()):
-            for key in [key for key, one in listing.learners.items() if one.heard_ms < oldest_ms]:
+            for key in [key for key, learner in listing.learners.items() if learner.heard_ms < oldest_ms]:
                 del listing.learners[key]
                 listing.offers = None
-            for reader_id in [key for key, one in listing.readers.items() if one.heard_ms < oldest_ms]:
+            for reader_id in [key for key, reader in listing.readers.items() if reader.heard_ms < oldest_ms]:
                 self._forget_reader(listing, reader_id)
             if not (listing.learners or listing.readers):
                 del self._listings[topic]
@@ -177,7 +177,11 @@ class WeightsDirectory:
         """
         listing = self._listings[topic]
         listing.downloads.pop(reader_id, None)
-        earlier = [one for one, digests in listing.downloads.values() if digests == offer.digests]
+        earlier = [
+            reader_address
+            for reader_address, digests in listing.downloads.values()
+            if digests == offer.digests
+        ]
         if address and reader_id in listing.readers:
             listing.downloads[reader_id] = (address, offer.digests)
         most = max(2, _CONNECTIONS // len(offer.digests))
@@ -210,9 +214,12 @@ def _offered(learner: Learner | None) -> object:
 
 def _offers(learners: Iterable[Learner]) -> list[Offer]:
     by_group: defaultdict[tuple[str, int, Head], dict[int, tuple[str, Held]]] = defaultdict(dict)
-    for one in learners:
-        for part in one.parts:
-            by_group[one.replica_id, one.group_world_size, part.head][one.group_rank] = (one.address, part)
+    for learner in learners:
+        for part in learner.parts:
+            by_group[learner.replica_id, learner.group_world_size, part.head][learner.group_rank] = (
+                learner.address,
+                part,
+            )
     by_version: defaultdict[tuple[Head, tuple[str, ...]], list[list[tuple[str, Held]]]] = defaultdict(list)
     for (_, size, head), found in by_group.items():
         if len(found) == size:

@@ -61,11 +61,11 @@ class Absences:
         """Injected faults whose target has contributed to every step since. They had no effect."""
         last_step = max(self._last_steps.values(), default=0)
         return [
-            one.failure
-            for one in self._timelines.values()
-            if one.failure.injected
-            and one.failure.step + 1 < last_step == one.unaffected_step
-            and not any(map(one.has, ("detected", "restarted", "woken")))
+            timeline.failure
+            for timeline in self._timelines.values()
+            if timeline.failure.injected
+            and timeline.failure.step + 1 < last_step == timeline.unaffected_step
+            and not any(map(timeline.has, ("detected", "restarted", "woken")))
         ]
 
     @property
@@ -81,7 +81,11 @@ class Absences:
         return sorted(present & self._not_contributing())
 
     def _not_contributing(self) -> set[str]:
-        failed = {name for name, one in self._timelines.items() if one.healed_step is None and not one.busy}
+        failed = {
+            name
+            for name, timeline in self._timelines.items()
+            if timeline.healed_step is None and not timeline.busy
+        }
         last_step = max(self._last_steps.values(), default=0)
         failed -= {failure.replica_id for failure in self.without_effect}
         failed |= {name for name, step in self._last_steps.items() if step < last_step}
@@ -257,7 +261,9 @@ class Absences:
             self._gap(step, self._began, event.time - self._began)
         self._step = self._last_steps[group] = step
         self._timelines = {
-            name: one for name, one in self._timelines.items() if (one.healed_step or step) >= step
+            name: timeline
+            for name, timeline in self._timelines.items()
+            if (timeline.healed_step or step) >= step
         }
         since = self._committed_at.pop(group, None)
         if event.did_its_part:

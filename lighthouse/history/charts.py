@@ -170,7 +170,8 @@ class Charts:
             name for name, _ in self._delays if name in replicas and replicas[name].state is Activity.TRAINING
         }
         medians = {
-            name: statistics.median(s if one == name else 0 for one, s in self._delays) for name in names
+            name: statistics.median(s if delayed == name else 0 for delayed, s in self._delays)
+            for name in names
         }
         return {
             name: min(1.0, delay_s / step_s)

@@ -76,10 +76,12 @@ class Digests:
         elif event.kind == "divergence":
             self._diverged(event)
         elif event.kind == "in_sync":
-            for index, one in enumerate(list(self.divergences)):
-                if event.replica_id in one.condemned and event.replica_id not in dict(one.healed_steps):
+            for index, divergence in enumerate(list(self.divergences)):
+                if event.replica_id in divergence.condemned and event.replica_id not in dict(
+                    divergence.healed_steps
+                ):
                     self.divergences[index] = replace(
-                        one, healed_steps=(*one.healed_steps, (event.replica_id, step))
+                        divergence, healed_steps=(*divergence.healed_steps, (event.replica_id, step))
                     )
 
     def verdict(self, expected: bool) -> DigestVerdict:
@@ -93,7 +95,7 @@ class Digests:
 
     def _diverged(self, event: Event) -> None:
         step, outcome = event.integer("step"), event.text("outcome")
-        if all((one.step, one.outcome) != (step, outcome) for one in self.divergences):
+        if all((divergence.step, divergence.outcome) != (step, outcome) for divergence in self.divergences):
             diverged, items, equal_until = (
                 event.texts("condemned"),
                 event.texts("items"),
@@ -106,11 +108,13 @@ class Digests:
     def _compare(self, verdict: DigestVerdict, key: tuple[int, ...], digests: set[tuple[str, str]]) -> None:
         step = key[0]
         healed = [
-            one
-            for one in self.divergences
-            if one.outcome == "heal" and (one.equal_until or 0) < step <= one.step
+            divergence
+            for divergence in self.divergences
+            if divergence.outcome == "heal" and (divergence.equal_until or 0) < step <= divergence.step
         ]
-        digests = {pair for pair in digests if not any(pair[0] in one.condemned for one in healed)}
+        digests = {
+            pair for pair in digests if not any(pair[0] in divergence.condemned for divergence in healed)
+        }
         if len({replica_id for replica_id, _ in digests}) > 1:
             verdict.compared += 1
             if len({digest for _, digest in digests}) > 1:

@@ -85,17 +85,17 @@ class RunProgress:
     def all_exited(self) -> bool:
         """No group is left. One of the newest quorum must have logged that, since lost groups may only be cut off."""
         replicas = self.replicas.values()
-        return any(one.exited and one.quorum_id >= self._adopted_id for one in replicas) and not any(
-            one.state in CONNECTED and not one.exited for one in replicas
-        )
+        return any(
+            replica.exited and replica.quorum_id >= self._adopted_id for replica in replicas
+        ) and not any(replica.state in CONNECTED and not replica.exited for replica in replicas)
 
     @property
     def included(self) -> dict[str, ReplicaProgress]:
         """All groups, except those that have been removed from the run and have stopped training."""
         return {
-            name: one
-            for name, one in self.replicas.items()
-            if not one.removed or one.state is Activity.TRAINING
+            name: replica
+            for name, replica in self.replicas.items()
+            if not replica.removed or replica.state is Activity.TRAINING
         }
 
     @property
@@ -110,8 +110,10 @@ class RunProgress:
         in_touch = (Activity.JOINING, Activity.TRAINING, Activity.BUSY)
         return frozenset(
             name
-            for name, one in self.replicas.items()
-            if one.state not in in_touch or one.pulse.is_stuck or (self.members and name not in self.members)
+            for name, replica in self.replicas.items()
+            if replica.state not in in_touch
+            or replica.pulse.is_stuck
+            or (self.members and name not in self.members)
         )
 
     def apply(self, event: Event) -> None:
@@ -219,8 +221,8 @@ class RunProgress:
     def _apply_launcher(self, event: Event) -> None:
         if event.kind == "scale":
             wanted = set(event.texts("groups"))
-            for name, one in self.replicas.items():
-                one.removed = name not in wanted
+            for name, known in self.replicas.items():
+                known.removed = name not in wanted
         replica = self.replicas.get(event.subject)
         if replica is None:
             return

@@ -46,13 +46,13 @@ def report_of(
     rates = _rates(charts, charts.recent[-1].time if is_over and charts.recent else now_s)
     # Without a launcher nothing restarts the groups, so stop charging idle time once all are gone.
     if not history.record.has_launcher and not any(
-        one.state in CONNECTED for one in history.progress.replicas.values()
+        replica.state in CONNECTED for replica in history.progress.replicas.values()
     ):
         rates["goodput"] = _ratio(charts.account.get(USEFUL, 0.0), sum(charts.account.values()))
     last_failures = {failure.replica_id: failure for failure in summary.failures}
     replicas = {
-        name: replace(one, state=_state(one, name in silent))
-        for name, one in history.progress.included.items()
+        name: replace(replica, state=_state(replica, name in silent))
+        for name, replica in history.progress.included.items()
     }
     slow = charts.slow()
     tokens = charts.recent[-1].tokens / max(1, charts.recent[-1].members) if charts.recent else 0.0
@@ -64,7 +64,7 @@ def report_of(
         "state": "finished" if summary.finished else "ended" if is_over else "running",
         "exit_code": summary.exit_code if is_over else None,
         "waiting": waiting,
-        "replicas": sum(not one.removed for one in replicas.values()),
+        "replicas": sum(not replica.removed for replica in replicas.values()),
         "max_replicas": (history.description and history.description.integer("max_replicas")) or None,
         "steps": summary.steps,
         "steps_wanted": summary.steps_wanted,
@@ -81,7 +81,7 @@ def report_of(
         "workers": _workers(history, readers),
         "hosts": _hosts(charts),
         "failure_count": summary.failure_count,
-        "failures": [_failure(one) for one in summary.failures[-LAST_FAILURES:]],
+        "failures": [_failure(recent) for recent in summary.failures[-LAST_FAILURES:]],
         "stacks": [
             asdict(finding_of(event)) | {"lines": stack_lines(event, in_full=True)}
             for event in history.record.recent_stacks
@@ -164,19 +164,21 @@ def _worker(name: str, record: WorkerRecord, held: dict[str, ReaderStatus]) -> d
         "last_failure": failure and {"time": failure.time, "what": failure.text("failure")},
         "weights": [
             {
-                "name": one.name,
-                "step": one.head.step,
-                "age_s": one.age_ms / 1000,
-                "steps_behind": one.steps_behind,
+                "name": weights.name,
+                "step": weights.head.step,
+                "age_s": weights.age_ms / 1000,
+                "steps_behind": weights.steps_behind,
             }
-            for _, one in sorted(held.items())
-            if is_alive and one.HasField("head")
+            for _, weights in sorted(held.items())
+            if is_alive and weights.HasField("head")
         ],
     }
 
 
 def _failure(failure: Failure) -> dict[str, Any]:
-    moments = [asdict(one) | {"label": one.label, "detail": one.detail} for one in failure.moments]
+    moments = [
+        asdict(moment) | {"label": moment.label, "detail": moment.detail} for moment in failure.moments
+    ]
     return asdict(failure) | {"healed": failure.healed, "moments": moments}
 
 

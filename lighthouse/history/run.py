@@ -101,17 +101,18 @@ class RunHistory:
         # Without a launcher a run has finished when a script has, and no step has followed.
         progress = self.progress
         if any(
-            one.done and not one.failed and one.step >= self.record.step for one in progress.replicas.values()
+            replica.done and not replica.failed and replica.step >= self.record.step
+            for replica in progress.replicas.values()
         ):
             writer = progress.replicas.get(self.record.output.writer)
             lost = writer_failed(writer.replica_id) if writer is not None and writer.failed else ""
             return End(True, "the training script finished", lost_output=lost)
         if not progress.all_exited:
             return None
-        failed = [one for one in progress.replicas.values() if one.failed]
-        status = next((one.status for one in failed if one.status in BY_TRAINER), 0)
+        failed = [replica for replica in progress.replicas.values() if replica.failed]
+        status = next((replica.status for replica in failed if replica.status in BY_TRAINER), 0)
         reasons = ["an operator stopped the run"] if progress.stopped else []
-        reasons += [f"{', '.join(one.replica_id for one in failed)} failed"] if failed else []
+        reasons += [f"{', '.join(replica.replica_id for replica in failed)} failed"] if failed else []
         return End(False, "; ".join(reasons) or "all groups have left", status)
 
     def summary(self, end: End | None = None, signal: int = 0) -> Summary:

@@ -66,17 +66,19 @@ class Saves:
             self._last_commit[group] = event.integer("step")
         if event.kind == "commit" or event.fields.get("done"):
             for key in [
-                key for key, one in self._awaited.items() if (one.writer, one.commit) == (group, passed)
+                key for key, save in self._awaited.items() if (save.writer, save.commit) == (group, passed)
             ]:
                 del self._awaited[key], self._saves[key]
 
     def final_is_missing(self, last_step: int) -> bool:
         """Return whether a save is missing that was marked as the last, or holds the run's ``last_step``."""
-        return any((one.last or one.commit == last_step) and not one.written for one in self._saves.values())
+        return any(
+            (save.last or save.commit == last_step) and not save.written for save in self._saves.values()
+        )
 
     def reservations(self) -> list[str]:
         """Return the reservation for the verdict, if a requested save is missing."""
-        steps = sorted({step for (step, _), one in self._saves.items() if not one.written})
+        steps = sorted({step for (step, _), save in self._saves.items() if not save.written})
         if not (steps or self._forgotten):
             return []
         shown, more = steps[-_SHOWN:], len(steps[:-_SHOWN]) + self._forgotten

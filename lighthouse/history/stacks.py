@@ -90,7 +90,7 @@ class Stack:
     def calls(self) -> tuple[Frame, ...]:
         """The frames up to and including ``place``."""
         place = self.place
-        return self.frames[: max((n + 1 for n, one in enumerate(self.frames) if one == place), default=0)]
+        return self.frames[: max((n + 1 for n, frame in enumerate(self.frames) if frame == place), default=0)]
 
     @property
     def doing(self) -> Doing:
@@ -99,7 +99,7 @@ class Stack:
             return Doing.FROZEN
         if not self.frames:
             return Doing.UNKNOWN
-        files = (one.file for one in reversed(self.frames) if one.library != PYTHON)
+        files = (frame.file for frame in reversed(self.frames) if frame.library != PYTHON)
         file = next((file for file in files if not file.startswith(_DISPATCH)), "")
         if file.startswith(_WAITS) and file != _INJECTED:
             return Doing.WAITING
@@ -137,12 +137,14 @@ def stack_of(
 ) -> Stack:
     """Build a rank's stack, of bounded size, from the frames of its training thread and of its other threads."""
     # These frames depend on how the process was started.
-    training = list(dropwhile(lambda one: one.library == PYTHON or one.file == _ZYGOTE, training)) or training
+    training = (
+        list(dropwhile(lambda frame: frame.library == PYTHON or frame.file == _ZYGOTE, training)) or training
+    )
     frames, place = tuple(training[-MOST_FRAMES:]), _place_of(training)
     if place is not None and place not in frames:
         frames = (place, *frames[1:])
     places = (_place_of(thread) for thread in others)
-    threads = sorted({one for one in places if one is not None and not one.library})
+    threads = sorted({frame for frame in places if frame is not None and not frame.library})
     return Stack((rank,), frames, state, threads=tuple(threads[:MOST_THREADS]))
 
 
@@ -155,7 +157,10 @@ def merge(stacks: Iterable[Stack]) -> list[Stack]:
     for stack in stacks:
         groups.setdefault((stack.calls, stack.doing, stack.state, stack.note), []).append(stack)
     return [
-        replace(equal[0], ranks=tuple(sorted((rank for one in equal for rank in one.ranks), key=_order)))
+        replace(
+            equal[0],
+            ranks=tuple(sorted((rank for duplicate in equal for rank in duplicate.ranks), key=_order)),
+        )
         for equal in groups.values()
     ]
 
@@ -169,7 +174,9 @@ def by_suspicion(stacks: Iterable[Stack], suspects: Collection[str] = ()) -> lis
             Their stacks come first, and are not grouped with those of other groups, which may be training again.
     """
     singles = [replace(stack, ranks=(rank,)) for stack in stacks for rank in stack.ranks]
-    named = {rank for one in singles for rank in one.ranks if {rank.replica_id, str(rank)} & {*suspects}}
+    named = {
+        rank for single in singles for rank in single.ranks if {rank.replica_id, str(rank)} & {*suspects}
+    }
     groups = {rank.replica_id for rank in named}
 
     def key(stack: Stack) -> tuple[object, ...]:
@@ -181,7 +188,8 @@ def by_suspicion(stacks: Iterable[Stack], suspects: Collection[str] = ()) -> lis
         stack
         for is_suspect in (True, False)
         for stack in sorted(
-            merge(one for one in singles if (one.ranks[0].replica_id in groups) == is_suspect), key=key
+            merge(single for single in singles if (single.ranks[0].replica_id in groups) == is_suspect),
+            key=key,
         )
     ]
 

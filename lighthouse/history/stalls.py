@@ -43,7 +43,7 @@ class Stalls:
     @property
     def longest(self) -> list[Stall]:
         """The longest stalls, longest first."""
-        return sorted([*self._longest, *self._early_stalls()], key=lambda one: -one.seconds)[:KEPT]
+        return sorted([*self._longest, *self._early_stalls()], key=lambda stall: -stall.seconds)[:KEPT]
 
     @property
     def count(self) -> int:
@@ -56,14 +56,14 @@ class Stalls:
         if early is not None and len(early) >= _EARLY_STEPS and step > early[-1].step:
             self._longest, self._count, self._early = self.longest, self.count, None
         if self._early is not None:
-            same = [one for one in self._early if one.step == step]
-            gap = max([*same, Stall(step, gap_s, 0.0, cause)], key=lambda one: one.seconds)
-            self._early = sorted({*self._early, gap}.difference(same) | {gap}, key=lambda one: one.step)
+            same = [stall for stall in self._early if stall.step == step]
+            gap = max([*same, Stall(step, gap_s, 0.0, cause)], key=lambda stall: stall.seconds)
+            self._early = sorted({*self._early, gap}.difference(same) | {gap}, key=lambda stall: stall.step)
         elif gap_s > NOISE_S and step != self._stalled_step:
             normal_s = self.normal_s or 0.0
             if gap_s > 2 * normal_s + NOISE_S:
                 stalls = [*self._longest, Stall(step, gap_s, normal_s, cause)]
-                self._longest = sorted(stalls, key=lambda one: -one.seconds)[:KEPT]
+                self._longest = sorted(stalls, key=lambda stall: -stall.seconds)[:KEPT]
                 self._count, self._stalled_step = self._count + 1, step
         self._gaps_s.append(gap_s)
 
@@ -71,7 +71,7 @@ class Stalls:
         early, stalls = self._early or [], list[Stall]()
         if len(early) > 1:
             for gap in early:
-                normal_s = statistics.median_low(one.seconds for one in early if one is not gap)
+                normal_s = statistics.median_low(stall.seconds for stall in early if stall is not gap)
                 if gap.seconds > 2 * normal_s + (WARM_UP_S if gap is early[0] else NOISE_S):
                     stalls.append(replace(gap, normal_step_s=normal_s))
         return stalls

@@ -166,7 +166,8 @@ def summarise(
         rolled_back_step_count=record.rolled_back_steps,
         stragglers=stragglers.delays_s(),
         workers={
-            name: {"state": one.state, "restarts": one.restarts} for name, one in record.workers.items()
+            name: {"state": worker.state, "restarts": worker.restarts}
+            for name, worker in record.workers.items()
         },
         missed_faults=[
             *(
@@ -191,10 +192,10 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     found = [text for kind, text in _RESERVATIONS.items() if kind in kinds] + record.saves.reservations()
     samples = f" with {record.skipped_samples} samples" if record.skipped_samples else ""
     found += [
-        f'{one.count} batches of absent groups{samples} were skipped (batch = "wait" or "constant" trains on them)'
-        for one in summary.incidents
+        f'{skip.count} batches of absent groups{samples} were skipped (batch = "wait" or "constant" trains on them)'
+        for skip in summary.incidents
         # A loader takes a group whose batch was dropped for an absent one.
-        if one.kind == "batches_skipped" and one.count > record.spikes["dropped"]
+        if skip.kind == "batches_skipped" and skip.count > record.spikes["dropped"]
     ]
     found += ["batches were dropped for gradient spikes"] * ("dropped" in record.spikes)
     if record.applied_outliers:

@@ -142,8 +142,10 @@ class Timeline:
         elif event.kind == "spawn":
             self._mark("restarted", event)
             self.failure.moments = [
-                replace(one, note=one.note or event.text("start")) if one.name == "restarted" else one
-                for one in self.failure.moments
+                replace(moment, note=moment.note or event.text("start"))
+                if moment.name == "restarted"
+                else moment
+                for moment in self.failure.moments
             ]
         elif event.text("action") == "resume":
             self._mark("woken", event)

@@ -78,7 +78,7 @@ class Etcd:
     """
 
     def __init__(self, members: list[str], name: str, tls: bool) -> None:
-        self._urls = [f"http{'s' * tls}://{join_address(*parse_address(one))}/v3/" for one in members]
+        self._urls = [f"http{'s' * tls}://{join_address(*parse_address(member))}/v3/" for member in members]
         self._prefix, self._member = f"/torchft-plus/{name}/", 0
         self._lease = self._token = ""
         self._credentials = _etcd_credentials()

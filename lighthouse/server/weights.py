@@ -73,7 +73,7 @@ class WeightsService:
 
     async def _find(self, topic: Topic, request: pb.WeightsRequest, after: Head | None) -> pb.WeightsReply:
         query, directory = request.reader.query, self._directory
-        failed = {(one.address, one.digest) for one in query.failed}
+        failed = {(failure.address, failure.digest) for failure in query.failed}
         end_ms = self._now_ms() + min(query.wait_ms, REPORT_EVERY_MS)
         while True:
             now_ms, offer = self._now_ms(), directory.newest(topic, after, query.at_least, failed)

@@ -48,15 +48,15 @@ def answer_out(quorum_id: int, participants: tuple[Participant, ...], created_s:
     """Serialize a quorum as the response to all of its members. ``created_s`` is Unix time."""
     quorum = pb.Quorum(quorum_id=quorum_id)
     quorum.created.FromNanoseconds(int(created_s * 1e9))
-    for one in participants:
+    for participant in participants:
         quorum.participants.add(
-            replica_id=one.replica_id,
-            address=one.address,
-            store_address=one.store_address,
-            step=one.step,
-            world_size=one.world_size,
-            shrink_only=one.shrink_only,
-            data=one.data,
-            commit_failures=one.commit_failures,
+            replica_id=participant.replica_id,
+            address=participant.address,
+            store_address=participant.store_address,
+            step=participant.step,
+            world_size=participant.world_size,
+            shrink_only=participant.shrink_only,
+            data=participant.data,
+            commit_failures=participant.commit_failures,
         )
     return pb.LighthouseQuorumResponse(quorum=quorum).SerializeToString()

@@ -66,9 +66,9 @@ def _arguments_of(strategy: Any) -> dict[str, Any]:
     """Return the constructor's arguments. Lightning keeps each under its name, with or without an underscore."""
     kept = vars(strategy)
     names = [
-        one.name
-        for one in inspect.signature(type(strategy)).parameters.values()
-        if one.kind != one.VAR_KEYWORD
+        parameter.name
+        for parameter in inspect.signature(type(strategy)).parameters.values()
+        if parameter.kind != parameter.VAR_KEYWORD
     ]
     named = {name: kept[f"_{name}"] if f"_{name}" in kept else kept[name] for name in names}
     return named | kept.get("_ddp_kwargs", {})

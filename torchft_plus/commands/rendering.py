@@ -312,7 +312,9 @@ def _check_storage(run: RunFile, values: kubernetes.Values, thorough: bool) -> N
     """Refuse checkpoints that would be deleted with a pod, and warn about other data that would."""
     container = kubernetes.host_pod(values, 0)["spec"]["containers"][0]
     variables = {
-        one["name"]: str(one["value"]) for one in container.get("env", ()) if {"name", "value"} <= one.keys()
+        variable["name"]: str(variable["value"])
+        for variable in container.get("env", ())
+        if {"name", "value"} <= variable.keys()
     }
     fix = f"pass --data-claim and put job.dump_folder under {kubernetes.DATA}, or mount a shared volume with --pod-patch"
     folders = output_folders(run, variables | run.launch.env, thorough) if run.launch.runs_titan else {}

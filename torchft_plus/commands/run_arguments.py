@@ -168,7 +168,9 @@ def _is_value(rest: list[str], own: list[str]) -> bool:
     if word.startswith("--") or word == "-m":
         return False
     # A .toml word is the run file, unless there is another one, or a command that needs none.
-    has_other = any(one.endswith(".toml") or one in ("--", str(NO_FILE)) for one in (*own, *later))
+    has_other = any(
+        argument.endswith(".toml") or argument in ("--", str(NO_FILE)) for argument in (*own, *later)
+    )
     return has_other or not word.endswith(".toml")
 
 

@@ -241,8 +241,8 @@ def _chaos(options: argparse.Namespace) -> int:
     console.out("\n".join([*lines, verdict]), highlight=False)
     if options.json is not None:
         trials = [
-            {k: v for k, v in asdict(one).items() if k in ("kind", "target", "seconds", "wrong")}
-            for one in plan.trials
+            {k: v for k, v in asdict(planned).items() if k in ("kind", "target", "seconds", "wrong")}
+            for planned in plan.trials
         ]
         options.json.write_text(
             json.dumps({"format": 1, "good": is_good, "run": wrong, "trials": trials}, indent=1) + "\n"

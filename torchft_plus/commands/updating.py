@@ -66,7 +66,7 @@ def _add_version(folder: Path, stable: int, command: list[str]) -> int:
             raise BadUse(
                 'with digest_every = 0 or on_divergence = "warn", the state of a canary cannot be checked'
             )
-        number = 1 + max(int(one.name) for one in folder.iterdir() if one.name.isdecimal())
+        number = 1 + max(int(entry.name) for entry in folder.iterdir() if entry.name.isdecimal())
         (folder / str(number)).mkdir()
         with contextlib.ExitStack() as undo:
             undo.callback(shutil.rmtree, folder / str(number))
@@ -85,7 +85,9 @@ def refused_keys(old: RunFile, new: RunFile) -> list[str]:
                 inner: dict[str, Any] = (
                     value if key in ("windows", "batching", "restarts", "cluster") else {key: value}
                 )
-                found |= {f"{table}.{name}": one for name, one in inner.items() if name not in _MAY_CHANGE}
+                found |= {
+                    f"{table}.{name}": setting for name, setting in inner.items() if name not in _MAY_CHANGE
+                }
         return found
 
     before = keys(old)

@@ -187,7 +187,9 @@ def _screen(report: Report, rows: int) -> Group:
         ]
         state = Text(group["state"], _TONES.get(group["state"], "yellow"))
         table.add_row(
-            Text(group["replica_id"]), state, *(Text(str(one)) for one in (*cells, group["restarts"], detail))
+            Text(group["replica_id"]),
+            state,
+            *(Text(str(cell)) for cell in (*cells, group["restarts"], detail)),
         )
     heading = Text(f"{report['job_id']} {_glance(report)}".strip())
     workers = [Text(), _workers(report, rows - len(groups) - 3)] if report.get("workers") else []
@@ -203,7 +205,8 @@ def _workers(report: Report, rows: int) -> Table:
     table = Table(*heads, box=None, pad_edge=False, header_style="dim", caption=caption)
     for worker in workers:
         held = (
-            f"{one['name']} of step {one['step']}, {duration(one['age_s'])} old" for one in worker["weights"]
+            f"{weights['name']} of step {weights['step']}, {duration(weights['age_s'])} old"
+            for weights in worker["weights"]
         )
         cells = (*(worker[key] for key in ("name", "state", "host", "restarts")), "; ".join(held))
         table.add_row(*(Text(str(cell)) for cell in cells))

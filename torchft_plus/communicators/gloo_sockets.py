@@ -144,7 +144,7 @@ def find_sockets(listeners: Mapping[int, Endpoint], own_rank: int) -> GroupSocke
     found: list[Connection] = []
     for descriptor in _descriptors():
         # The list includes the descriptor that read the directory, whose number the first duplicate may have reused.
-        if any(descriptor == one.socket.fileno() for one in found):
+        if any(descriptor == known.socket.fileno() for known in found):
             continue
         duplicate = _duplicate_tcp(descriptor)
         if duplicate is None:

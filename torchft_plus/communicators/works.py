@@ -117,7 +117,9 @@ class OperationWork(Work):
 
     def exception(self) -> CommunicatorError | None:
         """Return the first failure, or None."""
-        return next((one.error for one in self._operations if one.error is not None), self._failure)
+        return next(
+            (operation.error for operation in self._operations if operation.error is not None), self._failure
+        )
 
     def result(self) -> list[torch.Tensor]:
         """Return the result tensors."""

@@ -86,8 +86,8 @@ def _nested(model: Any, state_dict: dict[str, Any]) -> dict[str, Any]:
     state, groups = state_dict["state"], state_dict.get("param_groups", ())
     if new := _names_in(model, state):
         state_dict = state_dict | {"state": {new.get(name, name): value for name, value in state.items()}}
-    if new := _names_in(model, (name for one in groups for name in one.get("params", ()))):
-        groups = [one | {"params": [new.get(name, name) for name in one["params"]]} for one in groups]
+    if new := _names_in(model, (name for group in groups for name in group.get("params", ()))):
+        groups = [group | {"params": [new.get(name, name) for name in group["params"]]} for group in groups]
         state_dict = state_dict | {"param_groups": groups}
     return state_dict
 

@@ -442,8 +442,8 @@ def _with_numbers_as_text(document: Mapping[str, Any]) -> dict[str, Any]:
             return [text(item) for item in cast(list[Any], value)]
         if isinstance(value, dict):  # An entry of launch.workers.
             return {
-                key: text(one) if key == "command" else one
-                for key, one in cast(dict[str, Any], value).items()
+                key: text(child) if key == "command" else child
+                for key, child in cast(dict[str, Any], value).items()
             }
         return str(value) if type(value) is int else value
 
@@ -492,8 +492,8 @@ def _check_fault_tolerance(table: FaultTolerance) -> None:
 def check_lighthouse(name: str, address: str) -> None:
     """Raise ConfigError unless the setting ``name`` is one address, a comma-separated list, or "file:PATH"."""
     if not address.startswith(IN_FILE):
-        for one in address.split(","):
-            check_address(name, one)
+        for candidate in address.split(","):
+            check_address(name, candidate)
 
 
 def check_address(name: str, address: str, least_port: int = 1) -> None:
@@ -566,7 +566,7 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         entry, renamed = respell_chaos(written, f"chaos[{index}]")
         entries.append(entry)
         warnings += renamed
-    workers = {one for pool in launch.workers for one in pool.names}
+    workers = {worker for pool in launch.workers for worker in pool.names}
     check_targets(entries, set(run.all_replica_ids), workers, launch.ranks_per_replica, not table.lighthouse)
     complete = replace(table, group_size=launch.most_replicas)
     _check_fault_tolerance(complete)

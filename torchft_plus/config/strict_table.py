@@ -134,9 +134,21 @@ def respell(value: Any, kind: Any) -> Any:
     # Beyond 2**53 a float may not be the number that was written.
     if type(value) is float and int in kinds and float not in kinds:
         return int(value) if value.is_integer() and abs(value) < 2**53 else value
-    choices = [choice for one in kinds if get_origin(one) is Literal for choice in get_args(one)]
+    choices = [
+        choice
+        for alternative in kinds
+        if get_origin(alternative) is Literal
+        for choice in get_args(alternative)
+    ]
     if isinstance(value, str) and value not in choices:
-        return next((one for one in choices if isinstance(one, str) and one.lower() == value.lower()), value)
+        return next(
+            (
+                candidate
+                for candidate in choices
+                if isinstance(candidate, str) and candidate.lower() == value.lower()
+            ),
+            value,
+        )
     return value
 
 
@@ -144,7 +156,9 @@ def _convert(value: object, kind: Any, name: str, aliases: Mapping[str, str]) ->
     if isinstance(value, str) and value.lower() in aliases:
         return aliases[value.lower()]
     if get_origin(kind) is tuple and is_dataclass(entry := get_args(kind)[0]):
-        if not isinstance(value, list) or not all(isinstance(one, dict) for one in cast(list[object], value)):
+        if not isinstance(value, list) or not all(
+            isinstance(item, dict) for item in cast(list[object], value)
+        ):
             raise ConfigError(
                 f"{name} is {_shown(cast(object, value))}, expected a list of tables: write [[{name}]]."
             )

@@ -64,7 +64,7 @@ def parse(text: str, parse_float: Callable[[str], Any] = float) -> dict[str, Any
         raise TomlError(f"is not valid TOML: {error}{_explain(text, str(error))}") from error
     level: list[Any] = [document]
     for _ in range(MAX_NESTING + 1):
-        level = [item for one in level for item in _children(one) if isinstance(item, dict | list)]
+        level = [item for parent in level for item in _children(parent) if isinstance(item, dict | list)]
     if level:
         raise TooDeep
     return document

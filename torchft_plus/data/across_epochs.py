@@ -66,7 +66,7 @@ class AcrossEpochs(EpochSource):
         return count * (self.batch_size or 0)
 
     def keep(self, shares: Collection[int] = ()) -> None:
-        self._moved = {share: one for share, one in self._moved.items() if share in shares}
+        self._moved = {share: moved for share, moved in self._moved.items() if share in shares}
         self._source.keep(shares)
 
     def _taken(self, epoch: int) -> int:

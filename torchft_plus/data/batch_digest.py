@@ -31,7 +31,7 @@ class Contents(NamedTuple):
 
     def digest(self, position: int, epoch: int) -> int:
         """Return a 64-bit fingerprint of the batch at its place in the stream. See ``LABEL_BITS``."""
-        labels, signals = (xxhash.xxh32_intdigest(f"{position} {epoch} {one}".encode()) for one in self)
+        labels, signals = (xxhash.xxh32_intdigest(f"{position} {epoch} {item}".encode()) for item in self)
         return signals << 32 | labels
 
 

@@ -106,7 +106,7 @@ class ConstantBatch(Generic[B]):
                     parameters, check_finite=True, buffers=buffers, module=model, **manager.wire_options()
                 )
             )
-        reducers = [one for one in manager.attached if isinstance(one, GradientReducer)]
+        reducers = [attachment for attachment in manager.attached if isinstance(attachment, GradientReducer)]
         for reducer in reducers:
             reducer.ranks_are_summed = not per_rank
         self._buffers = TurnBuffers(reducers, first_buffers=True)

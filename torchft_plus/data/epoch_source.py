@@ -176,7 +176,7 @@ class SplitSource(EpochSource):
             loaded = self._loaders[share].load(batches, seed)
         else:
             numbered = enumerate(batches, self.batches_before(position))
-            seeded = ((one, seed_of(self._seed, "load", share, epoch, at)) for at, one in numbered)
+            seeded = ((item, seed_of(self._seed, "load", share, epoch, at)) for at, item in numbered)
             loaded = self._loaders[share].load_seeded(seeded)
         for batch in loaded:
             position = plan.after_batch(position)
@@ -198,7 +198,7 @@ class SplitSource(EpochSource):
         return min(batches * self._plan.batch_size, self._plan.samples_left(start))
 
     def keep(self, shares: Collection[int] = ()) -> None:
-        self._loaders = {share: one for share, one in self._loaders.items() if share in shares}
+        self._loaders = {share: loader for share, loader in self._loaders.items() if share in shares}
 
     def readable(self, position: int) -> int:
         return self._plan.first_readable(position)
@@ -225,8 +225,8 @@ class SplitSource(EpochSource):
 
 def set_epoch(part: Any, epoch: int) -> None:
     """Call ``set_epoch`` on all of ``epoch_takers(part)``."""
-    for one in epoch_takers(part):
-        one.set_epoch(epoch)
+    for taker in epoch_takers(part):
+        taker.set_epoch(epoch)
 
 
 def epoch_takers(part: Any) -> list[Any]:
@@ -237,7 +237,7 @@ def epoch_takers(part: Any) -> list[Any]:
     if isinstance(listed := getattr(part, "epoch_takers", None), list):
         return cast("list[Any]", listed)
     parts = [part]
-    for one in parts:
-        inner = [getattr(one, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+    for candidate in parts:
+        inner = [getattr(candidate, name, None) for name in ("batch_sampler", "sampler", "dataset")]
         parts += {id(new): new for new in inner if all(new is not old for old in (None, *parts))}.values()
-    return [one for one in parts if callable(getattr(one, "set_epoch", None))]
+    return [candidate for candidate in parts if callable(getattr(candidate, "set_epoch", None))]

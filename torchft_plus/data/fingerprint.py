@@ -35,7 +35,9 @@ def probe(model: nn.Module, backward: Callable[[], object], seed: int, sketch: b
         if device.type == "cuda":
             torch.cuda.manual_seed(seed)
         backward()
-        gradients = [torch.zeros(0) if one.grad is None else local_part(one.grad) for one in parameters]
+        gradients = [
+            torch.zeros(0) if tensor.grad is None else local_part(tensor.grad) for tensor in parameters
+        ]
         found = fingerprint(gradients, sketch)
     for parameter, gradient, none in zip(parameters, gradients, had_none, strict=True):
         if none:

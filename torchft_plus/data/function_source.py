@@ -120,7 +120,7 @@ class FunctionSource(EpochSource):
         return count * (self.batch_size or 0)
 
     def keep(self, shares: Collection[int] = ()) -> None:
-        self._shares = {share: one for share, one in self._shares.items() if share in shares}
+        self._shares = {share: opened for share, opened in self._shares.items() if share in shares}
 
     def states(self) -> Mapping[str, ReaderState]:
         epoch, done = divmod(self.committed(self._manager.positions), self.period)
@@ -139,7 +139,7 @@ class FunctionSource(EpochSource):
     def _by_index(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
         loader, order = own.loader, list[Any]()
         left = [] if self._sets_dataset_epoch else [*map(id, epoch_takers(self.dataset))]
-        takers = [one for one in epoch_takers(loader) if id(one) not in left]
+        takers = [candidate for candidate in epoch_takers(loader) if id(candidate) not in left]
         with generators_kept():
             # A sampler may keep a generator from epoch to epoch, so earlier epochs are sampled too. No data is read.
             for sampled in range(own.epoch + 1, epoch + 1):

@@ -84,8 +84,13 @@ def _find(loader: object, kind: type) -> list[Any]:
     found: dict[int, Any] = {}
     level: dict[int, object] = {id(loader): loader}
     for _ in range(_MAX_DEPTH):
-        found |= {key: one for key, one in level.items() if isinstance(one, kind)}
-        level = {id(part): part for key, one in level.items() if key not in found for part in _parts(one)}
+        found |= {key: candidate for key, candidate in level.items() if isinstance(candidate, kind)}
+        level = {
+            id(part): part
+            for key, candidate in level.items()
+            if key not in found
+            for part in _parts(candidate)
+        }
     return list(found.values())
 
 

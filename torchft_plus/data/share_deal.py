@@ -34,19 +34,21 @@ def share_of(group: int, shares: Sequence[ShareState], claims: Mapping[int, Clai
     A group that contributed to that step keeps its share until the share's epoch ends. Then it takes the free share
     that is furthest behind. The other groups, which may be down, choose last.
     """
-    active = {one: claim.share for one, claim in claims.items() if claim.step == step}
-    kept = {one: share for one, share in active.items() if shares[share].is_within_epoch}
+    active = {claimant: claim.share for claimant, claim in claims.items() if claim.step == step}
+    kept = {claimant: share for claimant, share in active.items() if shares[share].is_within_epoch}
     if group in kept:
         return kept[group]
     # If no group reads, the remaining data is dealt to groups that are down. Rotate it until it reaches one that runs.
     turn = (step - max((claim.step for claim in claims.values()), default=step)) // _PATIENCE_STEPS
     choosers = sorted(
-        (one for one in range(len(shares)) if one not in kept),
-        key=lambda one: (one not in active, (one - turn) % len(shares)),
+        (index for index in range(len(shares)) if index not in kept),
+        key=lambda index: (index not in active, (index - turn) % len(shares)),
     )
     taken = set(kept.values())
     free = dict.fromkeys(
-        sorted((one for one in range(len(shares)) if one not in taken), key=lambda one: shares[one][:2])
+        sorted(
+            (index for index in range(len(shares)) if index not in taken), key=lambda index: shares[index][:2]
+        )
     )
     for chooser in choosers:
         best, usual = next(iter(free)), claims[chooser].share if chooser in claims else chooser

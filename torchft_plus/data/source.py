@@ -65,7 +65,7 @@ class Cursors:
 
     def keep(self, shares: Collection[int] = ()) -> None:
         """Close all readers but those of ``shares``."""
-        self._open = {share: one for share, one in self._open.items() if share in shares}
+        self._open = {share: opened for share, opened in self._open.items() if share in shares}
 
 
 def with_ends(batches: Iterator[Any], position: int) -> Iterator[Read]:

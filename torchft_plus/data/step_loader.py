@@ -313,7 +313,7 @@ class StepLoader(EpochLoop):
             self._cursors = Cursors(self._chosen)
 
     def _has_split_position(self, positions: Mapping[str, int]) -> bool:
-        return any(one.startswith(f"{self._name}: {ALL_GROUPS},") for one in positions)
+        return any(position.startswith(f"{self._name}: {ALL_GROUPS},") for position in positions)
 
     def _is_legacy(self) -> bool:
         """Return whether the run began in version 0.2.0, which did not call the dataset's ``set_epoch``."""
@@ -424,7 +424,9 @@ class StepLoader(EpochLoop):
         return self._turns
 
     def _reducers(self) -> list[GradientReducer]:
-        return [one for one in self._manager.attached if isinstance(one, GradientReducer)]
+        return [
+            attachment for attachment in self._manager.attached if isinstance(attachment, GradientReducer)
+        ]
 
     def _share(self, shard: int) -> int:
         return shard * self._ranks + self._rank

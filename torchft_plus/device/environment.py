@@ -53,7 +53,7 @@ def slice_devices(environment: Mapping[str, str], first: int, count: int) -> dic
             f"{name} is {environment[name]!r}, which lists only {shown} of {first + count} GPUs needed"
         )
     own = ",".join(entries[first : first + count])
-    return {one: own for one in (name, "CUDA_VISIBLE_DEVICES") if one in environment}
+    return {variable: own for variable in (name, "CUDA_VISIBLE_DEVICES") if variable in environment}
 
 
 def driver_is_initialised() -> bool:

@@ -198,15 +198,17 @@ class Accelerator(_Accelerator):
     def _prepare_fsdp2(self, *args: Any) -> Any:
         with self._within_group():
             prepared = super()._prepare_fsdp2(*args)
-        return [self._job.wrap_model(one, sharded=True) if _is_trained(one) else one for one in prepared]
+        return [self._job.wrap_model(item, sharded=True) if _is_trained(item) else item for item in prepared]
 
     def _prepare_deepspeed(self, *args: Any) -> Any:
         with deepspeed.replicating(self._job, self):
             prepared = super()._prepare_deepspeed(*args)
-        self._schedulers[:] = [one for one in self._schedulers if type(one) is not AcceleratedScheduler]
+        self._schedulers[:] = [
+            scheduler for scheduler in self._schedulers if type(scheduler) is not AcceleratedScheduler
+        ]
         return tuple(
-            self.prepare_scheduler(one.scheduler) if type(one) is AcceleratedScheduler else one
-            for one in prepared
+            self.prepare_scheduler(item.scheduler) if type(item) is AcceleratedScheduler else item
+            for item in prepared
         )
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
@@ -217,7 +219,11 @@ class Accelerator(_Accelerator):
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         """Wrap ``scheduler`` so that it advances ``num_processes`` times per step, as under Accelerate's DDP."""
-        own = [one for one in self._optimizers if one.param_groups is scheduler.optimizer.param_groups]
+        own = [
+            optimizer
+            for optimizer in self._optimizers
+            if optimizer.param_groups is scheduler.optimizer.param_groups
+        ]
         prepared = _Scheduler(
             self._groups, scheduler, own or self._optimizers, self.step_scheduler_with_optimizer, False
         )
@@ -270,17 +276,17 @@ class Accelerator(_Accelerator):
         """Save and load ``objects`` with the job, and send their state to a restarted group. Call it before training."""
         super().register_for_checkpointing(*objects)
         manager = self._job.manager
-        for one in objects:
-            if isinstance(one, _REGISTERED_ANYWAY):
+        for item in objects:
+            if isinstance(item, _REGISTERED_ANYWAY):
                 continue
             # The objects may differ between the groups, so they are not compared. The empty shared entry makes a restarted
             # group fetch them before it takes part: a replay would leave them some steps behind.
-            name = manager.script_state.unused_name(type(one).__name__)
+            name = manager.script_state.unused_name(type(item).__name__)
             manager.state.register_state_dict(
-                f"{name} state", one.state_dict, one.load_state_dict, shared=False
+                f"{name} state", item.state_dict, item.load_state_dict, shared=False
             )
             manager.state.register_state_dict(name, dict, lambda _: None)
-            self._job.services.held_values.snapshots.append(functools.partial(snapshot, one))
+            self._job.services.held_values.snapshots.append(functools.partial(snapshot, item))
             # The object may hold the script's counter.
             self._guard.knows_step = self._writer.has_registered = True
 
@@ -368,7 +374,7 @@ class Accelerator(_Accelerator):
                 loss * self.gradient_accumulation_steps if self._step.is_weighed else loss, **kwargs
             )
             return
-        last = all(one.require_backward_grad_sync for one in self._job.models)
+        last = all(model.require_backward_grad_sync for model in self._job.models)
         if last:
             self._job.before_backward()
             self._guard.before_backward()
@@ -657,7 +663,9 @@ class Accelerator(_Accelerator):
 
 
 def _is_trained(thing: object) -> bool:
-    return isinstance(thing, torch.nn.Module) and any(one.requires_grad for one in thing.parameters())
+    return isinstance(thing, torch.nn.Module) and any(
+        parameter.requires_grad for parameter in thing.parameters()
+    )
 
 
 class _Scheduler(AcceleratedScheduler):

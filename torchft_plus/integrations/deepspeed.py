@@ -82,7 +82,7 @@ class _Replica(StepObserver):
         _refuse_features(job, engine)
         self._job, self._engine, manager = job, engine, job.manager
         self._partitions = ZeroPartitions(engine)
-        self._stand_ins = [nn.Parameter(one.detach()) for one in self._partitions.weights]
+        self._stand_ins = [nn.Parameter(weight.detach()) for weight in self._partitions.weights]
         self._awaits_update = False
         self._partitions.register(manager)
         buffers = _buffers_of(engine.module)
@@ -131,7 +131,7 @@ class _Replica(StepObserver):
             {"step() of DeepSpeed's engine without a new gradient": not all(pieces)},
             "Remove the call, because accelerator.backward() steps the engine",
         )
-        gradients = [torch.cat([one.reshape(-1) for one in some]) for some in pieces]
+        gradients = [torch.cat([piece.reshape(-1) for piece in some]) for some in pieces]
         del pieces
         self._partitions.drop_gradients()
         self._awaits_update = True
@@ -140,9 +140,9 @@ class _Replica(StepObserver):
     def _update(self) -> None:
         """Step the engine with the averages, if the step was committed. DeepSpeed clips them."""
         manager, self._awaits_update = self._job.manager, False
-        gradients = [one.grad for one in self._stand_ins if one.grad is not None]
-        for one in self._stand_ins:
-            one.grad = None
+        gradients = [stand_in.grad for stand_in in self._stand_ins if stand_in.grad is not None]
+        for stand_in in self._stand_ins:
+            stand_in.grad = None
         if (
             manager.training_loop.follow_vote(self, manager.should_commit)
             and gradients
@@ -187,7 +187,7 @@ def _refuse_features(job: Job, engine: Any) -> None:
             "DeepSpeed together with a second trained model": job.models,
             "DeepSpeed's PipelineModule": engine.pipeline_parallelism,
             "DeepSpeed's MoE layers": engine.has_moe_layers,
-            "SyncBatchNorm": any(isinstance(one, nn.SyncBatchNorm) for one in layers),
+            "SyncBatchNorm": any(isinstance(layer, nn.SyncBatchNorm) for layer in layers),
         }
     )
     refuse(

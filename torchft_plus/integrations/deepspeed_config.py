@@ -74,7 +74,10 @@ def for_one_group(config: Mapping[str, Any], ranks: int) -> dict[str, Any]:
         # Without it, DeepSpeed's own gradients have been seen to depend on the number of ranks.
         "zero_optimization.contiguous_gradients": zero.get("contiguous_gradients"),
     }
-    refuse({f"DeepSpeed's {key}=false": one is False for key, one in on_by_default.items()}, "Set it to true")
+    refuse(
+        {f"DeepSpeed's {key}=false": setting is False for key, setting in on_by_default.items()},
+        "Set it to true",
+    )
     own = dict(config)
     size = ranks * own["train_micro_batch_size_per_gpu"] * own["gradient_accumulation_steps"]
     if (given := own.pop("train_batch_size", size)) != size:
@@ -88,8 +91,8 @@ def for_one_group(config: Mapping[str, Any], ranks: int) -> dict[str, Any]:
 def _unknown_keys(config: Mapping[str, Any]) -> Iterator[str]:
     for key, value in config.items():
         if key in _SECTIONS:
-            others = {name: one for name, one in value.items() if name not in _SECTIONS[key]}
-            yield from (f"{key}.{name}" for name, one in others.items() if _is_on(name, one))
+            others = {name: setting for name, setting in value.items() if name not in _SECTIONS[key]}
+            yield from (f"{key}.{name}" for name, setting in others.items() if _is_on(name, setting))
         elif key not in _KEYS and _is_on(key, value):
             yield key
 
@@ -101,4 +104,4 @@ def _is_on(key: str, value: Any) -> bool:
         return bool(value["enabled"])
     if key.startswith("offload_"):
         return value.get("device") not in (None, "none")
-    return any(_is_on(name, one) for name, one in value.items())
+    return any(_is_on(name, setting) for name, setting in value.items())

@@ -204,7 +204,9 @@ class _Replicated(Convertible, Checkpointing):
 
     def _loggers(self, name: str) -> list[Any]:
         return [
-            one for one in self._fabric.loggers if isinstance(one, self._package.fabric(f"loggers.{name}"))
+            logger
+            for logger in self._fabric.loggers
+            if isinstance(logger, self._package.fabric(f"loggers.{name}"))
         ]
 
     # --- set-up ---
@@ -248,7 +250,7 @@ class _Replicated(Convertible, Checkpointing):
 
     def setup_module(self, module: Any) -> Any:
         """Wrap ``module`` if it is trained."""
-        is_trained = any(one.requires_grad for one in module.parameters())
+        is_trained = any(parameter.requires_grad for parameter in module.parameters())
         return self._job.wrap_model(module, **self._ddp_kwargs) if is_trained else module
 
     def setup_optimizer(self, optimizer: Any) -> Any:
@@ -300,7 +302,7 @@ class _Replicated(Convertible, Checkpointing):
                 "fabric.backward() ran outside a loop over the training data. The first DataLoader that is passed to "
                 "fabric.setup_dataloaders() must be the one that you train on"
             )
-        is_last = loader.step is None and all(one.require_backward_grad_sync for one in job.models)
+        is_last = loader.step is None and all(model.require_backward_grad_sync for model in job.models)
         if is_last:
             if not loader.ends_step:
                 raise SettingsError(

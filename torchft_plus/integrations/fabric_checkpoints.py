@@ -80,4 +80,4 @@ class Checkpointing(_Base):
 
 def _has_optimizer(state: Any) -> bool:
     values: Any = state.values() if isinstance(state, Mapping) else ()  # pyright: ignore[reportUnknownVariableType]
-    return any(isinstance(one, torch.optim.Optimizer) for one in values)
+    return any(isinstance(value, torch.optim.Optimizer) for value in values)

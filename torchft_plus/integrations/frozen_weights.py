@@ -26,11 +26,11 @@ class FrozenWeights:
     """
 
     def __init__(self, parameters: Iterable[torch.Tensor], optimized: Iterable[torch.Tensor]) -> None:
-        trained = {id(one): one.numel() for one in optimized if one.requires_grad}
-        self._frozen = [one for one in parameters if id(one) not in trained]
+        trained = {id(parameter): parameter.numel() for parameter in optimized if parameter.requires_grad}
+        self._frozen = [parameter for parameter in parameters if id(parameter) not in trained]
         self._probed = self._frozen[:: max(1, len(self._frozen) // _PROBED_TENSORS)]
         # A teacher is about as large as its student. A frozen base model under an adapter is not worth a copy.
-        may_be_teacher = sum(one.numel() for one in self._frozen) <= 2 * sum(trained.values())
+        may_be_teacher = sum(parameter.numel() for parameter in self._frozen) <= 2 * sum(trained.values())
         self._trials = _TRIAL_STEPS if may_be_teacher else 0
         """The number of further steps in which a copy is kept although nothing has changed yet."""
         self._changes = False
@@ -41,12 +41,12 @@ class FrozenWeights:
     @torch.no_grad()
     def step_begins(self, holds_state: bool) -> None:
         """Call before the step's first batch."""
-        self._sample = [one.clone() for one in self._probe()]
+        self._sample = [probe.clone() for probe in self._probe()]
         self._copies = None
         if self._changes or (self._trials and holds_state):
             self._trials = max(0, self._trials - 1)
             device = None if self._changes else "cpu"
-            self._copies = [local_part(one).to(device=device, copy=True) for one in self._frozen]
+            self._copies = [local_part(parameter).to(device=device, copy=True) for parameter in self._frozen]
 
     @torch.no_grad()
     def further_turn_begins(self) -> None:
@@ -72,4 +72,4 @@ class FrozenWeights:
         self._changes = self._changes or not all(map(torch.equal, self._sample, self._probe()))
 
     def _probe(self) -> list[torch.Tensor]:
-        return [local_part(one).flatten()[:_PROBED_VALUES] for one in self._probed]
+        return [local_part(parameter).flatten()[:_PROBED_VALUES] for parameter in self._probed]

@@ -95,11 +95,11 @@ class Job:
     def wrap_model(self, model: nn.Module, sharded: bool = False, **options: Any) -> DistributedDataParallel:
         """Return ``model`` in a ``DistributedDataParallel`` with ``options``. With ``sharded``, the framework uses FSDP2."""
         reshard_all()  # After an evaluation, FSDP2 holds gathered parameters in place of the shards.
-        shards = [one for one in model.parameters() if isinstance(one, DTensor)]
+        shards = [parameter for parameter in model.parameters() if isinstance(parameter, DTensor)]
         refuse(
             {
                 "a model that was sharded without the framework's FSDP2 setting": shards and not sharded,
-                "SyncBatchNorm": any(isinstance(one, nn.SyncBatchNorm) for one in model.modules()),
+                "SyncBatchNorm": any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()),
             }
         )
         refuse_offloaded_with_buffers(model, shards)

@@ -141,7 +141,7 @@ class Checkpointing(_Base):
         chosen = storage.resume(lambda: [path] if path else _last_checkpoints(savers), load, folder)
         if chosen is None:
             connector._ckpt_path, connector._loaded_checkpoint = None, {}
-            if not (storage.from_peers or any(one.save_last for one in savers)):
+            if not (storage.from_peers or any(saver.save_last for saver in savers)):
                 storage.warn(
                     'ckpt_path is "last", but no ModelCheckpoint has save_last, so training starts from step 0'
                 )

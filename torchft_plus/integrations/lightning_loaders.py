@@ -168,7 +168,7 @@ def _copy(loader: Any, *owners: object) -> Any:
         loader.worker_init_fn,
         loader.multiprocessing_context,
     ]
-    return copy.deepcopy(loader, {id(one): one for one in shared} | {id(loader._iterator): None})
+    return copy.deepcopy(loader, {id(part): part for part in shared} | {id(loader._iterator): None})
 
 
 def _move_sampler(loader: Any, rank: int, world_size: int) -> bool:

@@ -92,7 +92,7 @@ class ManualLoop(TrainingLoader):
         self._reducer, self._loop = self._model.reducer, trainer.fit_loop.epoch_loop
         self._reducer.check_finite = False  # The script's optimizers would apply the zeros of a skipped step.
         self._reducer.watch_gradients(self._gradient_arrives)
-        self._parameters = [one for _, one in self._reducer.held_parameters()]
+        self._parameters = [parameter for _, parameter in self._reducer.held_parameters()]
         self._batches_done = 0
         """Over all epochs."""
         self._saved: dict[str, Any] = {"copy": None}
@@ -151,7 +151,7 @@ class ManualLoop(TrainingLoader):
             **progress,
             "positions": progress["positions"] if start is None else dict(start),
             "batches": self._batches_done,
-            "gradients": [one.grad for one in self._parameters],
+            "gradients": [parameter.grad for parameter in self._parameters],
         }
 
     def start(self, progress: Mapping[str, Any] | None) -> None:
@@ -198,7 +198,7 @@ class ManualLoop(TrainingLoader):
 
     def _attempt(self, run: Callable[[Any], Any], batch: Any) -> Any:
         self._has_voted = self._is_void = self._reducer.paused = False
-        self._buffers = [one.clone() for one in self._reducer.kept_buffers()]
+        self._buffers = [buffer.clone() for buffer in self._reducer.kept_buffers()]
         self._data.seed("forward")
         output = run(batch)
         if not self._has_voted:  # The batch must be committed all the same.
@@ -209,7 +209,7 @@ class ManualLoop(TrainingLoader):
     def _begin(self) -> None:
         """Begin a step. The groups compare their state then, so it must not show what this group's forward did to buffers."""
         buffers = tuple(self._reducer.kept_buffers())
-        own = [one.clone() for one in buffers]
+        own = [buffer.clone() for buffer in buffers]
         with _keeping_versions(buffers):
             _fill(buffers, self._buffers)
             self._manager.start_step()
@@ -219,7 +219,7 @@ class ManualLoop(TrainingLoader):
         buffers = tuple(self._reducer.kept_buffers())
         with _keeping_versions(buffers):  # A later backward may use the graph of an earlier forward.
             is_applied = self._finish()
-        self._buffers, self._has_voted = [one.clone() for one in buffers], True
+        self._buffers, self._has_voted = [buffer.clone() for buffer in buffers], True
         self._is_void = self._reducer.paused = not is_applied or self._job.services.notes.total(_AGAIN) > 0
 
     def _finish(self) -> bool:
@@ -268,7 +268,8 @@ class ManualLoop(TrainingLoader):
         """Return the part of the copy that is not registered state."""
         return {
             "gradients": [
-                None if one.grad is None else one.grad.detach().clone() for one in self._parameters
+                None if parameter.grad is None else parameter.grad.detach().clone()
+                for parameter in self._parameters
             ],
             "positions": dict(self._manager.positions),
             "epochs": self._trainer.current_epoch,

@@ -49,7 +49,9 @@ class Package:
 
 UNIFIED = Package("lightning", "lightning.pytorch", "lightning.fabric")
 STANDALONE = Package("pytorch_lightning", "pytorch_lightning", "lightning_fabric")
-ROOTS = {root: one for one in (UNIFIED, STANDALONE) for root in (one.trainer_root, one.fabric_root)}
+ROOTS = {
+    root: package for package in (UNIFIED, STANDALONE) for root in (package.trainer_root, package.fabric_root)
+}
 
 
 def default_package() -> Package:

@@ -20,14 +20,14 @@ class Monitors:
 
     def __init__(self, trainer: Any, job: Job) -> None:
         self._trainer, self._job = trainer, job
-        self._configs = [one for one in trainer.lr_scheduler_configs if one.reduce_on_plateau]
+        self._configs = [config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
         self._updated: dict[str, int] = {}
         """For "step" and "epoch", the step after which Lightning has last updated the schedulers."""
         if not self._configs:
             return
-        job.plateaus.schedulers += [one.scheduler for one in self._configs]
+        job.plateaus.schedulers += [config.scheduler for config in self._configs]
         # A function that referred to this object would make the schedulers count as registered.
-        keys, metrics = [one.monitor for one in self._configs], lambda: trainer.callback_metrics
+        keys, metrics = [config.monitor for config in self._configs], lambda: trainer.callback_metrics
         job.manager.state.register_values(
             "monitored metrics",
             lambda: _numbers(metrics(), keys),
@@ -54,13 +54,13 @@ class Monitors:
             counts["epoch"] = trainer.current_epoch + 1
         due = [
             index
-            for index, one in enumerate(self._configs)
-            if one.interval in counts
-            and counts[one.interval] % one.frequency == 0
-            and self._updated.get(one.interval) != self._job.manager.current_step()
+            for index, config in enumerate(self._configs)
+            if config.interval in counts
+            and counts[config.interval] % config.frequency == 0
+            and self._updated.get(config.interval) != self._job.manager.current_step()
         ]
         batches = loop.batch_progress.current
-        metrics = _numbers(trainer.callback_metrics, [one.monitor for one in self._configs])
+        metrics = _numbers(trainer.callback_metrics, [config.monitor for config in self._configs])
         return {_KEY: {"metrics": metrics, "due": due, "evaluated": batches.completed == batches.ready}}
 
     def resume(self, progress: Mapping[str, Any] | None) -> None:
@@ -70,7 +70,7 @@ class Monitors:
             return
         saved, metrics = progress[_KEY], self._trainer.callback_metrics
         _set_numbers(metrics, saved["metrics"])
-        for config in (one for index, one in enumerate(self._configs) if index in saved["due"]):
+        for config in (candidate for index, candidate in enumerate(self._configs) if index in saved["due"]):
             if saved["evaluated"] and config.monitor in metrics:
                 self._trainer.lightning_module.lr_scheduler_step(config.scheduler, metrics[config.monitor])
             else:
@@ -85,4 +85,4 @@ def _numbers(metrics: Mapping[str, Any], keys: list[str]) -> dict[str, float]:
 
 
 def _set_numbers(metrics: dict[str, Any], numbers: Mapping[str, float]) -> None:
-    metrics.update({key: torch.tensor(one, dtype=torch.float64) for key, one in numbers.items()})
+    metrics.update({key: torch.tensor(number, dtype=torch.float64) for key, number in numbers.items()})

@@ -116,11 +116,13 @@ class FaultTolerant(Checkpointing):
 
     def _callbacks(self, *names: str) -> list[Any]:
         kinds = tuple(self._package.pytorch(f"callbacks.{name}") for name in names)
-        return [one for one in self._trainer.callbacks if isinstance(one, kinds)]
+        return [callback for callback in self._trainer.callbacks if isinstance(callback, kinds)]
 
     def _loggers(self, name: str) -> list[Any]:
         return [
-            one for one in self._trainer.loggers if isinstance(one, self._package.pytorch(f"loggers.{name}"))
+            logger
+            for logger in self._trainer.loggers
+            if isinstance(logger, self._package.pytorch(f"loggers.{name}"))
         ]
 
     # --- set-up ---
@@ -144,7 +146,9 @@ class FaultTolerant(Checkpointing):
         """Let the writer group go first. The others repeat its work only if that is meant for each node."""
         sources = (self._trainer.datamodule, self.lightning_module)
         sources = [
-            one for one in sources if one is not None and self._package.is_overridden("prepare_data", one)
+            source
+            for source in sources
+            if source is not None and self._package.is_overridden("prepare_data", source)
         ]
         if not sources:
             return
@@ -152,7 +156,7 @@ class FaultTolerant(Checkpointing):
         if first:
             prepare()
         self._job.barrier()
-        if not first and any(one.prepare_data_per_node for one in sources):
+        if not first and any(source.prepare_data_per_node for source in sources):
             prepare()
 
     def setup_environment(self) -> None:
@@ -175,7 +179,7 @@ class FaultTolerant(Checkpointing):
 
     def _check_settings(self) -> None:
         trainer, module, limit = self._trainer, self.lightning_module, self._trainer.limit_train_batches
-        kinds = {kind.__name__ for one in trainer.callbacks for kind in type(one).__mro__}
+        kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
         refuse(
             {
                 "a second call of fit()": self._job and self._job.models,
@@ -196,7 +200,7 @@ class FaultTolerant(Checkpointing):
         refuse(
             {"a model without an optimizer": type(self.optimizers[0]).__name__ == "_MockOptimizer"}, _INSTEAD
         )
-        self._wrappers = [self._job.wrap_optimizer(one) for one in self.optimizers]
+        self._wrappers = [self._job.wrap_optimizer(optimizer) for optimizer in self.optimizers]
 
     def process_dataloader(self, dataloader: Any) -> Any:
         trainer = self._trainer
@@ -278,20 +282,22 @@ class FaultTolerant(Checkpointing):
     def _send_checkpointed_state(self) -> None:
         """Send the state of callbacks and the data module to a restarted group, as a checkpoint would restore it."""
         trainer, apart = self._trainer, self._deciders() + self._callbacks("Timer")
-        owners = [one for one in trainer.callbacks if one not in apart]
+        owners = [callback for callback in trainer.callbacks if callback not in apart]
         for owner in (*owners, trainer.datamodule):
             if owner is not None and self._package.is_overridden("state_dict", owner):
                 self._job.send_state(
-                    owner, lambda one: one.state_dict(), lambda one, state: one.load_state_dict(state)
+                    owner,
+                    lambda stateful: stateful.state_dict(),
+                    lambda stateful, state: stateful.load_state_dict(state),
                 )
         hooked = [
-            one
-            for one in (*owners, self.lightning_module)
-            if self._package.is_overridden("on_load_checkpoint", one)
+            candidate
+            for candidate in (*owners, self.lightning_module)
+            if self._package.is_overridden("on_load_checkpoint", candidate)
         ]
         if hooked and self.manager.data_rank() == 0:
             self._job.storage.warn(
-                f"what on_load_checkpoint of {', '.join(type(one).__name__ for one in hooked)} restores does not reach a "
+                f"what on_load_checkpoint of {', '.join(type(part).__name__ for part in hooked)} restores does not reach a "
                 "restarted group: if it changes in training, keep it in a callback's state_dict, or register it"
             )
 
@@ -414,7 +420,7 @@ class FaultTolerant(Checkpointing):
         return self._callbacks("EarlyStopping", "ModelCheckpoint")
 
     def _get_decisions(self) -> list[Any]:
-        return [_encode(one.state_dict()) for one in self._deciders()]
+        return [_encode(decider.state_dict()) for decider in self._deciders()]
 
     def _set_decisions(self, decisions: list[Any]) -> None:
         for callback, state in zip(self._deciders(), decisions, strict=True):
@@ -448,7 +454,7 @@ class FaultTolerant(Checkpointing):
 def _encode(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         return {"tensor": value.item(), "dtype": str(value.dtype).removeprefix("torch.")}
-    return {key: _encode(one) for key, one in value.items()} if isinstance(value, dict) else value
+    return {key: _encode(item) for key, item in value.items()} if isinstance(value, dict) else value
 
 
 def _decode(value: Any, device: torch.device) -> Any:
@@ -456,4 +462,4 @@ def _decode(value: Any, device: torch.device) -> Any:
         return value
     if "tensor" in value:
         return torch.tensor(value["tensor"], dtype=getattr(torch, value["dtype"]), device=device)
-    return {key: _decode(one, device) for key, one in value.items()}
+    return {key: _decode(item, device) for key, item in value.items()}

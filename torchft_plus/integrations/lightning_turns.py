@@ -38,9 +38,9 @@ class Turns:
         self.step: FrameworkStep
         """The running step, or the last one."""
         self._hooked = [
-            one
-            for one in (*trainer.callbacks, trainer.lightning_module)
-            if not one.on_train_batch_start.__module__.startswith(f"{package_of(trainer).trainer_root}.")
+            owner
+            for owner in (*trainer.callbacks, trainer.lightning_module)
+            if not owner.on_train_batch_start.__module__.startswith(f"{package_of(trainer).trainer_root}.")
         ]
         """The owners of the script's own ``on_train_batch_start`` hooks."""
         self._frozen: FrozenWeights | None = None
@@ -56,7 +56,7 @@ class Turns:
         before, self._before_hooks = self._before_hooks, []
         if not self._hooked or self._hooks_change_batch:
             return
-        if [(id(one), at) for one, at in before] != [(id(one), at) for one, at in _contents(batch)]:
+        if [(id(leaf), at) for leaf, at in before] != [(id(leaf), at) for leaf, at in _contents(batch)]:
             self._hooks_change_batch = True
             self._warn(
                 "on_train_batch_start changes the batch, so it now also runs for the batches that this group computes "
@@ -92,7 +92,7 @@ class Turns:
     def _earlier_turns_hidden(self) -> Generator[None]:
         """Begin a further turn without gradients, as its rank would, so that a ``zero_grad`` there drops none."""
         is_further = self.step.index == 0 and not self.step.is_first_turn
-        hidden = [(one, one.grad) for one in self._optimized()] if is_further else []
+        hidden = [(optimized, optimized.grad) for optimized in self._optimized()] if is_further else []
         for parameter, _ in hidden:
             parameter.grad = None
         yield
@@ -100,7 +100,9 @@ class Turns:
             parameter.grad = gradient
 
     def _optimized(self) -> list[torch.Tensor]:
-        return [one for group in self._trainer.optimizers[0].param_groups for one in group["params"]]
+        return [
+            parameter for group in self._trainer.optimizers[0].param_groups for parameter in group["params"]
+        ]
 
     def _turn_begins(self) -> None:
         trainer = self._trainer
@@ -144,6 +146,6 @@ def _contents(batch: Any) -> list[tuple[Any, int]]:
     """Return the values in ``batch``, each with the number of writes to it."""
     leaves = tree_leaves(dict(batch) if hasattr(batch, "keys") and hasattr(batch, "items") else batch)
     return [
-        (one, one._version if isinstance(one, torch.Tensor) and not one.is_inference() else 0)  # pyright: ignore[reportPrivateUsage]
-        for one in leaves
+        (leaf, leaf._version if isinstance(leaf, torch.Tensor) and not leaf.is_inference() else 0)  # pyright: ignore[reportPrivateUsage]
+        for leaf in leaves
     ]

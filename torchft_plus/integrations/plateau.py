@@ -39,19 +39,25 @@ class Plateaus(StepObserver):
         manager._observe(self)  # pyright: ignore[reportPrivateUsage]
 
     def first_start(self) -> None:
-        found = [one for one in schedulers_of(self.optimizers) if isinstance(one, ReduceLROnPlateau)]
+        found = [
+            scheduler
+            for scheduler in schedulers_of(self.optimizers)
+            if isinstance(scheduler, ReduceLROnPlateau)
+        ]
         self.schedulers = list(dict.fromkeys([*self.schedulers, *found, *self._greedy_schedulers()]))
         if not self.schedulers:
             return
         state, unused_name = self._manager.state, self._manager.script_state.unused_name
-        for one in self.schedulers:
-            if not state.holds(one):
-                state.register_values(unused_name("scheduler"), one.state_dict, one.load_state_dict)
+        for scheduler in self.schedulers:
+            if not state.holds(scheduler):
+                state.register_values(
+                    unused_name("scheduler"), scheduler.state_dict, scheduler.load_state_dict
+                )
         # This makes a restarted group fetch the state before it takes part.
         state.register_state_dict(unused_name(type(self.schedulers[0]).__name__), dict, lambda _: None)
         owners = [*self.schedulers, *self.optimizers]
         for source in state.sources.values():
-            holds_rates = any(refers_to(call, one) for call in source.callables for one in owners)
+            holds_rates = any(refers_to(call, owner) for call in source.callables for owner in owners)
             if holds_rates or isinstance(source, OptimizerSource):
                 source.compares_values = False
 
@@ -73,8 +79,8 @@ class Plateaus(StepObserver):
 
     def _values(self) -> Json:
         values = [
-            [one.state_dict(), [float(group["lr"]) for group in one.optimizer.param_groups]]
-            for one in self.schedulers
+            [scheduler.state_dict(), [float(group["lr"]) for group in scheduler.optimizer.param_groups]]
+            for scheduler in self.schedulers
         ]
         return encode(values, _KEY)
 
@@ -83,8 +89,8 @@ class Plateaus(StepObserver):
         kind = getattr(sys.modules.get("transformers.optimization"), "GreedyLR", None)
         found: list[Any] = [] if kind is None else instances_of(kind)
         return [
-            one
+            scheduler
             for optimizer in self.optimizers
-            for one in found
-            if one.optimizer.param_groups[0] is optimizer.param_groups[0]
+            for scheduler in found
+            if scheduler.optimizer.param_groups[0] is optimizer.param_groups[0]
         ]

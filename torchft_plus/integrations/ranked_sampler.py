@@ -51,7 +51,7 @@ class SplitBySampler:
         """
         if self._chosen is None:
             ways = (self._build, self._build_as_rank)
-            self._chosen = next((one for one in ways if ranks == 1 or self._splits(one, ranks)), None)
+            self._chosen = next((way for way in ways if ranks == 1 or self._splits(way, ranks)), None)
         if self._chosen is None:
             raise SettingsError(
                 "the sampler of get_train_dataloader() gives every rank the same batches: pass the loader to "

@@ -32,11 +32,11 @@ class ShardedModel(DistributedDataParallel):
 
 def refuse_offloaded_with_buffers(model: nn.Module, shards: Sequence[DTensor]) -> None:
     """The groups average offloaded gradients on the CPU, with gloo. Buffers stay on the GPU, and would need NCCL."""
-    if any(one.device.type != one.device_mesh.device_type for one in shards):
+    if any(shard.device.type != shard.device_mesh.device_type for shard in shards):
         refuse(
             {
-                f"FSDP2's CPU offload with the buffer {one.name}": True
-                for one in persistent_buffers(model)[:1]
+                f"FSDP2's CPU offload with the buffer {buffer.name}": True
+                for buffer in persistent_buffers(model)[:1]
             },
             "Turn the offload off, or register a constant buffer with persistent=False",
         )
@@ -61,7 +61,9 @@ def plain_optimizers(accelerator: Any) -> Generator[None]:
     count as a step of the run.
     """
     wrapped = [
-        (one, one.optimizer) for one in accelerator._optimizers if isinstance(one.optimizer, Optimizer)
+        (accelerated, accelerated.optimizer)
+        for accelerated in accelerator._optimizers
+        if isinstance(accelerated.optimizer, Optimizer)
     ]
     for outer, wrapper in wrapped:
         outer.optimizer = wrapper.optim

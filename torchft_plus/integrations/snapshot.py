@@ -17,7 +17,7 @@ from torchft_plus.reduce.local_tensors import local_part
 def snapshot(owner: Any) -> Callable[[], None]:
     """Copy the state of ``owner`` to the host. Return a function that loads it again if it has changed."""
     leaves, shape = pytree.tree_flatten(owner.state_dict())
-    kept, devices = [_copy(one) for one in leaves], [getattr(one, "device", None) for one in leaves]
+    kept, devices = [_copy(leaf) for leaf in leaves], [getattr(leaf, "device", None) for leaf in leaves]
 
     def restore() -> None:
         now, shape_now = pytree.tree_flatten(owner.state_dict())

@@ -49,7 +49,7 @@ class Staging:
 
     def __init__(self, target: Path, owner: str, version: str) -> None:
         self.target = Path(os.path.abspath(target))
-        self._owner, self._version = (xxhash.xxh32_hexdigest(one.encode()) for one in (owner, version))
+        self._owner, self._version = (xxhash.xxh32_hexdigest(text.encode()) for text in (owner, version))
         # An existing folder may be a mount point, into which nothing can be renamed from its parent.
         self.path = self._hidden(self.target, inside=self.target.is_dir())
 
@@ -94,7 +94,7 @@ class Staging:
                 if found[1] == self._owner:
                     is_stale = found[2] != self._version
                 else:
-                    changed_s = max(one.stat().st_mtime for one in (path, *path.rglob("*")))
+                    changed_s = max(entry.stat().st_mtime for entry in (path, *path.rglob("*")))
                     is_stale = time.time() - changed_s > abandoned_after_s
                 if is_stale:
                     remove(path)
@@ -127,7 +127,9 @@ def standing_in(stand_in: Path, folder: Path, staged: str) -> Generator[None]:
     for entry in stand_in.iterdir():
         if entry.name != staged and shown.get(entry.name) != version(entry):
             is_folder = entry.is_dir() and not entry.is_symlink()
-            names = [entry.name / one for one in files_in(entry)] if is_folder else [Path(entry.name)]
+            names = (
+                [entry.name / relative for relative in files_in(entry)] if is_folder else [Path(entry.name)]
+            )
             move_files(stand_in, folder, names)
 
 

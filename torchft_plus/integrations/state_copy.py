@@ -15,12 +15,12 @@ from torchft_plus.state.model.registry import StateRegistry
 @torch.no_grad()
 def copy_state(state: StateRegistry, omitted: Container[str]) -> dict[str, Any]:
     """Return a copy of all sources but the ``omitted`` ones, as a tree that can itself be registered."""
-    captured = {name: one.capture() for name, one in state.sources.items() if name not in omitted}
-    tensors = {name: entry.tensor for one in captured.values() for name, entry in one.entries.items()}
+    captured = {name: source.capture() for name, source in state.sources.items() if name not in omitted}
+    tensors = {name: entry.tensor for capture in captured.values() for name, entry in capture.entries.items()}
     return {
-        "plain": json.dumps({name: [one.values, one.tree] for name, one in captured.items()}),
+        "plain": json.dumps({name: [capture.values, capture.tree] for name, capture in captured.items()}),
         "names": list(tensors),
-        "tensors": [one.detach().clone() for one in tensors.values()],
+        "tensors": [tensor.detach().clone() for tensor in tensors.values()],
     }
 
 

@@ -103,7 +103,7 @@ class Storage:
         services = self._services
 
         def look() -> tuple[list[str], bool]:
-            return [str(one) for one in find()], folder is not None and bool(leftovers(folder))
+            return [str(path) for path in find()], folder is not None and bool(leftovers(folder))
 
         candidates, interrupted = services.from_leader(look)
         with self.within_group():

@@ -82,7 +82,9 @@ def _overrides(extension: type) -> list[str]:
 
 
 def _names(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_names(one) for one in code.co_consts if isinstance(one, CodeType)))
+    return set(code.co_names).union(
+        *(_names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    )
 
 
 def _tested(package: str) -> str:

@@ -263,11 +263,15 @@ class FaultTolerantMixin(HubUploads):
     def _prepare_job(self, *args: Any, **kwargs: Any) -> Any:
         job = self._job
         prepare = self.accelerator.prepare_optimizer
-        self.accelerator.prepare_optimizer = lambda one, **named: prepare(job.wrap_optimizer(one), **named)
+        self.accelerator.prepare_optimizer = lambda optimizer, **named: prepare(
+            job.wrap_optimizer(optimizer), **named
+        )
         job.share_decisions(self._get_decisions, self._set_decisions)
         for callback in self.callback_handler.callbacks:
             if isinstance(callback, ExportableState) and callback not in self._early_stoppers():
-                job.send_state(callback, lambda one: one.state().get("attributes", {}), _set_attributes)
+                job.send_state(
+                    callback, lambda stateful: stateful.state().get("attributes", {}), _set_attributes
+                )
         job.save_on_stop = lambda: self._save_checkpoint(self.model, None)
         self._running_loss = RunningLoss(self.manager, self)
         self._schedule = SharedSchedule(self.manager, self.args)
@@ -496,7 +500,7 @@ class FaultTolerantMixin(HubUploads):
         if step in folders and (folders[step] / _STATE_FILE).exists():
             return str(folders[step])
         best = None
-        for folder in (one for number, one in folders.items() if number <= self.state.global_step):
+        for folder in (path for number, path in folders.items() if number <= self.state.global_step):
             with suppress(OSError, ValueError):
                 noted = json.loads((folder / _STATE_FILE).read_text()).get("best_model_checkpoint")
                 best = noted if noted and os.path.isdir(noted) else None
@@ -509,7 +513,7 @@ class FaultTolerantMixin(HubUploads):
         return best
 
     def _get_decisions(self) -> list[Any]:
-        counters = [one.early_stopping_patience_counter for one in self._early_stoppers()]
+        counters = [stopper.early_stopping_patience_counter for stopper in self._early_stoppers()]
         return [_plain(self.state.best_metric), self.state.best_global_step, counters]
 
     def _set_decisions(self, decisions: list[Any]) -> None:
@@ -518,7 +522,11 @@ class FaultTolerantMixin(HubUploads):
             callback.early_stopping_patience_counter = counter
 
     def _early_stoppers(self) -> list[EarlyStoppingCallback]:
-        return [one for one in self.callback_handler.callbacks if isinstance(one, EarlyStoppingCallback)]
+        return [
+            callback
+            for callback in self.callback_handler.callbacks
+            if isinstance(callback, EarlyStoppingCallback)
+        ]
 
     # --- one writer ---
 
@@ -623,7 +631,7 @@ class FaultTolerantMixin(HubUploads):
             # Without the optimizer's state, Trainer would resume and not say so.
             parts = ["global_step*"] if self.is_deepspeed_enabled else ["optimizer*", "scheduler.pt"]
             needed = [_STATE_FILE] if self.args.save_only_model else [_STATE_FILE, *parts]
-            if missing := [one for one in needed if not any(folder.glob(one))]:
+            if missing := [pattern for pattern in needed if not any(folder.glob(pattern))]:
                 raise StateError(f"{missing[0]} is missing")
             if not any(folder.rglob("*model*")):
                 raise StateError("the weights are missing")
@@ -743,8 +751,8 @@ class _Callbacks(CallbackHandler):
         if job.refused and event in ("on_step_end", "on_epoch_end"):
             control.should_epoch_stop = True
             return control
-        reporters = [one for one in self.callbacks if _reports(one)]
-        others = [one for one in self.callbacks if not _reports(one)]
+        reporters = [callback for callback in self.callbacks if _reports(callback)]
+        others = [callback for callback in self.callbacks if not _reports(callback)]
         # Any group may become the writer later, so all of them set their callbacks up and close them.
         is_set_up = event in ("on_init_end", "on_train_begin", "on_train_end")
         with nullcontext() if is_set_up else _saving_in_writer(type(args), manager):

@@ -170,7 +170,7 @@ class VirtualLoaders:
     def copy(self, loader: Any) -> Any:
         """Return ``loader`` with a sampler or stream of its own."""
         self._keep(loader)
-        return copy.deepcopy(loader, self._kept | {id(one): one for one in self._shared()})
+        return copy.deepcopy(loader, self._kept | {id(part): part for part in self._shared()})
 
 
 def can_split(loader: Any) -> bool:
@@ -209,8 +209,8 @@ def _epoch_takers(loader: Any) -> list[Any]:
     """Return the parts that learn the epoch. As under Accelerate, a sampler that does so hides the dataset."""
     dispatches = isinstance(loader, _Dispatched)
     samplers, dataset = _samplers(loader.whole if dispatches else loader), loader.dataset
-    takers = [one for one in samplers if hasattr(one, "set_epoch")]
-    if any(hasattr(one, "set_epoch") for one in samplers[1 if dispatches else 2 :]):
+    takers = [sampler for sampler in samplers if hasattr(sampler, "set_epoch")]
+    if any(hasattr(sampler, "set_epoch") for sampler in samplers[1 if dispatches else 2 :]):
         return takers
     if isinstance(dataset, IterableDatasetShard):
         is_seeded = isinstance(getattr(dataset.dataset, "generator", None), torch.Generator)

@@ -64,13 +64,13 @@ class WorldSizeFactor:
             SettingsError: the observations disagree.
         """
         ranks = self._trainer.args.world_size
-        factors = [one for one in _constant_factors(loss) if one == ranks]
+        factors = [factor for factor in _constant_factors(loss) if factor == ranks]
         if self._readers and factors:
             return True
         if self._readers:
             found = f"{min(self._readers)}() asks for the world size, but the loss has no such factor"
             otherwise = "read the world size outside training_step()"
-        elif any(isinstance(one, int) for one in factors):
+        elif any(isinstance(factor, int) for factor in factors):
             found = f"the loss is multiplied by {ranks}, which may be a stored world size"
             otherwise = f"write the factor as {ranks}.0"
         else:
@@ -98,7 +98,7 @@ def _constant_factors(loss: torch.Tensor) -> Iterator[float]:
     for node in nodes:
         if node is None or any(size != 1 for output in node._input_metadata for size in output.shape):
             continue
-        nodes += [one for one, _ in node.next_functions if one not in nodes]
+        nodes += [successor for successor, _ in node.next_functions if successor not in nodes]
         # Unpacking a saved tensor would run the hooks of checkpointing or offloading.
         factor = node._raw_saved_other.data if node.name() == "MulBackward0" else None
         if isinstance(factor, torch.Tensor):

@@ -40,15 +40,19 @@ class ZeroPartitions:
         """
         engine, state, optimizer = self._engine, manager.state, self._engine.optimizer.optimizer
         parameters = dict(engine.module.named_parameters())
-        masters = {str(index): one for index, one in enumerate(self._masters)}
+        masters = {str(index): master for index, master in enumerate(self._masters)}
         manager.set_rank_local(parameters.values())  # DeepSpeed keeps the ranks of a group consistent.
         if self.splits_weights:
-            state.register_tensors("model", lambda: {name: one.ds_tensor for name, one in parameters.items()})
+            state.register_tensors(
+                "model", lambda: {name: parameter.ds_tensor for name, parameter in parameters.items()}
+            )
             # Between its steps, this optimizer lists no parameters.
             state.register_state_dict(
                 "optimizer",
-                lambda: {name: optimizer.state.get(one, {}) for name, one in masters.items()},
-                lambda states: optimizer.state.update({masters[name]: one for name, one in states.items()}),
+                lambda: {name: optimizer.state.get(master, {}) for name, master in masters.items()},
+                lambda states: optimizer.state.update(
+                    {masters[name]: master_state for name, master_state in states.items()}
+                ),
             )
             state.register_values(
                 "optimizer options",
@@ -68,7 +72,9 @@ class ZeroPartitions:
     def gradients(self) -> list[list[torch.Tensor]]:
         """Return the pieces of each partition's gradient, which a backward at a boundary has averaged within the group."""
         found = self._engine.optimizer.averaged_gradients
-        return [[one.detach() for one in found.get(index) or ()] for index in range(len(self.weights))]
+        return [
+            [gradient.detach() for gradient in found.get(index) or ()] for index in range(len(self.weights))
+        ]
 
     def drop_gradients(self) -> None:
         """Let the next backward begin a new sum."""
@@ -83,7 +89,7 @@ class ZeroPartitions:
     def set_gradients(self, gradients: list[torch.Tensor]) -> None:
         """Give the engine's next step one flat gradient for each partition."""
         self._engine.optimizer.averaged_gradients.update(
-            {index: [one] for index, one in enumerate(gradients)}
+            {index: [gradient] for index, gradient in enumerate(gradients)}
         )
 
     def weights_were_replaced(self) -> None:
@@ -98,14 +104,16 @@ class ZeroPartitions:
     def _clear_padding(self) -> None:
         """Stage 3 leaves the padding of its partitions uninitialized, so it would differ between the groups."""
         rank = torch.distributed.get_rank()
-        for one in self._engine.module.parameters():
-            one.ds_tensor[max(0, one.ds_numel - rank * len(one.ds_tensor)) :] = 0
+        for parameter in self._engine.module.parameters():
+            parameter.ds_tensor[max(0, parameter.ds_numel - rank * len(parameter.ds_tensor)) :] = 0
         for master, weights in zip(self._masters, self.weights, strict=True):
             master.copy_(weights)
 
 
 def _options(optimizer: Any) -> list[dict[str, Any]]:
-    return [{key: one for key, one in group.items() if key != "params"} for group in optimizer.param_groups]
+    return [
+        {key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups
+    ]
 
 
 def _set_options(optimizer: Any, options: list[dict[str, Any]]) -> None:

@@ -92,7 +92,7 @@ class ChaosSchedule:
     ) -> None:
         self._running_workers = running_workers
         self._for_workers = {
-            one.target for one in entries if one.target != "random" and selected(one.target, workers)
+            fault.target for fault in entries if fault.target != "random" and selected(fault.target, workers)
         }
         self._step = 0
         self._steps_per_commit = steps_per_commit

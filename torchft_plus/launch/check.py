@@ -116,7 +116,7 @@ def _check_events(run: RunFile) -> list[str]:
 
 def _is_typo(word: str, known: str) -> bool:
     """Return whether one wrong, missing, extra or swapped character explains the difference, ignoring separators."""
-    word, known = (re.sub(r"[-_. ]", "", one) for one in (word, known))
+    word, known = (re.sub(r"[-_. ]", "", spelling) for spelling in (word, known))
     start = next((place for place, sign in enumerate(word) if sign != known[place : place + 1]), len(word))
     ours, theirs = word[start:], known[start:]
     swapped = ours[1::-1] + ours[2:]
@@ -139,7 +139,7 @@ def _check_program(run: RunFile) -> None:
         _check_command("launch.command", launch.command, launch.env, launch.is_local)
         options = launch.command[1 : entry_point(launch.command)[1]]
         if launch.patch_trainers and (
-            found := [one for one in options if re.match(r"-[bBdiOPqRsuvx]*[EIS]", one)]
+            found := [option for option in options if re.match(r"-[bBdiOPqRsuvx]*[EIS]", option)]
         ):
             raise ConfigError(
                 f"launch.patch_trainers needs PYTHONPATH, which {found[0]} turns off: remove it."

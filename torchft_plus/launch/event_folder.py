@@ -132,7 +132,7 @@ def _skimmed(path: Path) -> Iterator[bytes]:
         last.append(newest)
         block = last.pop(0) if len(last) > 2 else b""
         for start in dict.fromkeys(
-            block.rfind(b"\n", 0, one.start()) + 1 for one in _NOT_ROUTINE.finditer(block)
+            block.rfind(b"\n", 0, match.start()) + 1 for match in _NOT_ROUTINE.finditer(block)
         ):
             yield block[start : block.index(b"\n", start)]
     yield from b"".join(last).splitlines()

@@ -51,7 +51,11 @@ def cause_of(rank: int, status: int, events: Sequence[Event], lines: Sequence[st
     if status <= 0:
         return ""
     # The first rank to fail is the cause. The others then lose it, and may well exit before it does.
-    told = [one for one in events if one.kind == "crashed" or one.integer("status") == status]
-    if event := next(iter(told or [one for one in events if one.group_rank == rank]), None):
+    told = [
+        candidate
+        for candidate in events
+        if candidate.kind == "crashed" or candidate.integer("status") == status
+    ]
+    if event := next(iter(told or [candidate for candidate in events if candidate.group_rank == rank]), None):
         return shortened(f"rank {event.group_rank}: " * (event.group_rank != rank) + event.text("reason"))
     return _RANK_PREFIX.sub("", "".join(lines[-1:])).removeprefix(_OURS)

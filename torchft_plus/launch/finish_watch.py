@@ -40,20 +40,20 @@ class FinishWatch:
         replicas, step = self._history.progress.replicas, self._history.record.step
         last_step = step if self._steps is None else self._steps
         is_reached = self._steps is not None and step >= self._steps
-        if not (self._told or is_reached or any(one.done for one in replicas.values())):
+        if not (self._told or is_reached or any(replica.done for replica in replicas.values())):
             return []
         logged = {
-            one.id: replicas[name]
-            for name, one in current.items()
-            if name in replicas and replicas[name].logged_incarnation == one.id
+            running.id: replicas[name]
+            for name, running in current.items()
+            if name in replicas and replicas[name].logged_incarnation == running.id
         }
-        is_over = is_reached or any(one.done and one.step >= last_step for one in logged.values())
+        is_over = is_reached or any(replica.done and replica.step >= last_step for replica in logged.values())
         before, self._told = self._told, {}
         changes: list[Finishing] = []
-        for incarnation, one in logged.items():
-            has_shut_down = bool(one.done) and not one.exiting
-            at_end = has_shut_down or (is_over and self._holds_last_step(one, last_step))
-            event = Finishing(one.replica_id, at_end, has_shut_down and one.step >= max(1, last_step))
+        for incarnation, replica in logged.items():
+            has_shut_down = bool(replica.done) and not replica.exiting
+            at_end = has_shut_down or (is_over and self._holds_last_step(replica, last_step))
+            event = Finishing(replica.replica_id, at_end, has_shut_down and replica.step >= max(1, last_step))
             if at_end:
                 self._told[incarnation] = event
             if self._told.get(incarnation) != before.get(incarnation):
@@ -70,13 +70,15 @@ class FinishWatch:
 
     def notice(self, groups: Mapping[str, SupervisedGroup], now_s: float) -> str:
         """Return the message that says what the launcher is waiting for, if one is due."""
-        awaited = [one for one in groups.values() if one.phase is Phase.RUNNING and one.incarnation.finishing]
+        awaited = [
+            group for group in groups.values() if group.phase is Phase.RUNNING and group.incarnation.finishing
+        ]
         if not awaited or self._notice_at_s is None:
             self._notice_at_s = now_s + min(FIRST_NOTICE_S, self._limit_s / 2) if awaited else None
         if self._notice_at_s is None or now_s < self._notice_at_s:
             return ""
         self._notice_at_s, writer = now_s + NOTICE_EVERY_S, self._history.record.output.writer
-        writes = f" {writer} writes the job's output." * any(one.replica_id == writer for one in awaited)
+        writes = f" {writer} writes the job's output." * any(group.replica_id == writer for group in awaited)
         return (
             f"Waiting for the script of {names_of(awaited)} to end after its last step, for up to"
             f" launch.finish_timeout_s = {self._limit_s:g}.{writes}"
@@ -89,14 +91,18 @@ class FinishWatch:
         """
         writer = groups.get(self._history.record.output.writer)
         needed = list(groups.values()) if writer is None else [writer]
-        if not end.finished or any(one.phase is Phase.FINISHED for one in needed):
+        if not end.finished or any(group.phase is Phase.FINISHED for group in needed):
             return end
         why = "no group's script ran to its end" if writer is None else writer_failed(writer.replica_id)
         limit = f" within launch.finish_timeout_s = {self._limit_s:g}"
-        return replace(end, lost_output=why + limit * any(one.incarnation.overran for one in needed))
+        return replace(end, lost_output=why + limit * any(group.incarnation.overran for group in needed))
 
-    def _holds_last_step(self, one: ReplicaProgress, last_step: int) -> bool:
-        if one.replica_id == self._history.record.output.writer:
+    def _holds_last_step(self, replica: ReplicaProgress, last_step: int) -> bool:
+        if replica.replica_id == self._history.record.output.writer:
             return True
         # A group that resumed from the last step's checkpoint has nothing to commit.
-        return one.step >= last_step if one.committed or one.done else one.state is Activity.TRAINING
+        return (
+            replica.step >= last_step
+            if replica.committed or replica.done
+            else replica.state is Activity.TRAINING
+        )

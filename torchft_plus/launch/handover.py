@@ -57,7 +57,7 @@ def read_handover(folder: Path, history: RunHistory) -> Snapshot:
     try:
         saved = json.loads((folder / FILE).read_bytes())
         check_format(str(folder / FILE), saved.get("format"), FORMAT)
-        numbers = {name: one["number"] for name, one in saved["incarnations"].items()}
+        numbers = {name: fields["number"] for name, fields in saved["incarnations"].items()}
         if all(spawn.integer("life") <= numbers.get(name, 0) for name, spawn in history.spawns.items()):
             return saved
         problem = "it is out of date"

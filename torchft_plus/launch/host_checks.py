@@ -89,7 +89,7 @@ class HostChecks:
 
     def tick(self, now_s: float) -> None:
         """Repeat the failed checks that are due, and fail those without an answer."""
-        for host, check in [one for one in self._checks.items() if now_s >= one[1].due_s]:
+        for host, check in [item for item in self._checks.items() if now_s >= item[1].due_s]:
             if check.id:
                 self.finish(host, pb.CheckResult(check=check.id, failure="its agent did not answer"), now_s)
             else:
@@ -97,6 +97,6 @@ class HostChecks:
 
     def _is_in_use(self, host: str) -> bool:
         return any(
-            host in one.hosts and host not in one.lost and not one.is_gone
-            for one in self._incarnations.current.values()
+            host in incarnation.hosts and host not in incarnation.lost and not incarnation.is_gone
+            for incarnation in self._incarnations.current.values()
         )

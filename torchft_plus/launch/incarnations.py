@@ -86,8 +86,10 @@ class Incarnation:
 
     def take_exits(self) -> list[pb.RankExit]:
         """Return the rank exits that no earlier call has returned."""
-        exits = [one for part in self.parts.values() for one in part.exits if one.rank not in self.seen_exits]
-        self.seen_exits.update(one.rank for one in exits)
+        exits = [
+            exit_ for part in self.parts.values() for exit_ in part.exits if exit_.rank not in self.seen_exits
+        ]
+        self.seen_exits.update(exit_.rank for exit_ in exits)
         return exits
 
 
@@ -128,26 +130,28 @@ class Incarnations:
     def save(self) -> Snapshot:
         """Return what is known about each group's current incarnation, beyond what its hosts can report again."""
         return {
-            name: save_fields(one, 0)
+            name: save_fields(incarnation, 0)
             | {
-                "hosts": one.hosts,
-                "lost": one.lost,
-                "seen_exits": sorted(one.seen_exits),
-                "announced": "spawn" in one.handled,
+                "hosts": incarnation.hosts,
+                "lost": incarnation.lost,
+                "seen_exits": sorted(incarnation.seen_exits),
+                "announced": "spawn" in incarnation.handled,
                 "successor": (following := self.successors.get(name)) and [following.id, following.hosts],
                 "successor_version": following.version if following else 0,
             }
-            for name, one in self.current.items()
+            for name, incarnation in self.current.items()
         }
 
     def restore(self, saved: Snapshot) -> None:
         """Adopt the incarnations that an earlier launcher saved."""
         for name, fields in saved.items():
-            one = Incarnation(name, fields["id"], tuple(fields["hosts"]), lost=fields["lost"])
-            restore_fields(one, fields, 0)
-            one.seen_exits.update(fields["seen_exits"])
-            one.handled.update(["spawn"] * fields["announced"], () if one.hosts else ("gone", "over"))
-            self.current[name] = self._all[one.id] = one
+            incarnation = Incarnation(name, fields["id"], tuple(fields["hosts"]), lost=fields["lost"])
+            restore_fields(incarnation, fields, 0)
+            incarnation.seen_exits.update(fields["seen_exits"])
+            incarnation.handled.update(
+                ["spawn"] * fields["announced"], () if incarnation.hosts else ("gone", "over")
+            )
+            self.current[name] = self._all[incarnation.id] = incarnation
             if following := fields.get("successor"):
                 successor = Incarnation(name, following[0], tuple(following[1]), "successor")
                 successor.version = fields.get("successor_version", 0)

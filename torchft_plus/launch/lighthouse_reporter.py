@@ -121,7 +121,9 @@ class LighthouseReporter:
                 [self._events.popleft() for _ in range(len(self._events))],
                 self._lasting.values(),
             )
-            lines = [line_of(event) for event in (*lasting, *(one for one in events if one.kind != "run"))]
+            lines = [
+                line_of(event) for event in (*lasting, *(queued for queued in events if queued.kind != "run"))
+            ]
             try:
                 orders = exchange_events(
                     address, self._job_id, lines, timeout_s=_ATTEMPT_S, security=self._security

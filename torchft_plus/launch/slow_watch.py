@@ -71,12 +71,18 @@ class SlowWatch:
             return None
         self._due_s = now_s + _EVERY_S
         samples = {name: charts.groups[name].own_s for name in history.progress.training}
-        own_s = {name: statistics.median(one) for name, one in samples.items() if len(one) >= LEAST_STEPS / 2}
+        own_s = {
+            name: statistics.median(durations)
+            for name, durations in samples.items()
+            if len(durations) >= LEAST_STEPS / 2
+        }
         slow = find_slow(own_s, statistics.median(point.seconds for point in charts.recent))
-        self._since = {one.replica_id: self._since.get(one.replica_id, (now_s, step)) for one in slow}
-        for one in slow:
-            since_s, since_step = self._since[one.replica_id]
+        self._since = {
+            straggler.replica_id: self._since.get(straggler.replica_id, (now_s, step)) for straggler in slow
+        }
+        for straggler in slow:
+            since_s, since_step = self._since[straggler.replica_id]
             if now_s - since_s >= self._after_s and step - since_step >= LEAST_STEPS:
-                del self._since[one.replica_id]
-                return one
+                del self._since[straggler.replica_id]
+                return straggler
         return None

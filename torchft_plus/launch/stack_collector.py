@@ -68,9 +68,11 @@ class StackCollector:
         if event.kind != "host_stacks":
             if trigger := self._triggers.feed(event, self._progress.step, now_s):
                 self._collect(trigger, now_s)
-        elif (one := self._open.get(event.text("id"))) and one.awaited.pop(event.text("host"), None):
-            one.stacks += stacks_in(event.fields.get("stacks"))
-            one.flight_recorder = one.flight_recorder or event.text("flight_recorder")
+        elif (collection := self._open.get(event.text("id"))) and collection.awaited.pop(
+            event.text("host"), None
+        ):
+            collection.stacks += stacks_in(event.fields.get("stacks"))
+            collection.flight_recorder = collection.flight_recorder or event.text("flight_recorder")
 
     def request(self, order_id: str, now_s: float) -> None:
         """Collect the stacks for an operator. The ``answer`` has the order's id."""
@@ -89,31 +91,40 @@ class StackCollector:
 
     def finish(self) -> None:
         """Conclude with the answers that have arrived, because the run is over."""
-        for one in self._open.values():
-            one.awaited.clear()
+        for collection in self._open.values():
+            collection.awaited.clear()
         self._conclude_due(math.inf)
 
     def _is_alive(self, replica_id: str, incarnation_id: str) -> bool:
-        one, replica = self._incarnations.current.get(replica_id), self._progress.replicas.get(replica_id)
-        if one is None or one.id != incarnation_id or replica is None or replica.exited:
+        incarnation, replica = (
+            self._incarnations.current.get(replica_id),
+            self._progress.replicas.get(replica_id),
+        )
+        if incarnation is None or incarnation.id != incarnation_id or replica is None or replica.exited:
             return False
-        return not (one.failed or one.is_gone or one.ending == "SIGKILL")
+        return not (incarnation.failed or incarnation.is_gone or incarnation.ending == "SIGKILL")
 
     def _collect(self, trigger: Trigger, now_s: float) -> None:
-        for one in self._open.values():
-            if now_s < one.began_s + GATHER_S and one.triggers[0].cause != REQUESTED:
-                one.triggers.append(trigger)
-                one.suspects.update(self._triggers.suspects)
+        for collection in self._open.values():
+            if now_s < collection.began_s + GATHER_S and collection.triggers[0].cause != REQUESTED:
+                collection.triggers.append(trigger)
+                collection.suspects.update(self._triggers.suspects)
                 return
         self._begin(uuid.uuid4().hex, trigger, now_s)
 
     def _begin(self, name: str, trigger: Trigger, now_s: float) -> None:
         orders: dict[str, pb.CollectStacks] = {}
         awaited: dict[str, list[RankName]] = {}
-        for group, one in self._incarnations.current.items():
-            for index, host in enumerate(one.hosts):
-                if host not in one.lost and host in one.parts and not one.parts[host].over:
-                    orders.setdefault(host, pb.CollectStacks(id=name, host=host)).groups[one.id] = group
+        for group, incarnation in self._incarnations.current.items():
+            for index, host in enumerate(incarnation.hosts):
+                if (
+                    host not in incarnation.lost
+                    and host in incarnation.parts
+                    and not incarnation.parts[host].over
+                ):
+                    orders.setdefault(host, pb.CollectStacks(id=name, host=host)).groups[incarnation.id] = (
+                        group
+                    )
                     ranks = range(index * self._ranks_per_host, (index + 1) * self._ranks_per_host)
                     awaited.setdefault(host, []).extend(RankName(group, rank, host) for rank in ranks)
         suspects = set(self._triggers.suspects)
@@ -122,32 +133,34 @@ class StackCollector:
             self._fleet.send(host, pb.HostOrder(stacks=order))
 
     def _conclude_due(self, now_s: float) -> None:
-        for name, one in list(self._open.items()):
-            if now_s >= one.began_s + (DEADLINE_S if one.awaited else GATHER_S):
+        for name, collection in list(self._open.items()):
+            if now_s >= collection.began_s + (DEADLINE_S if collection.awaited else GATHER_S):
                 self._conclude(name, self._open.pop(name))
 
-    def _conclude(self, name: str, one: _Collection) -> None:
+    def _conclude(self, name: str, collection: _Collection) -> None:
         unread = [
             Stack(tuple(ranks), state=UNREAD, note="its host did not answer")
-            for ranks in one.awaited.values()
+            for ranks in collection.awaited.values()
         ]
-        stacks = [*one.stacks, *unread]
+        stacks = [*collection.stacks, *unread]
         frozen = {rank.replica_id for stack in stacks if stack.doing is Doing.FROZEN for rank in stack.ranks}
         triggers: list[Trigger] = []
-        for trigger in one.triggers:
+        for trigger in collection.triggers:
             if trigger.only_if_frozen and trigger.replica_id not in frozen:
                 self._triggers.withdraw(trigger)
-                one.suspects.discard(trigger.replica_id)
+                collection.suspects.discard(trigger.replica_id)
             else:
                 triggers.append(trigger)
         # A group that hung earlier, and waits to be killed, must not hide the one that hangs now.
         new = {trigger.replica_id for trigger in triggers}
-        suspects = {suspect for suspect in one.suspects if suspect.partition(".")[0] in new} or one.suspects
+        suspects = {
+            suspect for suspect in collection.suspects if suspect.partition(".")[0] in new
+        } or collection.suspects
         if triggers and (stacks or triggers[0].cause == REQUESTED):
             fields = event_fields(
-                by_suspicion(stacks, suspects), triggers[0].cause, one.step, triggers[0].reason
+                by_suspicion(stacks, suspects), triggers[0].cause, collection.step, triggers[0].reason
             )
-            fields["flight_recorder"] = one.flight_recorder
+            fields["flight_recorder"] = collection.flight_recorder
             self._log.emit("stacks", id=name, **fields)
             if triggers[0].cause == REQUESTED:
                 lines = stack_lines(Event("launcher", 0, 0.0, "stacks", fields=fields), in_full=True)

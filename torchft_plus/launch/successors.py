@@ -26,19 +26,19 @@ class SuccessorWatch:
     def poll(self, now_s: float) -> Iterator[PolicyEvent]:
         """Yield the changes since the last call. Each must be decided on before the next is taken."""
         incarnations = self._incarnations
-        for name, one in list(incarnations.successors.items()):
-            if incarnations.successors.get(name) is not one:
+        for name, incarnation in list(incarnations.successors.items()):
+            if incarnations.successors.get(name) is not incarnation:
                 continue
-            if self._progress.replicas[name].logged_incarnation == one.id:
+            if self._progress.replicas[name].logged_incarnation == incarnation.id:
                 yield TookOver(name)
-            elif exits := one.take_exits():
+            elif exits := incarnation.take_exits():
                 status = exits[0].status
                 last_line = cause_of(exits[0].rank, status, (), exits[0].last_lines)
                 yield SuccessorExited(name, signal_name(status) or last_line or f"exit status {status}")
-            elif one.lost:
+            elif incarnation.lost:
                 yield SuccessorExited(name, "its host was lost")
-        for name, one in list(incarnations.predecessors.items()):
-            if one.is_gone or now_s >= self._until_s.setdefault(one.id, now_s + self._exit_s):
-                self._until_s.pop(one.id, None)
+        for name, incarnation in list(incarnations.predecessors.items()):
+            if incarnation.is_gone or now_s >= self._until_s.setdefault(incarnation.id, now_s + self._exit_s):
+                self._until_s.pop(incarnation.id, None)
                 incarnations.kill_predecessor(name)
                 yield PredecessorGone(name)

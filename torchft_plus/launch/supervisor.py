@@ -311,7 +311,7 @@ class Supervisor:
         if end.finished and not progress.step:
             advice = UNPATCHED if is_patched else "does it create a Manager?"
             end = End(False, f"the program ended without a committed step: {advice}")
-        elif end.finished and is_patched and not any(one.done for one in progress.replicas.values()):
+        elif end.finished and is_patched and not any(replica.done for replica in progress.replicas.values()):
             # A wrapper may hide that its child has died.
             end = End(False, "the command exited with status 0 before its trainer had finished")
         if self._leaves_ranks:
@@ -614,8 +614,8 @@ class Supervisor:
                 continue
             self._is_saved = False
             exits = incarnation.take_exits()
-            for one in exits:
-                self._on_exit(incarnation, one, len(exits) == 1 and not incarnation.doomed, now_s)
+            for exit_ in exits:
+                self._on_exit(incarnation, exit_, len(exits) == 1 and not incarnation.doomed, now_s)
             if incarnation is not self._incarnations.current[incarnation.replica_id]:
                 continue
             if incarnation.origin == "rank" and incarnation.is_ready and incarnation.once("unwound"):
@@ -660,7 +660,9 @@ class Supervisor:
         if self._incarnations.current[incarnation.replica_id] is incarnation:
             announced = self._history.progress.replicas[incarnation.replica_id].status
             if status > 0 and self._run.launch.patch_trainers:  # A wrapper replaces its child's status.
-                told = (one.integer("status") for one in incarnation.errors if one.group_rank == exit_.rank)
+                told = (
+                    error.integer("status") for error in incarnation.errors if error.group_rank == exit_.rank
+                )
                 announced = announced or next(told, 0)
             is_done = self._is_done(incarnation)
             exited = RankExited(

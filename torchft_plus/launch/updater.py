@@ -56,14 +56,16 @@ class Updater:
 
     def feed(self, event: Event) -> None:
         """Note that an incarnation has passed its checks. Call after the history has the event."""
-        one = self._incarnations.current.get(event.replica_id)
+        incarnation = self._incarnations.current.get(event.replica_id)
         if (
             event.kind == "commit"
-            and one is not None
+            and incarnation is not None
             and event.did_its_part
             and not event.fields.get("on_trial")
         ):
-            one.proven |= self._history.progress.replicas[one.replica_id].logged_incarnation == one.id
+            incarnation.proven |= (
+                self._history.progress.replicas[incarnation.replica_id].logged_incarnation == incarnation.id
+            )
 
     def judge_exit(self, incarnation: Incarnation, event: RankExited, cause: str) -> RankExited:
         """Revert if the new version is at fault, and return the exit as the policy should see it.
@@ -83,10 +85,10 @@ class Updater:
         self._fail(f"{event.replica_id} failed on version {incarnation.version}: {cause}")
         return replace(event, status=exit_status.TRY_AGAIN, finished=False, injected=True)
 
-    def replacement_failed(self, one: Incarnation, cause: str) -> None:
+    def replacement_failed(self, incarnation: Incarnation, cause: str) -> None:
         """Revert if a standby or successor that has ended ran the new version."""
-        if one.version == self._rollout.target:
-            self._fail(f"{one.replica_id} failed on version {one.version}: {cause}")
+        if incarnation.version == self._rollout.target:
+            self._fail(f"{incarnation.replica_id} failed on version {incarnation.version}: {cause}")
 
     def tick(self, now_s: float) -> None:
         """Take a request, and advance the update."""
@@ -106,21 +108,21 @@ class Updater:
         progress, found = self._history.progress, dict[str, GroupState]()
         out_of_sync = progress.out_of_sync
         for name, group in self._policy.groups.items():
-            one, standby = self._incarnations.current.get(name), self._incarnations.standbys.get(name)
+            incarnation, standby = self._incarnations.current.get(name), self._incarnations.standbys.get(name)
             successor = self._incarnations.successors.get(name)
-            if group.is_live and one is not None and name in progress.replicas:
+            if group.is_live and incarnation is not None and name in progress.replicas:
                 # After an adoption, a standby that is ordered before the agents have reconnected would count as lost.
                 is_reachable = all(host.state is HostState.UP for host in group.hosts)
                 found[name] = GroupState(
-                    one.version if group.phase in ACTIVE else 0,
+                    incarnation.version if group.phase in ACTIVE else 0,
                     is_reachable
                     and group.trains
-                    and one.proven
+                    and incarnation.proven
                     and not (group.incarnation.drained or name in out_of_sync),
                     progress.replicas[name].furthest_step,
                     standby.version if standby else 0,
                     standby is not None and standby.is_ready,
-                    group.phase is Phase.RUNNING and not one.proven,
+                    group.phase is Phase.RUNNING and not incarnation.proven,
                     successor.version if successor else 0,
                     self._policy.may_renew(name, now_ms),
                     bool(group.vacated),

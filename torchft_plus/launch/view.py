@@ -233,11 +233,11 @@ class View:
     def _status(self, history: RunHistory) -> list[Text]:
         """Return one line for the run, and one for each state in which groups differ from it."""
         progress = history.progress
-        training = [one for one in progress.replicas.values() if not self._difference(one, progress)]
+        training = [group for group in progress.replicas.values() if not self._difference(group, progress)]
         parts = [
             f"step {progress.step * self._steps_per_commit}" + (f"/{self._steps}" if self._steps else "")
         ]
-        if losses := [one.loss for one in training if one.loss is not None]:
+        if losses := [group.loss for group in training if group.loss is not None]:
             parts.append(f"loss {sum(losses) / len(losses):.4f}")
         parts.append(f"{len(training)} of {len(progress.included)} groups training")
         others: dict[tuple[Activity, str], list[str]] = {}

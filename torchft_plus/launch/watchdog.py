@@ -109,46 +109,54 @@ class Watchdog:
         # Nothing is known about a group on an unreachable host. ``HostWatch`` decides its fate.
         silent, running = self._fleet.silences(now_s), dict[str, Incarnation]()
         vitals: dict[str, Vitals] = {}
-        for name, one in self._incarnations.current.items():
+        for name, incarnation in self._incarnations.current.items():
             group, replica = self._policy.groups[name], self._history.progress.replicas.get(name)
-            if group.phase in ACTIVE and replica and not any(host in silent for host in one.hosts):
-                running[one.id] = one
-                self._watched[one.id] = before.get(one.id) or _Watched(replica.pulse.signs, now_s)
-                vitals[one.id] = self._vitals(one, group, replica, now_s)
-        self._probe.asks = any(now_s - one.signed_s >= self._quiet_s for one in self._watched.values())
+            if group.phase in ACTIVE and replica and not any(host in silent for host in incarnation.hosts):
+                running[incarnation.id] = incarnation
+                self._watched[incarnation.id] = before.get(incarnation.id) or _Watched(
+                    replica.pulse.signs, now_s
+                )
+                vitals[incarnation.id] = self._vitals(incarnation, group, replica, now_s)
+        self._probe.asks = any(
+            now_s - watched.signed_s >= self._quiet_s for watched in self._watched.values()
+        )
         is_over = self._policy.is_ending or any(map(self._finish.is_at_end, running.values()))
         overruns = self._clocks.look(vitals, is_over, int(1000 * now_s))
         self._watch_standstill(now_s)
         self._watch_starts(running, now_s)
-        return [self._condemn(running[one.incarnation], one) for one in overruns]
+        return [self._condemn(running[overrun.incarnation], overrun) for overrun in overruns]
 
     def _vitals(
-        self, one: Incarnation, group: SupervisedGroup, replica: ReplicaProgress, now_s: float
+        self, incarnation: Incarnation, group: SupervisedGroup, replica: ReplicaProgress, now_s: float
     ) -> Vitals:
-        pulse, watched, progress = replica.pulse, self._watched[one.id], self._history.progress
+        pulse, watched, progress = replica.pulse, self._watched[incarnation.id], self._history.progress
         if pulse.signs != watched.signs:
             watched.signs, watched.signed_s = pulse.signs, now_s
             watched.measured_s, watched.moved_bytes = 0.0, None
-        is_at_end = self._finish.is_at_end(one)
+        is_at_end = self._finish.is_at_end(incarnation)
         moves, was_starting = watched.moves, watched.is_starting
-        if now_s - watched.signed_s >= MEASURE_S and (is_at_end or self._clocks.runs(one.id)):
-            self._measure(one, watched, now_s)
+        if now_s - watched.signed_s >= MEASURE_S and (is_at_end or self._clocks.runs(incarnation.id)):
+            self._measure(incarnation, watched, now_s)
         vitals = Vitals(pulse.signs + watched.moves, holds_state=group.trains, failures=group.failures)
-        watched.is_starting = replica.logged_incarnation != one.id
+        watched.is_starting = replica.logged_incarnation != incarnation.id
         if was_starting and not group.has_trained:
             self._start_signs += watched.moves - moves + (not watched.is_starting)
         if watched.is_starting and group.has_trained:
             return replace(vitals, is_suspect=True)
         if watched.is_starting:  # The first time, the program may have data to prepare.
-            return replace(vitals, signs=self._start_signs, is_working=self._has_no_manager(one.replica_id))
+            return replace(
+                vitals, signs=self._start_signs, is_working=self._has_no_manager(incarnation.replica_id)
+            )
         pulse.is_unheard = not replica.exited and self._probe.has_missed(
-            one.id, watched.signed_s + self._quiet_s
+            incarnation.id, watched.signed_s + self._quiet_s
         )
-        is_stopped = watched.moved_bytes is not None and any(part.stopped for part in one.parts.values())
-        if is_at_end and (replica.done or one.replica_id == self._history.record.output.writer):
+        is_stopped = watched.moved_bytes is not None and any(
+            part.stopped for part in incarnation.parts.values()
+        )
+        if is_at_end and (replica.done or incarnation.replica_id == self._history.record.output.writer):
             return replace(vitals, is_suspect=is_stopped, is_out=True)  # It has launch.finish_timeout_s.
         is_out = pulse.is_out or (
-            pulse.is_stuck and bool(progress.members) and one.replica_id not in progress.members
+            pulse.is_stuck and bool(progress.members) and incarnation.replica_id not in progress.members
         )
         return replace(
             vitals,
@@ -160,19 +168,19 @@ class Watchdog:
     def _has_no_manager(self, replica_id: str) -> bool:
         """Return whether a group's lack of events proves that. A script may give its Managers other names."""
         progress = self._history.progress
-        is_named = any(one.logged_incarnation for one in progress.replicas.values())
+        is_named = any(other.logged_incarnation for other in progress.replicas.values())
         return replica_id not in progress.members and (is_named or not progress.quorum_id)
 
-    def _measure(self, one: Incarnation, watched: _Watched, now_s: float) -> None:
+    def _measure(self, incarnation: Incarnation, watched: _Watched, now_s: float) -> None:
         """Compare the hosts' last answers with those before, and ask again."""
         if now_s - watched.measured_s < MEASURE_S:
             return
-        moved_bytes = sum(part.moved_bytes for part in one.parts.values())
+        moved_bytes = sum(part.moved_bytes for part in incarnation.parts.values())
         if watched.moved_bytes is not None:
             watched.moves += moved_bytes - watched.moved_bytes >= MOVED_BYTES
         watched.moved_bytes, watched.measured_s = moved_bytes if watched.measured_s else None, now_s
-        for host in one.hosts:
-            self._fleet.send(host, pb.HostOrder(measure=one.id))
+        for host in incarnation.hosts:
+            self._fleet.send(host, pb.HostOrder(measure=incarnation.id))
 
     def _watch_standstill(self, now_s: float) -> None:
         still_s, limit_s = self._clocks.standstill_ms / 1000, self._limits.hang_ms / 1000
@@ -194,9 +202,13 @@ class Watchdog:
 
     def _watch_starts(self, running: Mapping[str, Incarnation], now_s: float) -> None:
         late: list[str] = []
-        for name, one in self._watched.items():
-            if one.is_starting and not one.was_reported and self._clocks.still_ms(name) >= self._start_ms:
-                one.was_reported = True
+        for name, watched in self._watched.items():
+            if (
+                watched.is_starting
+                and not watched.was_reported
+                and self._clocks.still_ms(name) >= self._start_ms
+            ):
+                watched.was_reported = True
                 late.append(running[name].replica_id)
         if late:
             plan = " If that lasts, the watchdog restarts the program (launch.hang_timeout_s)."
@@ -208,14 +220,16 @@ class Watchdog:
                 now_s,
             )
 
-    def _condemn(self, one: Incarnation, overrun: Overrun) -> Hung:
+    def _condemn(self, incarnation: Incarnation, overrun: Overrun) -> Hung:
         seconds, busy = f"{overrun.limit_ms / 1000:g} s", " plus busy_timeout_ms" * overrun.was_working
-        is_starting = self._watched[one.id].is_starting
+        is_starting = self._watched[incarnation.id].is_starting
         what = "has created no Manager, and has" if is_starting else "has"
         reason = (
             f"it has been out of the quorum without progress for {seconds} (launch.evicted_timeout_s{busy})"
             if overrun.is_evicted
             else f"it {what} made no progress for {seconds} (launch.hang_timeout_s{busy})"
         )
-        ranks = () if is_starting else self._history.progress.replicas[one.replica_id].pulse.stuck_ranks
-        return Hung(one.replica_id, reason, min(ranks, default=0), one.injected)
+        ranks = (
+            () if is_starting else self._history.progress.replicas[incarnation.replica_id].pulse.stuck_ranks
+        )
+        return Hung(incarnation.replica_id, reason, min(ranks, default=0), incarnation.injected)

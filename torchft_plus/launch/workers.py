@@ -163,7 +163,9 @@ class Workers:
             self._enter(worker, "stopped" if self._is_ending else "finished")
             return
         # Workers tend to fail when the groups that they talk to leave.
-        is_late = self._is_stopping() or any(one.done for one in self._history.progress.replicas.values())
+        is_late = self._is_stopping() or any(
+            replica.done for replica in self._history.progress.replicas.values()
+        )
         counts = not (was_asked or is_late)
         worker.failures_s = [
             at_s for at_s in worker.failures_s if at_s > now_s - self._options.failure_window_s
@@ -197,7 +199,9 @@ class Workers:
             self._has_news = False
             for pool in self._layout.pools:
                 self._move(pool)
-        for worker in [one for one in self._pending if self._is_up.get(one.host) and now_s >= one.due_s]:
+        for worker in [
+            pending for pending in self._pending if self._is_up.get(pending.host) and now_s >= pending.due_s
+        ]:
             del self._pending[worker]
             self._discard(worker)
             worker.incarnation, worker.injected = uuid.uuid4().hex, False
@@ -213,15 +217,23 @@ class Workers:
             self._fleet.send(worker.host, pb.HostOrder(start_worker=order))
 
     def _move(self, pool: WorkerPool) -> None:
-        stranded = [one for one in self._pending if one.pool is pool and self._is_up.get(one.host) is False]
+        stranded = [
+            pending
+            for pending in self._pending
+            if pending.pool is pool and self._is_up.get(pending.host) is False
+        ]
         if not stranded:
             return
         hosts = [host for host in self._hosts_of.get(pool.name, self.group_hosts) if self._is_up.get(host)]
         taken = {
-            (one.host, one.slot) for one in self._all.values() if one.pool is pool and one.state not in _FINAL
+            (other.host, other.slot)
+            for other in self._all.values()
+            if other.pool is pool and other.state not in _FINAL
         }
         places = ((host, slot) for slot in range(self._layout.slots(pool)) for host in hosts)
-        for worker, place in zip(stranded, (one for one in places if one not in taken), strict=False):
+        for worker, place in zip(
+            stranded, (candidate for candidate in places if candidate not in taken), strict=False
+        ):
             # If this order is lost, the process is discarded when its host reports it again.
             self._discard(worker)
             worker.host, worker.slot = place
@@ -241,7 +253,9 @@ class Workers:
     def are_gone(self, now_s: float) -> bool:
         """Return whether no reachable host has a worker left."""
         silent = self._fleet.silences(now_s)
-        return all(one.host in silent or not self._is_up.get(one.host) for one in self._by_id.values())
+        return all(
+            worker.host in silent or not self._is_up.get(worker.host) for worker in self._by_id.values()
+        )
 
     def conclude(self) -> None:
         """Log the last state of the remaining workers, which are killed with their agents."""

@@ -71,7 +71,7 @@ def _agree(settings: Settings, store: TCPStore, listens_at: str) -> tuple[int, s
     store.set(f"{prefix}/{rank}", "" if rank else json.dumps(_serve(settings, listens_at)))
     try:
         store.wait(
-            [f"{prefix}/{one}" for one in ranks], timedelta(milliseconds=2 * settings.timeouts.timeout_ms)
+            [f"{prefix}/{peer}" for peer in ranks], timedelta(milliseconds=2 * settings.timeouts.timeout_ms)
         )
     except DistError as error:
         raise SettingsError(

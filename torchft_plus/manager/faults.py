@@ -204,7 +204,7 @@ def _jump_clock(for_s: float) -> None:
 
 def _parameters() -> list[torch.Tensor]:
     groups = (group for optimizer in _target[0].state.optimizers() for group in optimizer.param_groups)
-    return [one for group in groups for one in group["params"] if one.requires_grad]
+    return [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
 
 
 def scale_next_backward(factor: float) -> None:

@@ -42,7 +42,10 @@ _as_built: weakref.WeakKeyDictionary[object, dict[str, str]] = weakref.WeakKeyDi
 @functools.cache
 def watch_loads() -> None:
     """From now on, keep the values of each optimizer and scheduler before a checkpoint overwrites them."""
-    for kind in {Optimizer, *(one for one in vars(lr_scheduler).values() if _is_scheduler_class(one))}:
+    for kind in {
+        Optimizer,
+        *(candidate for candidate in vars(lr_scheduler).values() if _is_scheduler_class(candidate)),
+    }:
         if "load_state_dict" in vars(kind):
             kind.load_state_dict = _keeping(kind.load_state_dict)
 
@@ -74,9 +77,11 @@ def settings_of(state: StateRegistry, ready: pb.RankReady) -> dict[str, str]:
     """Return, by name, what a joiner takes from a donor or must have in common with it."""
     found = {"the torchft-plus protocol": str(PROTOCOL), **state.signature()}
     policy = common_policy(ready.batch)
-    found |= {f"the batch's {one.name}": str(getattr(policy, one.name)) for one in policy.DESCRIPTOR.fields}
+    found |= {
+        f"the batch's {field.name}": str(getattr(policy, field.name)) for field in policy.DESCRIPTOR.fields
+    }
     optimizers = state.optimizers()
-    groups = {id(group) for one in optimizers for group in one.param_groups}
+    groups = {id(group) for part in optimizers for group in part.param_groups}
     for index, optimizer in enumerate(optimizers):
         owner = f"optimizer {index}" if len(optimizers) > 1 else "the optimizer"
         found |= {f"{key} of {owner}": text for key, text in _values_of(optimizer).items()}
@@ -113,8 +118,8 @@ def _record(path: Path, own: Mapping[str, str]) -> None:
         logger.warning("this run cannot be updated, because %s cannot be written: %s", path, error.strerror)
 
 
-def _is_scheduler_class(one: Any) -> bool:
-    return isinstance(one, type) and issubclass(one, LRScheduler)
+def _is_scheduler_class(candidate: Any) -> bool:
+    return isinstance(candidate, type) and issubclass(candidate, LRScheduler)
 
 
 def _keeping(load: Callable[..., Any]) -> Callable[..., Any]:
@@ -134,7 +139,7 @@ def _values_of(owner: Optimizer | LRScheduler) -> dict[str, str]:
             return _as_built[owner]
     if not isinstance(owner, Optimizer):
         is_fresh = getattr(owner, "last_epoch", 0) <= 0
-        values = {key: one for key, one in vars(owner).items() if key not in ("_last_lr", "base_lrs")}
+        values = {key: value for key, value in vars(owner).items() if key not in ("_last_lr", "base_lrs")}
         return dict(_plain(values)) if is_fresh else {}
     found = dict(_plain(getattr(owner, "defaults", {})))
     # A scheduler moves the rate that the script has chosen to "initial_lr".
@@ -148,7 +153,7 @@ def _values_of(owner: Optimizer | LRScheduler) -> dict[str, str]:
             # Options that only repeat the default would name one change twice.
             own = [group.get(key, found[key]) for group in groups]
             found[f"{key} by parameter group"] = ", ".join(
-                "default" if one == found[key] else one for one in own
+                "default" if value == found[key] else value for value in own
             )
     return found
 

@@ -102,7 +102,7 @@ class Manager:
         self._pace = Pace()
         self.state = StateRegistry(
             shard=f"rank {settings.group_rank} of {settings.group_world_size}",
-            kept_buffers=lambda: [one for part in self.attached for one in part.kept_buffers()],
+            kept_buffers=lambda: [buffer for part in self.attached for buffer in part.kept_buffers()],
             kept_at_boundary=lambda: [pair for part in self.attached for pair in part.buffers_at_boundary()],
         )
         """Registry of all state that a joining group must receive."""
@@ -110,7 +110,7 @@ class Manager:
             backend,
             settings,
             self.state,
-            reduced_buffers=lambda: [one for part in self.attached for one in part.reduced_buffers()],
+            reduced_buffers=lambda: [buffer for part in self.attached for buffer in part.reduced_buffers()],
         )
         if standby.was_one():
             self._runtime.rely_on_peers()
@@ -193,7 +193,7 @@ class Manager:
             raise TypeError(
                 "warm_up() needs the model whose gradients and buffers it restores: call warm_up(model)"
             )
-        reducers = [one for one in self.attached if isinstance(one, GradientReducer)]
+        reducers = [attachment for attachment in self.attached if isinstance(attachment, GradientReducer)]
         self.warming_up = True
         for reducer in reducers:
             reducer.paused = True
@@ -358,8 +358,12 @@ class Manager:
         self._weight = self._agent.weight = weight
         if self.windowed or not (self.in_step or self._unapplied) or weight == self._step_weight:
             return
-        has_gradient = any(one.has_inputs() for one in self.attached)
-        if self.in_step and not has_gradient and not any(one.has_posted() for one in self._loop.reductions):
+        has_gradient = any(attachment.has_inputs() for attachment in self.attached)
+        if (
+            self.in_step
+            and not has_gradient
+            and not any(reduction.has_posted() for reduction in self._loop.reductions)
+        ):
             self._step_weight = weight
             self._loop.weigh(weight, at_once=True)
         elif self.attached and not self._warned_of_late_weight:
@@ -497,7 +501,7 @@ class Manager:
         a step is treated as non-finite gradients: the batch is dropped instead of being retried.
         """
         self._error = self._error or e
-        if not self.in_step and any(one.has_requested_step() for one in self._observers):
+        if not self.in_step and any(observer.has_requested_step() for observer in self._observers):
             self._early_abstention = self._early_abstention or str(e)
         else:
             self._loop.core.abstain(str(e), finite=not isinstance(e, FloatingPointError))
@@ -521,7 +525,7 @@ class Manager:
         """
         if not self.in_step:
             raise ManagerError("finish_step() was called without start_step()")
-        observed = {name: number for one in self._observers for name, number in one.notes().items()}
+        observed = {name: number for source in self._observers for name, number in source.notes().items()}
         outcome = self._decide_step({**(scalars or {}), **self._job.notes.encode(observed)}, positions or {})
         if outcome.top_up:
             return outcome
@@ -917,7 +921,7 @@ class Manager:
             observer.close(wait)
 
     def _compare_last_state(self) -> None:
-        lags = self._unapplied and any(one.applies_updates() for one in self._observers)
+        lags = self._unapplied and any(observer.applies_updates() for observer in self._observers)
         if self.started and not (self._loop.core.catching_up or self.in_step or lags):
             self._runtime.sentinel.whole(self._loop.core.head)
 

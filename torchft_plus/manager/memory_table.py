@@ -19,9 +19,14 @@ def memory_table(
     state: StateRegistry, reductions: Sequence[AttachedReduction], catch_up_max_bytes: int
 ) -> str:
     """Return a table with one line per use of memory, in MB and in bytes per parameter of this rank's shard."""
-    reduced = [one for reduction in reductions for _, one in reduction.reduced_parameters()]
-    stepped = [one for each in state.optimizers() for group in each.param_groups for one in group["params"]]
-    parameters = sum(local_part(one.detach()).numel() for one in reduced or stepped)
+    reduced = [parameter for reduction in reductions for _, parameter in reduction.reduced_parameters()]
+    stepped = [
+        parameter
+        for each in state.optimizers()
+        for group in each.param_groups
+        for parameter in group["params"]
+    ]
+    parameters = sum(local_part(parameter.detach()).numel() for parameter in reduced or stepped)
     rows: Counter[str] = Counter() if reductions else Counter({_BY_HAND: 2 * state.gradient_bytes()})
     for reduction in reductions:
         rows.update(reduction.memory_bytes())

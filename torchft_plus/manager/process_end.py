@@ -119,7 +119,9 @@ def _end_later(error: BaseException) -> None:
 
     def watch() -> None:
         if not _ended.wait(LINGER_S):
-            threads = [one.name for one in threading.enumerate() if not one.daemon and one.is_alive()]
+            threads = [
+                thread.name for thread in threading.enumerate() if not thread.daemon and thread.is_alive()
+            ]
             logger.warning(
                 "exiting after an unhandled exception, although these threads of the script are still running: %s",
                 ", ".join(threads),

@@ -146,7 +146,7 @@ def keep_shard(state: StateRegistry, head: Head) -> None:
     kept.keep(state)
     faults.forget_state()
     for optimizer in state.optimizers():
-        for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+        for parameter in (tensor for group in optimizer.param_groups for tensor in group["params"]):
             # The garbage collector cannot see a cycle through these hooks, and a reducer forms one.
             (parameter._post_accumulate_grad_hooks or {}).clear()
 

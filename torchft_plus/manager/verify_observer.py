@@ -96,7 +96,7 @@ class _Observer(StepObserver):
         if self._job.settings.exact_sums or not 0 < self._orders.perturb_from <= step:
             return
         for optimizer in self._manager.state.optimizers():
-            for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+            for parameter in (tensor for group in optimizer.param_groups for tensor in group["params"]):
                 if (gradient := parameter.grad) is not None:
                     kind = torch.finfo(gradient.dtype)
                     # The sign alternates, because Adam ignores a constant factor.

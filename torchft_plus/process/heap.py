@@ -22,7 +22,7 @@ def freeze() -> None:
     """Call ``gc.freeze`` before a fork, because a collection in the child would write to every object."""
     gc.unfreeze()  # Objects that an import has frozen must be counted below.
     gc.collect()
-    _frozen_classes.update(id(base) for one in set(map(type, gc.get_objects())) for base in one.__mro__)
+    _frozen_classes.update(id(base) for kind in set(map(type, gc.get_objects())) for base in kind.__mro__)
     gc.freeze()
     _witnesses[:] = [[_MARK]]
 
@@ -30,8 +30,8 @@ def freeze() -> None:
 def instances_of(kind: type[T]) -> list[T]:
     """Return all instances of the Python class ``kind`` in no particular order, including those that ``gc.freeze`` hides."""
     classes: list[type] = [kind]
-    for one in classes:
-        classes += type.__subclasses__(one)
+    for subclass in classes:
+        classes += type.__subclasses__(subclass)
     # An instance refers to its class. ``gc.get_objects`` would also return tuples that other threads are still building,
     # and the extra reference makes those threads fail with a SystemError.
     objects = gc.get_referrers(_MARK, *classes)
@@ -43,4 +43,4 @@ def instances_of(kind: type[T]) -> list[T]:
         objects = gc.get_referrers(*classes)
         gc.freeze()
     # By type, and not by isinstance: proxies and lazy objects compute their __class__.
-    return [cast("T", one) for one in objects if issubclass(type(one), kind)]
+    return [cast("T", instance) for instance in objects if issubclass(type(instance), kind)]

@@ -83,7 +83,7 @@ def _version(name: str, file: str, members: Mapping[str, object]) -> str:
 
 @functools.cache
 def _distributions(folder: Path) -> dict[str, str]:
-    names = (one.stem.partition("-") for one in folder.glob("*.dist-info"))
+    names = (path.stem.partition("-") for path in folder.glob("*.dist-info"))
     return {name.lower(): version for name, _, version in names}
 
 

@@ -117,8 +117,8 @@ def _threads() -> Threads:
     del frames[threading.get_ident()]
     return {
         ident: [
-            (one.f_code.co_filename, line or 0, one.f_code.co_name)
-            for one, line in traceback.walk_stack(frame)
+            (caller.f_code.co_filename, line or 0, caller.f_code.co_name)
+            for caller, line in traceback.walk_stack(frame)
         ][::-1]
         for ident, frame in frames.items()
     }

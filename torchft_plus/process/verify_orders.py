@@ -79,4 +79,4 @@ class Marks:
     def orders(self) -> Orders:
         """Return the run's orders."""
         values = self.get("orders")
-        return Orders(**values | {"kills": tuple(Kill(**one) for one in values["kills"])})
+        return Orders(**values | {"kills": tuple(Kill(**kill) for kill in values["kills"])})

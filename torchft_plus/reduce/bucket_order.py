@@ -52,7 +52,9 @@ class BucketOrder:
     def asleep(self) -> list[int]:
         """Return the buckets that this round skips."""
         return [
-            one for one in range(self._layout.always, len(self._layout.buckets)) if one not in self.places
+            bucket
+            for bucket in range(self._layout.always, len(self._layout.buckets))
+            if bucket not in self.places
         ]
 
     def wake(self, requests: Sequence[float]) -> None:

@@ -87,7 +87,7 @@ class ExactBucket(StagedBucket):
 
     def measure(self, tensors: list[torch.Tensor | None], factor: float, sample: bool) -> None:
         """Add ``factor`` times the norm of a turn's tensors to a bound on the norm of the sums. Call before ``take``."""
-        if parts := [norm_of(one, sample) for one in tensors if one is not None]:
+        if parts := [norm_of(tensor, sample) for tensor in tensors if tensor is not None]:
             norms = torch.stack([norm * scale for norm, scale in parts])
             self._norm_bound.add_(norm_of(norms.double(), sample=False)[0], alpha=factor)
 
@@ -110,7 +110,9 @@ class ExactBucket(StagedBucket):
             self.clear()
         flags = self._rows_of(len(self.bucket.slots)).zero_()
         if factor != 0:
-            fixed_point.add(flags, torch.tensor([one is not None for one in tensors], device=self._device))
+            fixed_point.add(
+                flags, torch.tensor([tensor is not None for tensor in tensors], device=self._device)
+            )
 
     def note_extremes(self, sample: bool) -> None:
         """Queue a number that is finite if all addends were. A sample would depend on the turns of this replica."""

@@ -30,15 +30,19 @@ def content(tensor: torch.Tensor | None) -> torch.Tensor | None:
 
 def read(contents: Sequence[torch.Tensor | None]) -> list[tuple[float, float] | None]:
     """Results of ``content`` as numbers, with one wait for the device."""
-    present = [one for one in contents if one is not None]
-    stacked = torch.stack([one.to(present[0].device) for one in present]) if present else torch.empty(0)
+    present = [fingerprint for fingerprint in contents if fingerprint is not None]
+    stacked = (
+        torch.stack([fingerprint.to(present[0].device) for fingerprint in present])
+        if present
+        else torch.empty(0)
+    )
     rows: list[list[float]] = stacked.tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
     pairs = ((row[0], row[1]) for row in rows)
-    return [None if one is None else next(pairs) for one in contents]
+    return [None if fingerprint is None else next(pairs) for fingerprint in contents]
 
 
 def of_gradients(parameters: Iterable[torch.Tensor]) -> tuple[float, int]:
     """The norm of this rank's gradients, and a hash that two different gradients almost never share."""
     found = read([content(parameter.grad) for parameter in parameters])
-    norm = sum(one[0] * one[0] for one in found if one is not None) ** 0.5
+    norm = sum(pair[0] * pair[0] for pair in found if pair is not None) ** 0.5
     return norm, xxhash.xxh3_64_intdigest(repr(found).encode())

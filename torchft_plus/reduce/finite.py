@@ -37,7 +37,9 @@ def examine(found: Sequence[torch.Tensor], norms: Sequence[tuple[torch.Tensor, f
     Synchronises once with each of their devices. A norm that is NaN becomes infinite.
     """
     numbers = _read([*found, *[value for value, _ in norms]])
-    norm = math.hypot(*[one * factor for one, (_, factor) in zip(numbers[len(found) :], norms, strict=True)])
+    norm = math.hypot(
+        *[number * factor for number, (_, factor) in zip(numbers[len(found) :], norms, strict=True)]
+    )
     return all(map(math.isfinite, numbers[: len(found)])), math.inf if math.isnan(norm) else norm
 
 

@@ -111,7 +111,7 @@ def _kept_bins(rows: torch.Tensor) -> torch.Tensor:
 def _tables(device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the unit of each bin, and its inverse."""
     exponents = [LEAST_EXPONENT + BIN_BITS * number for number in range(_BINS + 2)]
-    units, inverses = ([math.ldexp(1.0, sign * one) for one in exponents] for sign in (1, -1))
+    units, inverses = ([math.ldexp(1.0, sign * exponent) for exponent in exponents] for sign in (1, -1))
     return torch.tensor(units, dtype=torch.float64).to(device), torch.tensor(
         inverses, dtype=torch.float64
     ).to(device)

@@ -100,9 +100,14 @@ class GradientList:
         if are_plain and again and self._fitted:
             return gradients
         if not are_plain:
-            gradients = [one._local_tensor if isinstance(one, DTensor) else one for one in gradients]  # pyright: ignore[reportPrivateUsage]
-            present = [one for one in gradients if one is not None]
-            shapes = [shape for shape, one in zip(shapes, gradients, strict=True) if one is not None]
+            gradients = [
+                gradient._local_tensor if isinstance(gradient, DTensor) else gradient  # pyright: ignore[reportPrivateUsage]
+                for gradient in gradients
+            ]
+            present = [gradient for gradient in gradients if gradient is not None]
+            shapes = [
+                shape for shape, gradient in zip(shapes, gradients, strict=True) if gradient is not None
+            ]
         if set(map(_layout_of, present)) <= _DENSE and all(map(eq, map(_shape_of, present), shapes)):
             self._fitted = True
             return gradients

@@ -90,7 +90,7 @@ class ModelBuffers:
         self._all = [*reduced, *local]
         self._saved: list[torch.Tensor] = []
         self._module = module
-        self._bound = [] if module is None else [one._buffers for one in module.modules()]  # pyright: ignore[reportPrivateUsage]
+        self._bound = [] if module is None else [submodule._buffers for submodule in module.modules()]  # pyright: ignore[reportPrivateUsage]
         self._number = self._count_bound()
         self._known = {place.name for place in ([] if module is None else persistent_buffers(module))}
         entries = [_entry(place) for place in self._reduced]
@@ -109,7 +109,7 @@ class ModelBuffers:
         kinds = list(map(_kind_of, held))
         if kinds != self._saved_kinds:
             self._saved, self._saved_kinds = [tensor.clone() for tensor in held], kinds
-        elif {(type(one), one.layout) for one in held} == {(torch.Tensor, torch.strided)}:
+        elif {(type(buffer), buffer.layout) for buffer in held} == {(torch.Tensor, torch.strided)}:
             torch._foreach_copy_(self._saved, held)  # pyright: ignore[reportPrivateUsage]
         else:  # A subclass may not implement the batched copy.
             for saved, tensor in zip(self._saved, held, strict=True):
@@ -188,7 +188,7 @@ class ModelBuffers:
     def _count_bound(self) -> int:
         """Count the buffers that hold a tensor. Cheap enough for every step."""
         return len(
-            [1 for buffers in filter(None, self._bound) for one in buffers.values() if one is not None]
+            [1 for buffers in filter(None, self._bound) for buffer in buffers.values() if buffer is not None]
         )
 
     def check(self) -> None:
@@ -212,7 +212,10 @@ class ModelBuffers:
 
 def _bound_to(places: Sequence[BufferPlace]) -> list[torch.Tensor | None]:
     bound = [place.owner._buffers.get(place.key) for place in places]  # pyright: ignore[reportPrivateUsage]
-    return [one if one is None or type(one) is torch.Tensor else local_part(one.detach()) for one in bound]
+    return [
+        buffer if buffer is None or type(buffer) is torch.Tensor else local_part(buffer.detach())
+        for buffer in bound
+    ]
 
 
 def _persistent_places(module: nn.Module) -> list[BufferPlace]:

@@ -359,7 +359,7 @@ def _check(tensor: torch.Tensor, op: ReduceOp.RedOpType, codec: Codec | None) ->
             "only sums and averages of floating-point tensors can be quantised"
         )
     if op not in NEUTRAL:
-        known = ", ".join(one.name for one in NEUTRAL)
+        known = ", ".join(supported.name for supported in NEUTRAL)
         raise ValueError(
             f"reduce_op is {op}, which cannot be retried after a group fails: use one of {known}"
         )

@@ -157,7 +157,9 @@ class GradientReducer:
         device = local_part(self._parameters[0][1].detach()).device
         self._streams = streams_for(device)
         self._buckets = [self._staged(bucket) for bucket in self._layout.buckets]
-        own = [[slot for slot in one.slots if slot.index < len(entries)] for one in self._layout.buckets]
+        own = [
+            [slot for slot in planned.slots if slot.index < len(entries)] for planned in self._layout.buckets
+        ]
         self._members = [[slot.index for slot in slots] for slots in own]
         """The parameters of each bucket, by index."""
         self._lists = [
@@ -237,15 +239,17 @@ class GradientReducer:
         values_bytes = self._layout.size_bytes
         encoded_bytes = 0 if self._codec is None else self._codec.payload_bytes(values_bytes // 4)
         exact = [
-            one.size_bytes for one in self._buckets[: self._layout.always] if isinstance(one, ExactBucket)
+            bucket.size_bytes
+            for bucket in self._buckets[: self._layout.always]
+            if isinstance(bucket, ExactBucket)
         ]
-        shards = sum(one.shard_bytes for one in self._buckets if isinstance(one, ShardedBucket))
+        shards = sum(bucket.shard_bytes for bucket in self._buckets if isinstance(bucket, ShardedBucket))
         return {
             **({"device, always: this rank's shard of the buckets": shards} if shards else {}),
             "device, always: buckets": self._buffers.layout.size_bytes if exact else self.staging_bytes,
             **({"device: exact sums, half of it only within a step": 2 * sum(exact)} if exact else {}),
             "device, always: copies of the model's buffers from before the step": sum(
-                one.nbytes for one in self._buffers.all()
+                buffer.nbytes for buffer in self._buffers.all()
             ),
             "device, within a step: encoded parts, at most": 3 * encoded_bytes,
             "device: error feedback, half of it only within a step": 2 * values_bytes * self._error_feedback,
@@ -384,7 +388,9 @@ class GradientReducer:
             for place in absent:
                 if place < len(gradients):
                     listed.named[place][1].grad = gradients[place] = None
-            for place in [at for at, one in enumerate(gradients) if one is None and at not in absent]:
+            for place in [
+                at for at, gradient in enumerate(gradients) if gradient is None and at not in absent
+            ]:
                 average = (staged.views()[place] * scale).to(self._dtypes[self._members[bucket][place]])
                 set_gradient(listed.named[place][1], average)
             parts.append((staged, gradients + [None] * (len(staged.bucket.slots) - len(gradients))))
@@ -430,7 +436,7 @@ class GradientReducer:
         """Return the parameters whose gradients ``_shard`` would cover. Empty with a codec or exact sums."""
         if self._exact or self._codec is not None:
             return []
-        return [one for listed in self._lists[: self._layout.always] for _, one in listed.named]
+        return [parameter for listed in self._lists[: self._layout.always] for _, parameter in listed.named]
 
     def _shard(self, shards: GroupShards) -> None:
         """Sum within the group first. Call before the first step. ``_write_gathered`` then completes ``write_back``."""
@@ -465,7 +471,7 @@ class GradientReducer:
     def _invalidate_shards(self, buckets: Iterable[int] = (0,)) -> None:
         """Mark the round as stale if one of ``buckets`` was scattered, by default the first."""
         if self._shards is not None and any(
-            self._shards.has_scattered(self._buckets[one]) for one in buckets
+            self._shards.has_scattered(self._buckets[bucket]) for bucket in buckets
         ):
             self._shards.stale = True
 
@@ -482,7 +488,9 @@ class GradientReducer:
     @torch.no_grad()
     def scale_gradients(self, factor: float) -> None:
         """Multiply the local gradients by ``factor``."""
-        present = [local_part(one.grad) for _, one in self._parameters if one.grad is not None]
+        present = [
+            local_part(parameter.grad) for _, parameter in self._parameters if parameter.grad is not None
+        ]
         if factor != 1:
             scaled_copy(list(zip(present, present, strict=True)), factor)
 
@@ -523,7 +531,9 @@ class GradientReducer:
         """Exempt from registration the parameters that ``module`` no longer holds, for example after weight tying."""
         kept = set(map(id, module.parameters()))
         # FSDP takes its sharded parameters out of the module while they are gathered.
-        self._replaced = {id(one) for _, one in self._parameters if local_part(one) is one} - kept
+        self._replaced = {
+            id(parameter) for _, parameter in self._parameters if local_part(parameter) is parameter
+        } - kept
 
     def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
         """Return the named parameters, except repeated ones, replaced ones, and frozen ones whose bucket is asleep."""
@@ -701,7 +711,9 @@ class GradientReducer:
         gradients, layout = self._lists[bucket].read(), self._layout
         if bucket == layout.always - 1:
             sleeping = range(layout.always, len(layout.buckets))
-            gradients += [self._request(one, self._buckets[bucket]) for one in sleeping]
+            gradients += [
+                self._request(sleeping_bucket, self._buckets[bucket]) for sleeping_bucket in sleeping
+            ]
         return gradients
 
     def _request(self, bucket: int, staged: StagedBucket) -> torch.Tensor | None:
@@ -748,7 +760,9 @@ class GradientReducer:
             posted = self._posted()
             found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
             with self._streams.packing([]):
-                finite, norm = examine(found, [one for staged in posted for one in staged.norms])
+                finite, norm = examine(
+                    found, [staged_norm for staged in posted for staged_norm in staged.norms]
+                )
             self._examined = finite, self._reported(norm / self._weight)
         return self._examined
 
@@ -756,15 +770,17 @@ class GradientReducer:
         """Like ``_examine``, if nothing is packed."""
         if not (self.check_finite or self._norms):
             return True, 0.0
-        gradients = [one for listed in self._lists for one in listed.read() if one is not None]
+        gradients = [gradient for listed in self._lists for gradient in listed.read() if gradient is not None]
         sample = self.check_finite == "sample"
-        norms = [norm_of(one, self._norms == "sample") for one in gradients] if self._norms else []
+        norms = [norm_of(gradient, self._norms == "sample") for gradient in gradients] if self._norms else []
         # A finite norm shows that its values are finite, which saves a second pass unless the check needs more values.
         is_enough = bool(norms) and (sample or self._norms == "all") and gradients[0].is_cpu
         finite, norm = examine([], norms) if is_enough else (True, math.inf)
         if norm == math.inf:
             found = (
-                [value for one in gradients for value in extremes(one, sample)] if self.check_finite else []
+                [value for gradient in gradients for value in extremes(gradient, sample)]
+                if self.check_finite
+                else []
             )
             finite, norm = examine(found, norms)
         unit = self._weight if self.unit is None else self.unit

@@ -197,7 +197,9 @@ class GroupShards:
         operations = [within.all_gather(staged.values(), staged.shard()) for staged in self._buckets]
         for operation in reversed([*operations, within.allreduce(present, ReduceOp.MAX)]):
             self._group.wait(operation)
-        for staged, merged in zip(self._buckets, present.split([len(one) for one in flags]), strict=True):  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType, reportUnknownVariableType]
+        for staged, merged in zip(
+            self._buckets, present.split([len(bucket_flags) for bucket_flags in flags]), strict=True
+        ):
             if not staged.had_all:
                 staged.flags().copy_(merged)  # pyright: ignore[reportUnknownArgumentType]
         if not all(staged.had_all for staged in self._buckets):
@@ -243,7 +245,7 @@ class GroupShards:
         self._group.wait(self._within.all_gather(gathered, own))
         weights: list[float] = gathered.tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
         self.heaviest = max(weights)
-        self._factors = [one and one / self.heaviest / self._power for one in weights]
+        self._factors = [rank_weight and rank_weight / self.heaviest / self._power for rank_weight in weights]
 
     def _scatter(self, staged: ShardedBucket, packed: Any) -> None:
         if self._failure is not None:

@@ -160,7 +160,9 @@ class StagedBucket:
         present = [tensor for tensor in tensors if tensor is not None]
         if len(present) == len(self._views):
             return self._views, present
-        return [view for view, one in zip(self._views, tensors, strict=True) if one is not None], present
+        return [
+            view for view, source in zip(self._views, tensors, strict=True) if source is not None
+        ], present
 
     def _copies_at_once(self, tensors: list[torch.Tensor], factor: float) -> bool:
         """Return whether to copy with one call and scale the whole bucket. Between dtypes, that could round twice."""

@@ -45,7 +45,7 @@ class TurnBuffers:
     def turn_ended(self, shard: int) -> None:
         """Keep the buffers if they are the ones that this group sends. Call only for a turn that counts."""
         if self._kept is None or shard < self._kept[0]:
-            self._kept = shard, [one.clone() for one in self._buffers()]
+            self._kept = shard, [buffer.clone() for buffer in self._buffers()]
 
     @torch.no_grad()
     def vote_begins(self) -> None:
@@ -63,7 +63,7 @@ class TurnBuffers:
             reducer.restore_buffers()
 
     def _buffers(self) -> list[torch.Tensor]:
-        return [one for reducer in self._reducers for one in reducer.kept_buffers()]
+        return [buffer for reducer in self._reducers for buffer in reducer.kept_buffers()]
 
 
 class TurnSums(TurnBuffers):
@@ -81,7 +81,9 @@ class TurnSums(TurnBuffers):
     ) -> None:
         super().__init__(reducers, first_buffers)
         self._misuse = misuse
-        self._parameters: list[Any] = [one for reducer in reducers for _, one in reducer.held_parameters()]
+        self._parameters: list[Any] = [
+            parameter for reducer in reducers for _, parameter in reducer.held_parameters()
+        ]
         self._watch = BackwardWatch(self._backward_ended)
         self.unit = 1.0
         """``.grad`` is the weighted sum divided by this, so a backward adds to the sum with this weight."""
@@ -112,7 +114,10 @@ class TurnSums(TurnBuffers):
 
     def gradients(self) -> list[torch.Tensor]:
         """Return the local part of each gradient, or an empty tensor where there is none."""
-        return [torch.zeros(0) if one.grad is None else local_part(one.grad) for one in self._parameters]
+        return [
+            torch.zeros(0) if parameter.grad is None else local_part(parameter.grad)
+            for parameter in self._parameters
+        ]
 
     def set_unit(self, unit: float) -> None:
         """Make the next backward count with the weight ``unit``. Equal weights cost no pass over the gradients."""
@@ -131,9 +136,13 @@ class TurnSums(TurnBuffers):
         self.in_batch, self.has_backward, self._after = True, False, []
         if not self._has_batches:
             # Zero gradients show in the very first batch whether the script drops those of earlier batches.
-            for one in [one for one in self._parameters if one.requires_grad and local_part(one) is one]:
-                one.grad = torch.zeros_like(one, dtype=getattr(one, "grad_dtype", None))
-        self._before = [one.grad for one in self._parameters]
+            for parameter in [
+                parameter
+                for parameter in self._parameters
+                if parameter.requires_grad and local_part(parameter) is parameter
+            ]:
+                parameter.grad = torch.zeros_like(parameter, dtype=getattr(parameter, "grad_dtype", None))
+        self._before = [parameter.grad for parameter in self._parameters]
 
     def batch_ended(self) -> None:
         """Check that the script has only added to the gradients. No step ends by this.
@@ -165,7 +174,11 @@ class TurnSums(TurnBuffers):
                 "loop. A loop with two updates for a batch, such as a GAN's, needs `for batch in loader`"
             )
         zeros = None if self._has_batches or self.has_backward else parameter.grad
-        if zeros is not None and any(zeros is one for one in self._before) and version(zeros)[1] > 1:
+        if (
+            zeros is not None
+            and any(zeros is gradient for gradient in self._before)
+            and version(zeros)[1] > 1
+        ):
             raise self._misuse(_CLEARED)  # This backward accounts for one write, and zero_() for the other.
         self.has_backward = True
         self._watch.ends(self._watch.enter())
@@ -175,4 +188,4 @@ class TurnSums(TurnBuffers):
         self._after = self._versions()
 
     def _versions(self) -> list[object]:
-        return [None if one.grad is None else version(one.grad) for one in self._parameters]
+        return [None if parameter.grad is None else version(parameter.grad) for parameter in self._parameters]

@@ -98,7 +98,7 @@ class WithinGroup:
     @torch.no_grad()
     def average(self, tensors: Sequence[torch.Tensor], share: float = 1.0) -> None:
         """Replace floating tensors by the mean over the ranks of ``share`` times each, and others by the maximum."""
-        tensors = [one for one in tensors if one.numel()]
+        tensors = [tensor for tensor in tensors if tensor.numel()]
         for bucket in _buckets(tuple(map(_kind_of, tensors))):
             own = [tensors[slot.index] for slot in bucket.slots]
             padded = -(-bucket.elements // self._ranks) * self._ranks

@@ -327,12 +327,17 @@ def storage_of(values: Values, path: str) -> Literal["shared", "pod", "unknown"]
     container = spec["containers"][0]
     place = PurePosixPath(normpath(join(container.get("workingDir", ""), path)))
     mounts = [
-        one for one in container.get("volumeMounts", ()) if place.is_relative_to(str(one.get("mountPath")))
+        candidate
+        for candidate in container.get("volumeMounts", ())
+        if place.is_relative_to(str(candidate.get("mountPath")))
     ]
     if not mounts:
         return "pod"
     mount = max(mounts, key=lambda mount: len(mount["mountPath"]))
-    volume = next((one for one in spec.get("volumes", ()) if one.get("name") == mount.get("name")), None)
+    volume = next(
+        (candidate for candidate in spec.get("volumes", ()) if candidate.get("name") == mount.get("name")),
+        None,
+    )
     if not volume or mount.get("readOnly") or _POD_LOCAL.intersection(volume):
         return "pod"
     return "shared" if _SHARED.intersection(volume) else "unknown"

@@ -42,7 +42,7 @@ def parse_patch(text: str, source: str) -> Object:
                 raise ConfigError(f"{section}.{part} in {source} is {value!r}, expected a mapping.")
         containers = parts.get("spec", {}).get("containers", [])
         if not isinstance(containers, list) or not all(
-            isinstance(one, dict) and "image" in one for one in cast(list[Any], containers)
+            isinstance(container, dict) and "image" in container for container in cast(list[Any], containers)
         ):
             raise ConfigError(
                 f"{section}.spec.containers in {source} adds sidecars, and must be a list in which each has an image:"
@@ -66,7 +66,7 @@ def _is_small(root: yaml.Node | None) -> bool:
         if isinstance(node, yaml.ScalarNode):
             characters += len(node.value)
         elif isinstance(node, yaml.MappingNode):
-            nodes += [one for pair in node.value for one in pair]
+            nodes += [child for pair in node.value for child in pair]
         else:
             nodes += node.value
         if len(nodes) > MAX_PATCH_VALUES or characters > MAX_PATCH_BYTES:
@@ -107,7 +107,7 @@ def _merge(base: Object, patch: Object, path: str) -> Object:
 def _merge_list(base: list[Any], patch: list[Any], path: str) -> list[Any]:
     merged = list(base)
     for item in patch:
-        index = next((place for place, one in enumerate(merged) if _is_same(one, item)), None)
+        index = next((place for place, existing in enumerate(merged) if _is_same(existing, item)), None)
         if index is not None:
             merged[index] = _merge(merged[index], item, path)
         else:

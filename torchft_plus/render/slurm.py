@@ -139,7 +139,11 @@ def _directive(option: str) -> str:
 
 def _unless_given(default: str, options: Sequence[str]) -> list[str]:
     """Return a default memory request, unless the user gave one: SLURM refuses two kinds together."""
-    return [] if any(re.search(r"(^|\s)--mem(-per-[cg]pu)?([=\s]|$)", one) for one in options) else [default]
+    return (
+        []
+        if any(re.search(r"(^|\s)--mem(-per-[cg]pu)?([=\s]|$)", option) for option in options)
+        else [default]
+    )
 
 
 def batch_script(run: RunFile, name: str, python: str, directory: Path, options: SlurmOptions) -> str:

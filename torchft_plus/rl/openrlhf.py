@@ -75,7 +75,7 @@ class ReplicatedEngine:
         self._partitions.register(manager)
         manager.state.register_tensors(
             "buffers",
-            lambda: {name: one for name, one in engine.module.named_buffers() if name in saved},
+            lambda: {name: buffer for name, buffer in engine.module.named_buffers() if name in saved},
             shared=False,  # DeepSpeed does not keep them equal.
             changes_in_forward=True,
         )
@@ -96,10 +96,10 @@ class ReplicatedEngine:
         if not engine.is_gradient_accumulation_boundary():
             engine.step()  # Only counts the micro-batch.
             return
-        gradients = [one for pieces in self._partitions.gradients() for one in pieces]
+        gradients = [piece for pieces in self._partitions.gradients() for piece in pieces]
         if not gradients:
             raise UnsupportedLoopError("optimizer_step was called without a backward of the prepared model")
-        if not torch.stack([one.isfinite().all() for one in gradients]).all():
+        if not torch.stack([tensor.isfinite().all() for tensor in gradients]).all():
             manager.report_error(FloatingPointError("this group's gradients are not finite"))
         for gradient in gradients:
             manager.allreduce(gradient)
@@ -197,9 +197,9 @@ class PublishingTrainer:
         if not replicated.stale and torch.distributed.get_rank() == 0:
             engines, step = self.vllm_engines or (), manager.current_step()
             # The engines forward only the arguments of OpenRLHF's own call, so the shape carries the step.
-            _wait([one.update_weight.remote(WEIGHTS, dtype=None, shape=(step,)) for one in engines])
+            _wait([engine.update_weight.remote(WEIGHTS, dtype=None, shape=(step,)) for engine in engines])
             if _option(self.strategy.args, "vllm.enable_prefix_caching"):
-                _wait([one.reset_prefix_cache.remote() for one in engines])
+                _wait([engine.reset_prefix_cache.remote() for engine in engines])
         torch.distributed.barrier()
 
 

@@ -44,13 +44,19 @@ class Coverage:
             alone: whether no other group contributed to this step.
         """
         held = self._held or ()
-        loose = [one for one in parameters if id(one) not in held and one.grad is not None]
+        loose = [
+            parameter for parameter in parameters if id(parameter) not in held and parameter.grad is not None
+        ]
         if not loose:
             return None
         if self._held is None:
             return None if alone or self._elements >= len(loose) else loose[0]
-        loose = [one for one in loose if one.grad is not None and _address(one.grad) not in self._memory]
-        copied = sum(one.numel() for one in loose) <= self._elements
+        loose = [
+            parameter
+            for parameter in loose
+            if parameter.grad is not None and _address(parameter.grad) not in self._memory
+        ]
+        copied = sum(parameter.numel() for parameter in loose) <= self._elements
         return None if not loose or copied else loose[0]
 
 

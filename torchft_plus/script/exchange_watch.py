@@ -80,8 +80,8 @@ def _is_exchange(name: str, arguments: tuple[Any, ...], ignored: tuple[str, ...]
         if _calls_through(frame, ignored):
             return False
         frame = frame.f_back
-    tensors = [one for one in tree_leaves(arguments) if isinstance(one, torch.Tensor)]
-    if name.startswith("scatter") and not any(one.requires_grad for one in tensors):
+    tensors = [leaf for leaf in tree_leaves(arguments) if isinstance(leaf, torch.Tensor)]
+    if name.startswith("scatter") and not any(tensor.requires_grad for tensor in tensors):
         return False  # One rank scatters the batch.
     return name.startswith(_MOVES_DATA) or any(map(_is_activation, tensors))
 

@@ -93,7 +93,7 @@ class Holdings:
     def __init__(self, manager: Manager, declared: Declarations) -> None:
         self._declared, self._ranks = declared, manager.ranks
         members = _members(manager, declared)
-        self._trained = [one.shared for one in members if one.trained]
+        self._trained = [member.shared for member in members if member.trained]
         self.plain: list[Member] = []
         """The parameters that are not rank-local, and that torch does not keep equal."""
         self._kept_by_torch: list[Copy] = []
@@ -101,10 +101,10 @@ class Holdings:
         self.buffers: list[BufferPlace] = []
         """The buffers that are averaged if the plain parameters are. Every rank has them."""
         local = self._sort(members)
-        self.tensors = {one.name: one.parameter for one in self.plain} | self._collect_buffers(local)
+        self.tensors = {member.name: member.parameter for member in self.plain} | self._collect_buffers(local)
         """The plain parameters and their modules' buffers."""
-        self.sharded = any(isinstance(one.parameter, DTensor) for one in members)
-        trained = {one.name for one in self.plain if one.trained}
+        self.sharded = any(isinstance(member.parameter, DTensor) for member in members)
+        trained = {member.name for member in self.plain if member.trained}
         described = {name: _describe(tensor, name in trained) for name, tensor in self.tensors.items()}
         own = [described, torch.initial_seed(), self.sharded, declared.local is not None, self._beside_ddp]
         self.reports = [
@@ -118,7 +118,7 @@ class Holdings:
     @property
     def averaged(self) -> list[Member]:
         """The parameters whose gradients are averaged within the group, if the ranks are replicas."""
-        return [one for one in self.plain if one.wrapped and not one.summed]
+        return [member for member in self.plain if member.wrapped and not member.summed]
 
     def has_gradients(self) -> bool:
         """Return whether a trained parameter has a gradient."""
@@ -133,16 +133,16 @@ class Holdings:
             role: only ranks with the same role are compared.
         """
         copies = [] if compared is None else list(self._kept_by_torch)
-        for one in compared or ():
+        for member in compared or ():
             rank, size = self._ranks.rank, self._ranks.size
-            peers = range(size) if replicated else rank_layout.twins(self.reports, rank, one.name)
-            if one.trained and len(peers) > 1 and _is_ordinary(one.shared):
-                copies.append(Copy(one.name, one.shared, f"plain {peers} {role}"))
-        averaged = [(one.name, one.shared) for one in self.averaged] if replicated else []
+            peers = range(size) if replicated else rank_layout.twins(self.reports, rank, member.name)
+            if member.trained and len(peers) > 1 and _is_ordinary(member.shared):
+                copies.append(Copy(member.name, member.shared, f"plain {peers} {role}"))
+        averaged = [(member.name, member.shared) for member in self.averaged] if replicated else []
         return Layout(averaged, self.buffers if replicated else (), copies, partial(self._advice, replicated))
 
     def _advice(self, replicated: bool, name: str) -> str:
-        if not (member := {one.name: one for one in self.plain}.get(name)):
+        if not (member := {plain_member.name: plain_member for plain_member in self.plain}.get(name)):
             return "give all ranks the same initial values and random numbers, and let DDP or FSDP synchronise every step"
         if not member.wrapped:
             return (
@@ -168,7 +168,7 @@ class Holdings:
                 map(id, [*part.parameters(), *part.buffers()] if isinstance(part, nn.Module) else [part])
             )
         under_ddp: dict[int, str] = {}
-        has_plain = not all(isinstance(one.parameter, DTensor) for one in members)
+        has_plain = not all(isinstance(member.parameter, DTensor) for member in members)
         if has_plain and dist.is_initialized():
             for ddp in instances_of(TorchDDP):
                 wrapper: Any = ddp
@@ -180,31 +180,33 @@ class Holdings:
                         local.add(id(parameter))
                     else:
                         under_ddp[id(parameter)] = peers
-        for one in members:
-            if id(one.parameter) in local or getattr(one.parameter, "_fsdp_flattened", False):
+        for member in members:
+            if id(member.parameter) in local or getattr(member.parameter, "_fsdp_flattened", False):
                 continue
-            if isinstance(one.parameter, DTensor):
-                peers = replicas_of(one.parameter)
-            elif (peers := under_ddp.get(id(one.parameter))) is None:
-                self.plain.append(one)
+            if isinstance(member.parameter, DTensor):
+                peers = replicas_of(member.parameter)
+            elif (peers := under_ddp.get(id(member.parameter))) is None:
+                self.plain.append(member)
                 continue
             else:
-                self._beside_ddp |= one.trained and peers == str(list(range(dist.get_world_size())))
-            if peers and one.trained and _is_ordinary(tensor := local_part(one.shared)):
-                self._kept_by_torch.append(Copy(one.name, one.shared, peers, strict=tensor.is_cpu))
+                self._beside_ddp |= member.trained and peers == str(list(range(dist.get_world_size())))
+            if peers and member.trained and _is_ordinary(tensor := local_part(member.shared)):
+                self._kept_by_torch.append(Copy(member.name, member.shared, peers, strict=tensor.is_cpu))
         return local
 
     def _collect_buffers(self, local: set[int]) -> dict[str, torch.Tensor]:
         """Return the replicated buffers: those of modules with replicated parameters, or with none in a plain model."""
-        replicated = {id(one.parameter) for one in self.plain}
+        replicated = {id(member.parameter) for member in self.plain}
         found: dict[str, torch.Tensor] = {}
         for number, (model, buffers) in enumerate(self._declared.models):
             if buffers == "local":
                 continue
-            is_all_plain = all(id(one) in replicated or id(one) in local for one in model.parameters())
+            is_all_plain = all(
+                id(parameter) in replicated or id(parameter) in local for parameter in model.parameters()
+            )
             owners: set[int] = set()
             for prefix, owner in model.named_modules():
-                own = [id(one) in replicated for one in owner.parameters(recurse=False)]
+                own = [id(parameter) in replicated for parameter in owner.parameters(recurse=False)]
                 if all(own) if own else is_all_plain:
                     owners.add(id(owner))
                     for name, buffer in owner.named_buffers(prefix, recurse=False):
@@ -235,14 +237,19 @@ def _members(manager: Manager, declared: Declarations) -> list[Member]:
         summed = isinstance(reduction, GradientReducer) and reduction.ranks_are_summed
         for name, tensor in reduction.held_parameters():
             add(f"{name} of model {number}" if number else name, tensor, True, True, summed)
-    stepped = [one for part in state.optimizers() for group in part.param_groups for one in group["params"]]
+    stepped = [
+        parameter
+        for part in state.optimizers()
+        for group in part.param_groups
+        for parameter in group["params"]
+    ]
     stepped_ids = set(map(id, stepped))
     for name, entry in state.snapshot().entries:
         if entry.shared:
             add(name, entry.tensor, False, id(entry.tensor) in stepped_ids)
     for number, tensor in enumerate(stepped):
         add(f"parameter {number} of the optimizers", tensor, False, True)
-    return list({id(one): one for one in found.values()}.values())
+    return list({id(parameter): parameter for parameter in found.values()}.values())
 
 
 def _is_ordinary(tensor: torch.Tensor) -> bool:

@@ -65,7 +65,7 @@ class LayoutDetection:
                 for module in model.modules()
                 if not changed.isdisjoint(map(id, [*module.parameters(False), *module.buffers(False)]))
             ]
-        self._references = {one.name: _references(one.parameter) for one in self._holdings.plain}
+        self._references = {member.name: _references(member.parameter) for member in self._holdings.plain}
 
     def notes(self) -> dict[str, float]:
         """Return this rank's evidence, or its decision."""
@@ -120,14 +120,16 @@ class LayoutDetection:
         if self._used_early is not None and (self._sees_use or self._holdings.has_gradients()):
             return
         plain = self._holdings.plain
-        used = {one.name for one in plain if _references(one.parameter) > self._references[one.name]}
+        used = {
+            member.name for member in plain if _references(member.parameter) > self._references[member.name]
+        }
         self._sees_use = bool(used)
         if self._used_early is None:
             self._used_early = used
             changed = {id(tensor) for tensor, _ in self._overwritten}
             self._computed |= any(
-                id(one.parameter) in changed and (one.name in used or one.parameter.grad is not None)
-                for one in plain
+                id(member.parameter) in changed and (member.name in used or member.parameter.grad is not None)
+                for member in plain
             )
             self._restore()
 
@@ -171,7 +173,7 @@ class LayoutDetection:
         if first_exchange.startswith("recv"):
             return []
         if first_exchange.startswith("alltoall") and self._sees_use:
-            return [one for one in self._holdings.plain if one.name in (self._used_early or ())]
+            return [member for member in self._holdings.plain if member.name in (self._used_early or ())]
         return self._holdings.plain
 
 

@@ -52,7 +52,7 @@ class UpdatesInBackward:
         self._steps.add(manager.current_step())
         if len(self._steps) <= WATCHED_STEPS:
             held = [named for part in manager.attached for named in part.reduced_parameters()]
-            at_end_of_task(partial(self._compare, held, [content(one) for _, one in held]))
+            at_end_of_task(partial(self._compare, held, [content(parameter) for _, parameter in held]))
 
     @untraced
     def _compare(self, held: list[tuple[str, torch.Tensor]], before: list[torch.Tensor | None]) -> None:

@@ -165,11 +165,15 @@ class ScriptState(StepObserver):
     def _register_models(self) -> None:
         state, models, self._models = self._manager.state, self._models, []
         for module, local_buffers, advanced in models:
-            if any(hasattr(one, "reshard") for one in module.modules()):
+            if any(hasattr(submodule, "reshard") for submodule in module.modules()):
                 if current_task() != -1:
                     continue  # Within a backward, FSDP2 holds gathered parameters in place of the shards.
                 reshard_all()  # FSDP2 also holds them after an evaluation.
-            parameters = [(name, one) for name, one in module.named_parameters() if local_part(one).numel()]
+            parameters = [
+                (name, parameter)
+                for name, parameter in module.named_parameters()
+                if local_part(parameter).numel()
+            ]
             if parameters and len(state.missing(parameters)) == len(parameters):
                 name = self.unused_name("model")
                 state.register_module(name, module, local_buffers, advanced_by_optimizer=advanced)
@@ -177,11 +181,11 @@ class ScriptState(StepObserver):
     def _register_scaler(self, scalers: Sequence[torch.amp.GradScaler]) -> None:
         """Register the process's ``GradScaler``, unless it may belong to an earlier Manager or another thread's."""
         state = self._manager.state
-        registered = [one for one in scalers if state.holds(one)]
+        registered = [scaler for scaler in scalers if state.holds(scaler)]
         _claimed_scalers.update(registered)
         if threading.current_thread() is not threading.main_thread():
             return
-        scalers = [one for one in scalers if one not in _claimed_scalers]
+        scalers = [scaler for scaler in scalers if scaler not in _claimed_scalers]
         _claimed_scalers.update(scalers)
         if len(scalers) == 1 and not registered:
             state.register_values(
@@ -197,21 +201,21 @@ class ScriptState(StepObserver):
     def _local_buffers(self) -> list[torch.Tensor]:
         """Return the buffers of models wrapped with ``buffers="local"``. A callable cannot declare them as local itself."""
         return [
-            one
+            buffer
             for part in self._manager.attached
             if not part.reduced_buffers()
-            for one in part.kept_buffers()
+            for buffer in part.kept_buffers()
         ]
 
 
 def enabled_scalers() -> list[torch.amp.GradScaler]:
     """Return the enabled ``GradScaler`` objects that this process still uses."""
-    if not any(one.is_enabled() for one in instances_of(torch.amp.GradScaler)):
+    if not any(scaler.is_enabled() for scaler in instances_of(torch.amp.GradScaler)):
         return []
     gc.collect()
-    return [one for one in instances_of(torch.amp.GradScaler) if one.is_enabled()]
+    return [scaler for scaler in instances_of(torch.amp.GradScaler) if scaler.is_enabled()]
 
 
 def _first_free(name: str, taken: Container[str]) -> str:
     names = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(1)))
-    return next(one for one in names if one not in taken)
+    return next(candidate for candidate in names if candidate not in taken)

@@ -68,7 +68,9 @@ class Start(Enum):
 
 def compare(reports: Sequence[RankReport]) -> tuple[Start, str]:
     """Classify the start, and name the first parameter that differs ("" if none does)."""
-    trained = [{name: one for name, one in report.tensors.items() if one.trained} for report in reports]
+    trained = [
+        {name: tensor for name, tensor in report.tensors.items() if tensor.trained} for report in reports
+    ]
     for name in dict.fromkeys(name for tensors in trained for name in tensors):
         if len({tensors[name].kind if name in tensors else None for tensors in trained}) > 1:
             return Start.OTHER_SHAPES, name
@@ -77,7 +79,7 @@ def compare(reports: Sequence[RankReport]) -> tuple[Start, str]:
         return Start.EQUAL, ""
     if all(report.declared for report in reports):
         return Start.UNSEEDED, differ[0]
-    learned = {name for name, one in trained[0].items() if one.varied and not one.frozen}
+    learned = {name for name, tensor in trained[0].items() if tensor.varied and not tensor.frozen}
     if reports[0].beside_ddp or learned - set(differ):
         return Start.PARTLY_SHARED, differ[0]
     by_seed = len({report.seed for report in reports}) > 1
@@ -96,7 +98,7 @@ def common(reports: Sequence[RankReport]) -> list[str]:
 
 def differing(reports: Sequence[RankReport]) -> list[str]:
     """Return the names in ``common`` whose values differ between ranks."""
-    return [name for name in common(reports) if len({one.tensors[name].digest for one in reports}) > 1]
+    return [name for name in common(reports) if len({report.tensors[name].digest for report in reports}) > 1]
 
 
 def twins(reports: Sequence[RankReport], rank: int, name: str) -> tuple[int, ...]:

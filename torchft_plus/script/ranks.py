@@ -41,9 +41,9 @@ class ScriptRanks(StepObserver):
         """Whether the ranks are plain data-parallel replicas, each of which should read its own data."""
         if self._holdings is None or not (self._detection is None or self._detection.replicated):
             return False
-        averaged = {id(one.shared) for one in self._holdings.averaged}
-        held = (one for part in self._manager.attached for _, one in part.held_parameters())
-        return all(id(one) in averaged for one in held if one.requires_grad)
+        averaged = {id(member.shared) for member in self._holdings.averaged}
+        held = (parameter for part in self._manager.attached for _, parameter in part.held_parameters())
+        return all(id(parameter) in averaged for parameter in held if parameter.requires_grad)
 
     def attached(self, reduction: AttachedReduction) -> None:
         if isinstance(reduction, GradientReducer) and reduction.module is not None:
@@ -56,9 +56,11 @@ class ScriptRanks(StepObserver):
         self._holdings = holdings = Holdings(self._manager, self._declared)
         _refuse_declarations(holdings)
         if holdings.start is not Start.OTHER_SHAPES:
-            for device in dict.fromkeys(one.parameter.device for one in holdings.averaged):
+            for device in dict.fromkeys(member.parameter.device for member in holdings.averaged):
                 self._ranks.collectives().connect(device)  # now, so that no other group waits for the build
-        trains_plain = any(one.trained for report in holdings.reports for one in report.tensors.values())
+        trains_plain = any(
+            tensor.trained for report in holdings.reports for tensor in report.tensors.values()
+        )
         if self._declared.local is None and trains_plain:
             models = [model for model, _ in self._declared.models]
             self._detection = LayoutDetection(self._manager, holdings, models)
@@ -119,7 +121,9 @@ class ScriptRanks(StepObserver):
                 len(names) - 1,
             )
         holdings.first_difference = holdings.first_difference or names[0]
-        shared = {one.name: one.shared for one in holdings.plain if one.shared is not one.parameter}
+        shared = {
+            member.name: member.shared for member in holdings.plain if member.shared is not member.parameter
+        }
         for name in names:
             for tensor in [holdings.tensors[name], *([shared[name]] if name in shared else [])]:
                 if self._detection is not None:
@@ -127,14 +131,16 @@ class ScriptRanks(StepObserver):
                 self._ranks.collectives().copy_from_first(tensor.data)
         # DiLoCo may start within its first inner step.
         stale = [
-            one.parameter for one in holdings.plain if self._ranks.rank and one.parameter.grad is not None
+            member.parameter
+            for member in holdings.plain
+            if self._ranks.rank and member.parameter.grad is not None
         ]
         for parameter in stale:
             parameter.grad = None
         return bool(stale)
 
     def _refuse_unequal_weights(self, holdings: Holdings) -> None:
-        if any(one.summed for one in holdings.plain):
+        if any(member.summed for member in holdings.plain):
             raise UnsupportedLoopError(
                 f"count returned different numbers on the ranks of a group: {PER_RANK}"
             )

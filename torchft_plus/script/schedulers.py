@@ -31,17 +31,17 @@ def schedulers_of(optimizers: Collection[Optimizer]) -> list[LRScheduler]:
     """
     places: dict[int, int] = {}
     for index, optimizer in enumerate(optimizers):
-        for one in _with_groups(optimizer):
-            places.setdefault(id(one), index)
+        for holder in _with_groups(optimizer):
+            places.setdefault(id(holder), index)
 
     def place(scheduler: LRScheduler) -> int:
         held = _with_groups(vars(scheduler).get("optimizer"))
-        return min((places[id(one)] for one in held if id(one) in places), default=-1)
+        return min((places[id(holder)] for holder in held if id(holder) in places), default=-1)
 
-    found = [one for one in instances_of(LRScheduler) if place(one) >= 0]
-    owned = {id(child) for one in found for child in children_of(one)}
-    own = [one for one in found if id(one) not in owned]
-    return sorted(own, key=lambda one: (place(one), *_identity(one)))
+    found = [candidate for candidate in instances_of(LRScheduler) if place(candidate) >= 0]
+    owned = {id(child) for parent in found for child in children_of(parent)}
+    own = [candidate for candidate in found if id(candidate) not in owned]
+    return sorted(own, key=lambda candidate: (place(candidate), *_identity(candidate)))
 
 
 def _with_groups(optimizer: object) -> list[object]:
@@ -75,10 +75,10 @@ def register_schedulers(
         StateError: A scheduler holds something that is not a plain value.
     """
     found = schedulers_of(optimizers)
-    known = {id(one) for one in found} | {
-        id(child) for one in (*found, *declared) for child in children_of(one)
+    known = {id(candidate) for candidate in found} | {
+        id(child) for parent in (*found, *declared) for child in children_of(parent)
     }
-    missed = {id(one): one for one in declared if id(one) not in known}
+    missed = {id(candidate): candidate for candidate in declared if id(candidate) not in known}
     for index, scheduler in enumerate([*found, *missed.values()]):
         if registry.holds(scheduler):
             continue

@@ -49,5 +49,10 @@ def _trainer_of(manager: Any) -> Any:
     kind: Any = getattr(module, "FaultTolerantTrainingEngine", None) or module.FaultTolerantTrainer
     found: list[Any] = instances_of(kind)
     return next(
-        (one for one in found if getattr(getattr(one, "ft_manager", None), "_manager", None) is manager), None
+        (
+            trainer
+            for trainer in found
+            if getattr(getattr(trainer, "ft_manager", None), "_manager", None) is manager
+        ),
+        None,
     )

@@ -115,7 +115,8 @@ class TrainingLoop(StepObserver):
     def has_turns(self) -> bool:
         """Whether a loader's ``steps`` begins and ends the steps, so that nothing is inferred here."""
         return any(
-            isinstance(one, GradientReducer) and one.unit is not None for one in self._manager.attached
+            isinstance(attachment, GradientReducer) and attachment.unit is not None
+            for attachment in self._manager.attached
         )
 
     def open_wanted_step(self) -> None:
@@ -253,7 +254,9 @@ class TrainingLoop(StepObserver):
         """
         if self._manager.windowed:
             return
-        parameters = [one for part in optimizers for group in part.param_groups for one in group["params"]]
+        parameters = [
+            parameter for part in optimizers for group in part.param_groups for parameter in group["params"]
+        ]
         alone = self._manager.last_outcome is None or self._manager.last_outcome.contributors <= 1
         loose = self.coverage.unreduced(parameters, alone)
         if loose is not None:
@@ -291,11 +294,15 @@ class TrainingLoop(StepObserver):
         return not all(model.has_dropped_gradients() for model in self.models)
 
     def _has_inputs(self) -> bool:
-        return not self._recorded.is_empty() or any(one.has_inputs() for one in self._manager.attached)
+        return not self._recorded.is_empty() or any(
+            attachment.has_inputs() for attachment in self._manager.attached
+        )
 
     def _refuse_unregistered_of(self, parameters: Sequence[torch.Tensor]) -> None:
         """Check that parameters added during training are registered, so that a restarted group receives them."""
-        missing = self._manager.state.missing([(str(number), one) for number, one in enumerate(parameters)])
+        missing = self._manager.state.missing(
+            [(str(number), tensor) for number, tensor in enumerate(parameters)]
+        )
         if missing:
             parameter = parameters[int(missing[0])]
             raise ManagerError(
@@ -317,11 +324,9 @@ class TrainingLoop(StepObserver):
             )
         for part in optimizers:
             for number, group in enumerate(part.param_groups):
-                for index, one in enumerate(group["params"]):
-                    if one is parameter:
-                        name = (
-                            f"parameter {index} {tuple(one.shape)} of group {number} of {type(part).__name__}"
-                        )
+                for index, candidate in enumerate(group["params"]):
+                    if candidate is parameter:
+                        name = f"parameter {index} {tuple(candidate.shape)} of group {number} of {type(part).__name__}"
         return (
             f"{name} is stepped by an optimizer, and its gradient was not averaged: wrap its module with "
             "DistributedDataParallel(manager, module), or call manager.allreduce(parameter.grad) before optimizer.step()"
@@ -329,7 +334,7 @@ class TrainingLoop(StepObserver):
 
     def _name_of(self, parameter: torch.Tensor) -> str:
         for model in self.models:
-            for name, one in model.module.named_parameters():
-                if one is parameter:
+            for name, candidate in model.module.named_parameters():
+                if candidate is parameter:
                     return f"parameter {name!r}"
         return f"a parameter of shape {tuple(parameter.shape)}"

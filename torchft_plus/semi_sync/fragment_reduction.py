@@ -31,7 +31,9 @@ class FragmentReduction:
         self._launched = False
         self._weight = 1.0
         self._norm = 0.0
-        self._sizes = [sum(one.numel() for _, one in part.held_parameters()) or 1 for part in reducers]
+        self._sizes = [
+            sum(parameter.numel() for _, parameter in part.held_parameters()) or 1 for part in reducers
+        ]
 
     def launch(self, norm: float) -> None:
         """Allow posting, now that this step's pseudo-gradient is computed.
@@ -45,7 +47,7 @@ class FragmentReduction:
         """See ``AttachedReduction``."""
         rows: Counter[str] = Counter()
         sizes = [
-            sum(local_part(one.detach()).nbytes for _, one in part.held_parameters())
+            sum(local_part(parameter.detach()).nbytes for _, parameter in part.held_parameters())
             for part in self._reducers
         ]
         for reducer in self._reducers:

@@ -220,8 +220,8 @@ class OuterRateSchedule(RateSchedule):
         finally:
             self._shared = [
                 {
-                    name: one.clone() if isinstance(one, torch.Tensor) else one
-                    for name, one in _options(group).items()
+                    name: value.clone() if isinstance(value, torch.Tensor) else value
+                    for name, value in _options(group).items()
                 }
                 for group in self.groups
             ]
@@ -261,7 +261,7 @@ class RateCheck:
         """Compare at the second sync from now, because the window before the first one may be short."""
         schedulers = self._schedule.schedulers
         # Rates that follow each group's own metric may differ.
-        if not any(_needs_metric(one) and is_plain(one.state_dict()) for one in schedulers):
+        if not any(_needs_metric(scheduler) and is_plain(scheduler.state_dict()) for scheduler in schedulers):
             self._syncs_left = 2
 
     def scalars(self) -> dict[str, float]:
@@ -331,6 +331,6 @@ def _numeric_options(group: dict[str, Any]) -> dict[str, Any]:
             options[name] = value.item()
         elif isinstance(value, int | float) and not isinstance(value, bool):
             options[name] = value if isinstance(value, int) else float(value)
-        elif isinstance(value, tuple) and all(isinstance(one, float) for one in value):
+        elif isinstance(value, tuple) and all(isinstance(item, float) for item in value):
             options[name] = value
     return options

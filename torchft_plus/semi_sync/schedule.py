@@ -62,11 +62,13 @@ def forecast(timed: TimedWindow, window: int, own_s: float, others_s: Sequence[f
     """
     if timed.grace_seconds or len(others_s) < timed.least_groups:
         return None
-    arrivals = sorted((math.ceil(min(window, timed.seconds / one)) * one, one) for one in others_s)
+    arrivals = sorted(
+        (math.ceil(min(window, timed.seconds / other_s)) * other_s, other_s) for other_s in others_s
+    )
     seconds, step_s = arrivals[timed.least_groups - 1]
     if own_s < _SLOWER * step_s:
         return None
-    return Forecast(seconds, sum(min(window, seconds / one) for one in others_s))
+    return Forecast(seconds, sum(min(window, seconds / other_s) for other_s in others_s))
 
 
 def timed_window(

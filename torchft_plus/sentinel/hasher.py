@@ -19,11 +19,11 @@ def digest_now(data: Sequence[Bytes]) -> tuple[int | None, float]:
 
     The digest is None if a version counter shows that the memory was modified meanwhile.
     """
-    versions = [version_of(one.watched) for one in data]
+    versions = [version_of(piece.watched) for piece in data]
     started = time.thread_time()
-    digest = host_digest([one.data for one in data])
+    digest = host_digest([piece.data for piece in data])
     seconds = time.thread_time() - started
-    return (digest if versions == [version_of(one.watched) for one in data] else None), seconds
+    return (digest if versions == [version_of(piece.watched) for piece in data] else None), seconds
 
 
 class Hasher:

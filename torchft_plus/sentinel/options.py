@@ -35,9 +35,9 @@ def option_text(value: object) -> str:
 def compared_optimizers(sources: Mapping[str, Source]) -> list[tuple[str, torch.optim.Optimizer]]:
     """Return the names and optimizers whose options are compared between the groups."""
     return [
-        (name, one.optimizer)
-        for name, one in sources.items()
-        if isinstance(one, OptimizerSource) and one.compares_values
+        (name, source.optimizer)
+        for name, source in sources.items()
+        if isinstance(source, OptimizerSource) and source.compares_values
     ]
 
 

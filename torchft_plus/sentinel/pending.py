@@ -34,7 +34,7 @@ class Pending:
         self.label = label
         self.kept: dict[str, list[torch.Tensor]] = {}
         """Copies of the parts that a forward pass may change, by name."""
-        self.size_bytes = sum(len(one.data) for unit in units for one in unit)
+        self.size_bytes = sum(len(piece.data) for unit in units for piece in unit)
         self.host_bytes = 0
         self.seconds = 0.0
         """CPU time spent on ``host_bytes``."""
@@ -50,16 +50,16 @@ class Pending:
 
     def _begin(self, number: int, unit: Sequence[Bytes], inline: bool, hasher: Hasher) -> None:
         if unit[0].at_once:
-            for one in unit:
-                self.kept.setdefault(one.part.name, []).append(one.data.clone())
+            for piece in unit:
+                self.kept.setdefault(piece.part.name, []).append(piece.data.clone())
         if unit[0].data.device.type != "cpu":
-            data = [one.data for one in unit]
+            data = [piece.data for piece in unit]
             self._on_device[number] = device_digest(data[0] if len(data) == 1 else torch.cat(data))
         elif inline or unit[0].at_once:
-            self._take(number, sum(len(one.data) for one in unit), *digest_now(unit))
+            self._take(number, sum(len(piece.data) for piece in unit), *digest_now(unit))
         else:
             self._open += 1
-            size_bytes = sum(len(one.data) for one in unit)
+            size_bytes = sum(len(piece.data) for piece in unit)
 
             def result(digest: int | None, seconds: float) -> None:
                 self._take(number, size_bytes, digest, seconds)
@@ -107,7 +107,7 @@ class Pending:
 def part_digest(data: Sequence[torch.Tensor]) -> int:
     """Digest the byte ranges of one part synchronously."""
     parts = [
-        host_digest([one]) if one.device.type == "cpu" else unsigned(int(device_digest(one).item()))
-        for one in data
+        host_digest([tensor]) if tensor.device.type == "cpu" else unsigned(int(device_digest(tensor).item()))
+        for tensor in data
     ]
     return combine(parts)

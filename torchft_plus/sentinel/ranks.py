@@ -50,9 +50,9 @@ class RankComparison:
 
     def __init__(self, copies: Sequence[Copy] = ()) -> None:
         self._copies: dict[str, list[Copy]] = {}
-        for one in sorted(copies, key=lambda one: one.name):
-            label = f"{'=' if one.strict else '~'}{xxhash.xxh3_64_hexdigest(one.peers.encode())}"
-            self._copies.setdefault(label, []).append(one)
+        for copy in sorted(copies, key=lambda copy: copy.name):
+            label = f"{'=' if copy.strict else '~'}{xxhash.xxh3_64_hexdigest(copy.peers.encode())}"
+            self._copies.setdefault(label, []).append(copy)
         self._taken: dict[str, dict[str, int | torch.Tensor]] = {}
 
     def step_begins(self, step: int | None, slices: int) -> None:
@@ -63,7 +63,7 @@ class RankComparison:
             return
         for label, copies in self._copies.items():
             if due := copies[step % slices :: slices]:
-                self._taken[label] = {one.name: _digest(one.tensor) for one in due}
+                self._taken[label] = {copy.name: _digest(copy.tensor) for copy in due}
 
     def digests(self) -> Digests:
         """The digests taken when this step began."""
@@ -94,7 +94,7 @@ def differ_in_every_group(scalars: Mapping[str, float], contributors: int) -> bo
     for name, count in scalars.items():
         if name.startswith(PREFIX):
             counts.setdefault(name.split()[1], []).append(count)
-    return any(len(some) > 1 and not any(one % contributors for one in some) for some in counts.values())
+    return any(len(some) > 1 and not any(total % contributors for total in some) for some in counts.values())
 
 
 def differences(ranks: Sequence[Digests]) -> dict[str, list[str]]:
@@ -117,7 +117,9 @@ def replicas_of(tensor: DTensor) -> str:
     if coordinate is None:
         return ""
     places = zip(tensor.placements, coordinate, strict=True)
-    ranks = tensor.device_mesh.mesh[tuple(slice(None) if one.is_replicate() else at for one, at in places)]
+    ranks = tensor.device_mesh.mesh[
+        tuple(slice(None) if placement.is_replicate() else at for placement, at in places)
+    ]
     return str([int(rank) for rank in ranks.flatten()]) if ranks.numel() > 1 else ""
 
 

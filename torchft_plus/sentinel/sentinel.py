@@ -280,7 +280,7 @@ class Sentinel:
         if not unit[0].steady:
             return {part.name: part_digest(kept[part.name]) for part in unit if part.name in kept}
         found = self._shared.find(unit) or []
-        return {one.part.place: part_digest([one.data]) for one in found}
+        return {piece.part.place: part_digest([piece.data]) for piece in found}
 
     def _measure(self) -> None:
         """Time the digest of the largest unit, to estimate how much of the state fits into the time budget."""
@@ -293,7 +293,7 @@ class Sentinel:
         if found is None:
             return
         self._time(found)  # Warm-up: builds the table and fills the caches.
-        self._cadence.digested(max(1, sum(len(one.data) for one in found)), self._time(found))
+        self._cadence.digested(max(1, sum(len(piece.data) for piece in found)), self._time(found))
 
     def _time(self, unit: list[Bytes]) -> float:
         started = time.perf_counter()

@@ -78,7 +78,7 @@ def judge(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Finding:
     equal: list[Label] = []
     for group_rank in range(max(len(block.evidence) for block in blocks)):
         for label, digests in _labels(blocks, group_rank).items():
-            if len({one.digest for one in digests}) > 1:
+            if len({entry.digest for entry in digests}) > 1:
                 first = digests[0] if first is None or first.step < digests[0].step else first
             elif len(digests) > 1 and group_rank == 0:
                 equal.append(label)
@@ -123,31 +123,33 @@ def _judge_parts(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Fin
             if group_rank < len(block.evidence)
         }
         parts = {
-            rank: {name: f"{part:016x}" for name, part in zip(one.names, one.parts, strict=False)}
-            for rank, one in reported.items()
-            if one.names
+            rank: {name: f"{part:016x}" for name, part in zip(report.names, report.parts, strict=False)}
+            for rank, report in reported.items()
+            if report.names
         }
-        options = {rank: dict(one.option_values) for rank, one in reported.items() if one.option_values}
+        options = {
+            rank: dict(report.option_values) for rank, report in reported.items() if report.option_values
+        }
         # A member omits a part that a forward pass has changed if it kept no copy. That is a difference only if the layouts differ.
-        alike = len({one.get(LAYOUT) for one in parts.values()}) <= 1
+        alike = len({rank_parts.get(LAYOUT) for rank_parts in parts.values()}) <= 1
         differences += _differences(group_rank, parts, is_option=False, missing=None if alike else "missing")
         differences += _differences(group_rank, options, is_option=True, missing="missing")
     if not differences:
         return Finding(Action.GO_ON)
     members = {rank for rank, block in enumerate(blocks) if block.evidence}
-    condemned = frozenset(rank for one in differences for rank in one.condemned)
+    condemned = frozenset(rank for difference in differences for rank in difference.condemned)
     healed = {entry for block in blocks for entry in block.healed}
     relapsed = tuple(
         sorted(
             {
-                one.item
-                for one in differences
-                for rank in one.condemned
-                if healed_entry(names[rank], one.group_rank, one.item) in healed
+                difference.item
+                for difference in differences
+                for rank in difference.condemned
+                if healed_entry(names[rank], difference.group_rank, difference.item) in healed
             }
         )
     )
-    undecided = any(not one.condemned for one in differences)
+    undecided = any(not difference.condemned for difference in differences)
     action = Action.HEAL
     if undecided or relapsed or condemned >= members:
         warns = all(block.warns for block in blocks if block.evidence)
@@ -159,8 +161,8 @@ def _differences(
     group_rank: int, values: Mapping[int, Mapping[str, str]], *, is_option: bool, missing: str | None
 ) -> list[Difference]:
     found: list[Difference] = []
-    for item in sorted({item for one in values.values() for item in one}):
-        asked = {rank: one.get(item, missing) for rank, one in values.items()}
+    for item in sorted({item for rank_values in values.values() for item in rank_values}):
+        asked = {rank: rank_values.get(item, missing) for rank, rank_values in values.items()}
         reported = {rank: value for rank, value in asked.items() if value is not None}
         counts = Counter(reported.values()).most_common()
         if len(counts) < 2:
@@ -182,9 +184,11 @@ def healed_entry(replica_id: str, group_rank: int, item: str) -> str:
 
 def items_of(finding: Finding, rank: int | None = None) -> list[str]:
     """Return the items that differ, options first. With ``rank``, only those in which that replica was outvoted."""
-    chosen = [one for one in finding.differences if rank is None or rank in one.condemned]
-    chosen.sort(key=lambda one: (not one.is_option, one.item))
-    return list(dict.fromkeys(one.item for one in chosen))
+    chosen = [
+        difference for difference in finding.differences if rank is None or rank in difference.condemned
+    ]
+    chosen.sort(key=lambda difference: (not difference.is_option, difference.item))
+    return list(dict.fromkeys(difference.item for difference in chosen))
 
 
 def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int | None) -> str:
@@ -200,20 +204,20 @@ def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int 
     if finding.action is Action.HEAL:
         parts = [f"{names[rank]} in {_list(items_of(finding, rank))}" for rank in sorted(finding.condemned)]
         return f"at step {step} {' and '.join(parts)} differs from the majority{since}: fetching the majority's state"
-    one = min(
+    difference = min(
         finding.differences, key=lambda d: (bool(d.condemned) and not finding.relapsed, not d.is_option)
     )
-    if one.is_option:
-        reported = ", ".join(f"{shown(value)} at {names[rank]}" for rank, value in one.values)
-        what = f"in the option {one.item!r}: {reported}"
+    if difference.is_option:
+        reported = ", ".join(f"{shown(value)} at {names[rank]}" for rank, value in difference.values)
+        what = f"in the option {difference.item!r}: {reported}"
         advice = "use the same optimizer options on all groups"
     else:
         others = len(items_of(finding)) - 1
         more = f" and {others} others" if others else ""
-        what = f"in {one.item!r}{more} (group rank {one.group_rank})"
-        all_differ = len({value for _, value in one.values}) == len(one.values) > 2
+        what = f"in {difference.item!r}{more} (group rank {difference.group_rank})"
+        all_differ = len({value for _, value in difference.values}) == len(difference.values) > 2
         advice = ADVICE if all_differ or finding.relapsed else f"a bit has flipped in memory, or {ADVICE}"
-    members = " and ".join(names[rank] for rank, _ in one.values)
+    members = " and ".join(names[rank] for rank, _ in difference.values)
     if finding.relapsed:
         return f"replicas differ at step {step} {what}, again after it was healed{since}: {advice}"
     return f"replicas {members} differ at step {step} {what}, and there is no majority to decide which is correct{since}: {advice}"

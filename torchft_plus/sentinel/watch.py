@@ -51,7 +51,7 @@ class Watch:
             inspects: Whether this round carries one digest per part.
         """
         evidence = [report.evidence for report in reports]
-        if any(one.options or one.digests or one.names for one in evidence):
+        if any(entry.options or entry.digests or entry.names for entry in evidence):
             block.evidence.extend(evidence)
         block.digest_slices = max(report.digest_slices for report in reports)
         block.warns = all(report.warns for report in reports)
@@ -105,8 +105,11 @@ class Watch:
         text = describe(finding, names, step, equal_step)
         if finding.action is Action.HEAL:
             self.condemned = tuple(names[rank] for rank in sorted(finding.condemned))
-            for one in finding.differences:
-                self._healed.extend(healed_entry(names[r], one.group_rank, one.item) for r in one.condemned)
+            for difference in finding.differences:
+                self._healed.extend(
+                    healed_entry(names[r], difference.group_rank, difference.item)
+                    for r in difference.condemned
+                )
         elif finding.action is Action.END:
             self.ends = text
         return {
@@ -120,7 +123,7 @@ class Watch:
         }
 
     def _equal_step(self, finding: Finding, step: int) -> int | None:
-        if any(one.is_option for one in finding.differences):
+        if any(difference.is_option for difference in finding.differences):
             return step - 1 if self._equal else None
         return self._equal.get((self._suspect.slice, self._suspect.slices))
 
@@ -149,4 +152,4 @@ def _common_digests(blocks: Sequence[pb.ControlBlock]) -> list[list[pb.SliceDige
     for block in blocks:
         if block.inspects or block.evidence[:] != evidence:
             return None
-    return [one.digests[:] for one in evidence] if len(blocks) > 1 else None
+    return [report.digests[:] for report in evidence] if len(blocks) > 1 else None

@@ -97,10 +97,10 @@ class WholeDigest:
         found = self._shared.find(unit)
         if found is None:
             raise LookupError(f"{unit[0].name!r} or a neighbour was removed or resized within the step")
-        for one in found:
-            on_host = one.data.device.type == "cpu"
-            digest = host_digest([one.data]) if on_host else chunk_sums(one.data)
-            self._digests[one.part.name].append(digest)
+        for piece in found:
+            on_host = piece.data.device.type == "cpu"
+            digest = host_digest([piece.data]) if on_host else chunk_sums(piece.data)
+            self._digests[piece.part.name].append(digest)
 
     def _read_devices(self) -> None:
         """Replace all chunk sums by their digests, with one read from each accelerator."""

@@ -55,7 +55,7 @@ class EventLoop:
 
     def create_task(self, coroutine: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
         task = asyncio.Task(coroutine, loop=self._as_asyncio, **options)
-        self._tasks = [*(one for one in self._tasks if not one.done()), task]
+        self._tasks = [*(pending for pending in self._tasks if not pending.done()), task]
         return task
 
     def run_in_executor(

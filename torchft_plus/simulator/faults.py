@@ -439,8 +439,8 @@ class Faults:
 
     def _hang_all(self, group: Processes) -> None:
         """Hang a rank of every group, as when shared storage stalls."""
-        for one in self._launcher.groups.values():
-            for trainer in self._one_of(one):
+        for target in self._launcher.groups.values():
+            for trainer in self._one_of(target):
                 trainer.hangs_in = "loader"
 
     def _drain(self, group: Processes) -> None:
@@ -449,7 +449,7 @@ class Faults:
     def _drain_in_a_stall(self, group: Processes) -> None:
         """Hang a group, and drain another before the hung one is evicted."""
         self._hang_rank(group)
-        others = [one for one in self._launcher.groups.values() if one is not group]
+        others = [other for other in self._launcher.groups.values() if other is not group]
         delay_ms = self._world.between((0, self._world.settings.timeouts.timeout_ms))
         self._world.scheduler.after(
             delay_ms, self._strike, "drain", self._world.random.choice(others or [group])
@@ -468,8 +468,8 @@ class Faults:
     def _validate(self, group: Processes) -> None:
         """Keep all ranks of all groups busy after their step, for about the same time."""
         busy_ms = self._world.between(self._duration())
-        for one in self._launcher.groups.values():
-            for trainer in one.trainers:
+        for target in self._launcher.groups.values():
+            for trainer in target.trainers:
                 trainer.busy_ms = busy_ms + self._world.between((0, 100))
 
     def _abstain(self, group: Processes) -> None:
@@ -492,7 +492,12 @@ class Faults:
 
     def _flip(self, group: Processes) -> None:
         """Flip a bit in one rank's memory. Only one group is corrupted at a time, so that the majority stays correct."""
-        ranks = [rank for one in self._cluster.quorums.groups if one.alive for rank in one.ranks.values()]
+        ranks = [
+            rank
+            for candidate in self._cluster.quorums.groups
+            if candidate.alive
+            for rank in candidate.ranks.values()
+        ]
         for trainer in self._one_of(group):
             if not trainer.view.core.catching_up and not any(rank.replica.flips for rank in ranks):
                 self._flips += 1

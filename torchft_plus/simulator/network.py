@@ -306,15 +306,15 @@ class Network:
 
     def break_connection(self, end: End, reason: str) -> None:
         """Reset a connection, as a proxy or switch might. Each end is notified after a delay."""
-        for one in (end, end.peer):
-            if one is not None:
-                one.cut(reason)
+        for side in (end, end.peer):
+            if side is not None:
+                side.cut(reason)
 
     def lose_silently(self, end: End) -> None:
         """Drop all further traffic on a connection without notifying either end."""
-        for one in (end, end.peer):
-            if one is not None:
-                one.dead = True
+        for side in (end, end.peer):
+            if side is not None:
+                side.dead = True
 
     def end_life(self, life: Life, silently: bool = False) -> None:
         """Terminate a process and close its connections. With ``silently`` (power loss), the peers are not notified."""

@@ -204,9 +204,11 @@ def _exchange_unequal_lists() -> None:
     def all_to_all(outputs: list[Any], inputs: list[Any], group: Any = None, async_op: bool = False) -> Any:
         if async_op:
             return stock(outputs, inputs, group, async_op)
-        received, sent = ([one.numel() for one in side] for side in (outputs, inputs))
+        received, sent = ([tensor.numel() for tensor in side] for side in (outputs, inputs))
         flat = inputs[0].new_empty(sum(received))
-        dist.all_to_all_single(flat, torch.cat([one.reshape(-1) for one in inputs]), received, sent, group)
+        dist.all_to_all_single(
+            flat, torch.cat([tensor.reshape(-1) for tensor in inputs]), received, sent, group
+        )
         for output, part in zip(outputs, flat.split(received), strict=True):
             output.copy_(part.view(output.shape))
         return None
@@ -256,6 +258,10 @@ def _profile_without_a_gpu() -> None:
     original = profile.__init__
 
     def initialise(self: Any, *, activities: Any = None, **named: Any) -> None:
-        original(self, activities=activities and [one for one in activities if one is not None], **named)
+        original(
+            self,
+            activities=activities and [activity for activity in activities if activity is not None],
+            **named,
+        )
 
     profile.__init__ = initialise

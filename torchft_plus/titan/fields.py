@@ -23,7 +23,7 @@ class Flag:
 
 def field_kind(target: Any, key: str) -> Any:
     """Return the type of a field of one of torchtitan's configs, or of its value if there is no usable annotation."""
-    kind = next((one.type for one in dataclasses.fields(target) if one.name == key), "")
+    kind = next((field.type for field in dataclasses.fields(target) if field.name == key), "")
     if not isinstance(kind, str):
         return kind
     with contextlib.suppress(NameError, KeyError, TypeError, AttributeError):
@@ -49,10 +49,12 @@ def with_values(target: Any, values: Mapping[str, Any], *, validate: bool, prefi
     present: dict[str, Any]
     kinds: dict[str, Any] = {}
     if dataclasses.is_dataclass(target):
-        kinds = {one.name: field_kind(target, one.name) for one in dataclasses.fields(target)}
+        kinds = {field.name: field_kind(target, field.name) for field in dataclasses.fields(target)}
         present = {key: getattr(target, key, None) for key in kinds}
     elif isinstance(target, list | dict):
-        present = dict(target) if isinstance(target, dict) else {str(i): one for i, one in enumerate(target)}
+        present = (
+            dict(target) if isinstance(target, dict) else {str(i): item for i, item in enumerate(target)}
+        )
     else:
         raise ConfigError(f"{prefix[:-1]} is {target!r} in torchtitan's config, so it cannot be a table.")
     result: Any = copy.copy(target)
@@ -61,7 +63,7 @@ def with_values(target: Any, values: Mapping[str, Any], *, validate: bool, prefi
             near = difflib.get_close_matches(key, present, n=1) or present
             raise ConfigError(
                 f"{prefix}{key} is not a field of the installed torchtitan's config: use its names,"
-                f" such as {', '.join(prefix + one for one in near)}."
+                f" such as {', '.join(prefix + suggestion for suggestion in near)}."
             )
         kind = kinds.get(key, Any if present[key] is None else type(present[key]))
         value = _new_value(present[key], value, kind, prefix + key, validate)
@@ -144,7 +146,7 @@ def _fits(value: object, kind: Any) -> bool:
     if origin is Literal:
         return value in get_args(kind)
     if origin in (Union, types.UnionType):
-        return any(_fits(value, one) for one in get_args(kind))
+        return any(_fits(value, alternative) for alternative in get_args(kind))
     if origin in (bool, int, float, str, list, tuple, dict, types.NoneType):
         return type(value) is origin or (type(value), origin) in ((int, float), (list, tuple))
     return True

@@ -230,7 +230,9 @@ def _check(name: str, table: Mapping[str, Any]) -> dict[str, Any]:
     result = {key: getattr(checked, key) for key in plain}
     result = {key: list(cast(Any, v)) if isinstance(v, tuple) else v for key, v in result.items()}
     if name == "compile" and "components" in result:
-        result["components"] = [respell(one, Literal["model", "loss"]) for one in result["components"]]
+        result["components"] = [
+            respell(component, Literal["model", "loss"]) for component in result["components"]
+        ]
     return result | {k: v for k, v in table.items() if k not in plain}
 
 

@@ -51,7 +51,9 @@ def drop_unused(tables: Tables, version: tuple[int, int], fault_tolerant: bool) 
     found: list[tuple[str, str]] = []
     if not tables.get("model", {}).get("converters"):
         for name, table in tables.get("quantize", {}).items():
-            found += [(f"[{one}]", "model.converters is empty") for one in _inner(f"quantize.{name}", table)]
+            found += [
+                (f"[{section}]", "model.converters is empty") for section in _inner(f"quantize.{name}", table)
+            ]
         # A custom model may read the table itself under 0.2, where torchtitan also checks its keys.
         if version >= (0, 3):
             tables.pop("quantize", None)

@@ -149,7 +149,9 @@ class LighthouseClient:
         request = pb.LighthouseQuorumRequest(requester=member)
         answer = pb.LighthouseQuorumResponse.FromString(self._call("Quorum", request, timeout)).quorum
         created = Timestamp(answer.created.seconds, answer.created.nanos)
-        return Quorum(answer.quorum_id, [_member(one) for one in answer.participants], created)
+        return Quorum(
+            answer.quorum_id, [_member(participant) for participant in answer.participants], created
+        )
 
     def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=5)) -> None:
         """Report that this replica is alive.

@@ -169,7 +169,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         self.require_forward_param_sync = True
         self.parameters_to_ignore = set[str]()
         self._inner = [
-            one for one in module.modules() if isinstance(one, nn.parallel.DistributedDataParallel)
+            submodule
+            for submodule in module.modules()
+            if isinstance(submodule, nn.parallel.DistributedDataParallel)
         ]
         """torch's wrappers within the model. They follow ``no_sync()``, which they read in their forward."""
         self._manager = manager
@@ -187,7 +189,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
         manager.script_state.declared.unaveraged += shared
-        local = [one.name for one in persistent if buffers == "local"]
+        local = [buffer.name for buffer in persistent if buffers == "local"]
         manager.script_state.adopt_model(module, local, advanced_by_optimizer=bool(shared))
 
     # --- torch's interface -------------------------------------------------------------------------------------------
@@ -196,12 +198,15 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
     def forward(self, *inputs: Any, **named: Any) -> Any:
         """Run the inner module's forward."""
         if not torch.is_grad_enabled() and not any(
-            isinstance(one, torch.Tensor) and one.requires_grad for one in (*inputs, *named.values())
+            isinstance(argument, torch.Tensor) and argument.requires_grad
+            for argument in (*inputs, *named.values())
         ):
             return self.module(*inputs, **named)  # else a reentrant checkpoint, whose backward runs it again
         self._forward_begins()
         held = (
-            [] if self._last_synchronised else [one for one in self._inner if one.require_backward_grad_sync]
+            []
+            if self._last_synchronised
+            else [wrapper for wrapper in self._inner if wrapper.require_backward_grad_sync]
         )
         for inner in held:
             inner.require_backward_grad_sync = False
@@ -386,7 +391,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         forwards = list(self._forwards)
         passed = [forward for forward in forwards if self._watch.is_running(forward.task)]
         if passed:
-            synchronised = self.require_backward_grad_sync and any(one.synchronised for one in passed)
+            synchronised = self.require_backward_grad_sync and any(
+                forward_pass.synchronised for forward_pass in passed
+            )
             self.reducer.hold(not synchronised)
             for forward in passed:
                 forward.spent = True

@@ -209,10 +209,12 @@ class DiLoCo:
         calls = [call for pair in self._manager.script_state.callables.values() for call in pair]
         schedule.follow(
             [
-                one
-                for one in schedulers_of(schedule.optimizers)
-                if is_plain(one.state_dict())
-                or not (self._manager.state.holds(one) or any(refers_to(call, one) for call in calls))
+                scheduler
+                for scheduler in schedulers_of(schedule.optimizers)
+                if is_plain(scheduler.state_dict())
+                or not (
+                    self._manager.state.holds(scheduler) or any(refers_to(call, scheduler) for call in calls)
+                )
             ]
         )
 
@@ -228,7 +230,9 @@ class DiLoCo:
             for parameter in self._parameters:
                 parameter.grad = None  # computed for the parameters that were just replaced
         # The search is slow, so it is repeated only once, when torch shows that the script has made a scheduler.
-        for schedule in [one for one in self._unscheduled if any(map(_is_scheduled, one.optimizers))]:
+        for schedule in [
+            pending for pending in self._unscheduled if any(map(_is_scheduled, pending.optimizers))
+        ]:
             self._unscheduled.remove(schedule)
             if not schedule.schedulers:
                 self._follow_schedulers(schedule)
@@ -299,12 +303,12 @@ class DiLoCo:
         check_version(state, STATE_DICT_FORMAT, f"the state dict of {type(self).__name__}")
         saved = state["fragments"]
         names = [set(fragment.names) for fragment in self._fragments]
-        if [set(one["parameters"]) for one in saved] != names:
+        if [set(fragment_state["parameters"]) for fragment_state in saved] != names:
             raise ValueError("the checkpoint was saved with other fragments: use the same model_fragments")
-        for fragment, one in zip(self._fragments, saved, strict=True):
+        for fragment, fragment_state in zip(self._fragments, saved, strict=True):
             for name, shared in fragment.named_shared():
-                shared.copy_(one["parameters"][name])
-            fragment.outer_optimizer.load_state_dict(one["outer_optimizer"])
+                shared.copy_(fragment_state["parameters"][name])
+            fragment.outer_optimizer.load_state_dict(fragment_state["outer_optimizer"])
             fragment.reset()
         self._loaded = True
 

@@ -93,7 +93,9 @@ class Optimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        parameters = [one for part in self._parts for group in part.param_groups for one in group["params"]]
+        parameters = [
+            tensor for part in self._parts for group in part.param_groups for tensor in group["params"]
+        ]
         self.manager.average_unreduced(parameters)
         applied = self.manager.training_loop.follow_vote(self.optim, self.manager.should_commit)
         if applied is None and any(parameter.grad is not None for parameter in parameters):

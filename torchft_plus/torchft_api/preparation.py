@@ -55,12 +55,12 @@ def prepare(
         manager.set_rank_local(rank_local)
     named = {"batch": batch, "virtual_groups": virtual_groups, **options}
     options = {name: value for name, value in named.items() if value is not None}
-    if options and not any(isinstance(one, DataLoader) or _is_function(one) for one in objects):
+    if options and not any(isinstance(item, DataLoader) or _is_function(item) for item in objects):
         raise TypeError(
             f"prepare() got {next(iter(options))}= but no loader: pass the DataLoader, or a function "
             "(rank, world_size) -> loader, in the same call"
         )
-    prepared = [_prepare(manager, one, accumulate, options) for one in objects]
+    prepared = [_prepare(manager, item, accumulate, options) for item in objects]
     return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
 

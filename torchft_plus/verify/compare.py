@@ -67,7 +67,7 @@ def compare_contents(
 def distance(ours: list[float], theirs: list[float], origin: list[float] | None = None) -> float:
     """Return the norm of ``ours - theirs``, relative to the distance of the farther one from ``origin`` (default: zero)."""
     start = torch.tensor(origin or 0.0, dtype=torch.float64)
-    error, norm = _norms(*(torch.tensor(one, dtype=torch.float64) - start for one in (ours, theirs)))
+    error, norm = _norms(*(torch.tensor(values, dtype=torch.float64) - start for values in (ours, theirs)))
     return _relative(error, norm)
 
 
@@ -80,26 +80,26 @@ def _compare_values(
         yield Difference(file, key, "order", "has the same names in another order", tolerance=math.inf)
     items = {item for keys in reordered.values() for item in keys}
     for key in (key for key in {**ours, **theirs} if key not in items):
-        one, other = ours.get(key), theirs.get(key)
+        own, other = ours.get(key), theirs.get(key)
         if key not in ours or key not in theirs:
             yield Difference(file, key, "value", "is missing" if key in ours else "is new")
-        elif isinstance(one, torch.Tensor) and isinstance(other, torch.Tensor):
-            if (one.shape, one.dtype) != (other.shape, other.dtype):
-                yield Difference(file, key, "tensor", f"is {_describe(other)} instead of {_describe(one)}")
-            elif one.is_floating_point() or one.is_complex():
-                measured.append((key, one, *_norms(one, other)))
-            elif not torch.equal(one, other):
+        elif isinstance(own, torch.Tensor) and isinstance(other, torch.Tensor):
+            if (own.shape, own.dtype) != (other.shape, other.dtype):
+                yield Difference(file, key, "tensor", f"is {_describe(other)} instead of {_describe(own)}")
+            elif own.is_floating_point() or own.is_complex():
+                measured.append((key, own, *_norms(own, other)))
+            elif not torch.equal(own, other):
                 text = (
-                    f"is {other.item()} instead of {one.item()}" if one.numel() == 1 else "has other values"
+                    f"is {other.item()} instead of {own.item()}" if own.numel() == 1 else "has other values"
                 )
-                yield Difference(file, key, "value" if one.numel() == 1 else "tensor", text)
-        elif isinstance(one, float) and isinstance(other, float):
-            if one != other and (size := distance([one], [other])):
+                yield Difference(file, key, "value" if own.numel() == 1 else "tensor", text)
+        elif isinstance(own, float) and isinstance(other, float):
+            if own != other and (size := distance([own], [other])):
                 yield Difference(
-                    file, key, "value", f"is {other:.8g} instead of {one:.8g}", size, _CURVE_TOLERANCE
+                    file, key, "value", f"is {other:.8g} instead of {own:.8g}", size, _CURVE_TOLERANCE
                 )
-        elif type(one) is not type(other) or one != other:
-            yield Difference(file, key, "value", f"is {_describe(other)} instead of {_describe(one)}")
+        elif type(own) is not type(other) or own != other:
+            yield Difference(file, key, "value", f"is {_describe(other)} instead of {_describe(own)}")
 
     squares, counts = defaultdict[str, float](float), defaultdict[str, int](int)
     for key, tensor, _, norm in measured:
@@ -128,9 +128,9 @@ def _reordered(ours: Mapping[str, object], theirs: Mapping[str, object]) -> dict
             lists[name].append(key)
 
     def is_reordered(keys: list[str]) -> bool:
-        one, other = ([values.get(key) for key in keys] for values in (ours, theirs))
-        are_strings = all(isinstance(item, str) for item in (*one, *other))
-        return are_strings and one != other and set(one) == set(other) and len(set(one)) == len(one)
+        own, other = ([values.get(key) for key in keys] for values in (ours, theirs))
+        are_strings = all(isinstance(item, str) for item in (*own, *other))
+        return are_strings and own != other and set(own) == set(other) and len(set(own)) == len(own)
 
     return {name: keys for name, keys in lists.items() if is_reordered(keys)}
 
@@ -149,13 +149,15 @@ def _compare_curves(
         for place, value in enumerate(values if step in expected else ()):
             # A point may be logged again, or be the only one left of several at its step.
             is_aligned = len(values) == len(expected[step])
-            one = expected[step][place] if is_aligned else min(expected[step], key=lambda x: abs(x - value))
-            pairs.append((step, one, one if _differ_in_last_digit(one, value) else value))
-    if size := distance([one for _, one, _ in pairs], [other for _, _, other in pairs]):
-        step, one, other = max(
+            reference = (
+                expected[step][place] if is_aligned else min(expected[step], key=lambda x: abs(x - value))
+            )
+            pairs.append((step, reference, reference if _differ_in_last_digit(reference, value) else value))
+    if size := distance([reference for _, reference, _ in pairs], [other for _, _, other in pairs]):
+        step, reference, other = max(
             pairs, key=lambda pair: _norms(*torch.tensor(pair[1:], dtype=torch.float64))[0]
         )
-        text = f"is {other:.8g} instead of {one:.8g} at step {step:g}"
+        text = f"is {other:.8g} instead of {reference:.8g} at step {step:g}"
         yield Difference(file, key, "curve", text, size, _CURVE_TOLERANCE)
 
 
@@ -166,11 +168,11 @@ def _by_step(curve: Curve) -> dict[float, list[float]]:
     return points
 
 
-def _differ_in_last_digit(one: float, other: float) -> bool:
+def _differ_in_last_digit(first: float, other: float) -> bool:
     """Loggers round, which can turn a rounding error into one unit of the third to sixth decimal place."""
     for digits in range(3, 7):
-        if round(one, digits) == one and round(other, digits) == other:
-            return abs(one - other) < min(1.5 * 10.0**-digits, 0.01 * abs(one))
+        if round(first, digits) == first and round(other, digits) == other:
+            return abs(first - other) < min(1.5 * 10.0**-digits, 0.01 * abs(first))
     return False
 
 
@@ -179,12 +181,12 @@ def _norms(ours: torch.Tensor, theirs: torch.Tensor) -> tuple[float, float]:
     sums = [0.0, 0.0, 0.0]
     wide = torch.complex128 if ours.is_complex() else torch.float64
     for pieces in zip(ours.reshape(-1).split(_CHUNK), theirs.reshape(-1).split(_CHUNK), strict=True):
-        one, other = (piece.to(wide) for piece in pieces)
-        if not (finite := one.isfinite() & other.isfinite()).all():
-            if not ((one == other) | (one.isnan() & other.isnan()) | finite).all():
+        own, other = (piece.to(wide) for piece in pieces)
+        if not (finite := own.isfinite() & other.isfinite()).all():
+            if not ((own == other) | (own.isnan() & other.isnan()) | finite).all():
                 return math.inf, 1.0
-            one, other = one[finite], other[finite]
-        for place, values in enumerate((one - other, one, other)):
+            own, other = own[finite], other[finite]
+        for place, values in enumerate((own - other, own, other)):
             sums[place] += float(values.abs().square().sum())
     return math.sqrt(sums[0]), math.sqrt(max(sums[1:]))
 

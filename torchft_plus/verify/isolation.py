@@ -44,7 +44,7 @@ def enter(layers: Path, shared: Path, hidden: Sequence[Path], wanted: Sequence[P
         view.inside(path).mkdir(parents=True, exist_ok=True)
     for path in hidden:
         inside = view.inside(path)
-        if inside.is_file() or (inside.is_dir() and any(one.is_file() for one in inside.rglob("*"))):
+        if inside.is_file() or (inside.is_dir() and any(entry.is_file() for entry in inside.rglob("*"))):
             raise OSError(f"{path} is on a file system on which it cannot be hidden")
     _mount(shared, view.inside(shared), flags=_BIND)
     os.chroot(view.root)
@@ -72,13 +72,13 @@ def remove(layers: Path) -> None:
 class _View:
     def __init__(self, layers: Path, hidden: Sequence[Path], wanted: Sequence[Path], options: str) -> None:
         self._layers, self._wanted, self._options = layers, wanted, options
-        self._hidden = [path for path in hidden if not any(one in path.parents for one in hidden)]
+        self._hidden = [path for path in hidden if not any(folder in path.parents for folder in hidden)]
         self.root = layers / "root"
         self.root.mkdir(parents=True)
         self._count = 0
         lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
         names = (
-            re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), one.split()[4]) for one in lines
+            re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), line.split()[4]) for line in lines
         )
         self._mounts = {Path(os.fsdecode(name)) for name in names}
 
@@ -94,13 +94,13 @@ class _View:
             if source == _SHARED_MEMORY.parent:
                 self._replace_shared_memory()
             return
-        below = [one for one in self._mounts | {*_KERNEL, _SOCKETS} if source in one.parents]
+        below = [mount for mount in self._mounts | {*_KERNEL, _SOCKETS} if source in mount.parents]
         # A socket cannot be reached through an overlay.
         is_closed = source == _SOCKETS or not (source.is_dir() and os.access(source, os.X_OK))
         if is_closed or (not below and os.statvfs(source).f_flag & os.ST_RDONLY):
             self._read_only(source)
             return
-        children = [one for one in below if not any(other in one.parents for other in below)]
+        children = [mount for mount in below if not any(other in mount.parents for other in below)]
         try:
             self._overlay(source, source)
         except OSError:
@@ -113,7 +113,7 @@ class _View:
 
     def _overlay_entries(self, source: Path, below: list[Path]) -> list[Path]:
         """In a user namespace, a folder with mounts below it cannot be a layer. Use placeholders, and return their paths."""
-        names = {one.relative_to(source).parts[0] for one in below}
+        names = {mount.relative_to(source).parts[0] for mount in below}
         names.update(os.listdir(source) if os.access(source, os.R_OK) else ())
         lower = self._layers / f"entries-{self._count}"
         lower.mkdir()
@@ -133,7 +133,7 @@ class _View:
         upper, work = layer / "upper", layer / "work"
         upper.mkdir(parents=True)
         work.mkdir()
-        for path in (*self._wanted, *(one.parent for one in self._hidden if os.path.lexists(one))):
+        for path in (*self._wanted, *(hidden.parent for hidden in self._hidden if os.path.lexists(hidden))):
             if source in path.parents and not self._is_hidden(path):
                 (upper / path.relative_to(source)).mkdir(parents=True, exist_ok=True)
         for path in self._hidden:
@@ -170,7 +170,7 @@ class _View:
                     self._read_only(path)
 
     def _is_hidden(self, path: Path) -> bool:
-        return any(path.is_relative_to(one) for one in self._hidden)
+        return any(path.is_relative_to(hidden) for hidden in self._hidden)
 
 
 def _unshare() -> str:

@@ -72,7 +72,7 @@ def is_timing(key: str) -> bool:
 
 def matches(name: str, patterns: Collection[str]) -> bool:
     """Return whether a shell pattern matches ``name``, or some consecutive parts of it between slashes."""
-    return any(fnmatchcase(f"/{name.lstrip('/')}/", f"*/{one.strip('/')}/*") for one in patterns)
+    return any(fnmatchcase(f"/{name.lstrip('/')}/", f"*/{pattern.strip('/')}/*") for pattern in patterns)
 
 
 def _words(key: str) -> str:

@@ -102,28 +102,28 @@ def _compare_files(
     if len(expected) != len(found):
         text = f"matches {len(found)} files instead of {len(expected)}"
         result.differences.append(Difference(name, "", "missing", text))
-    last_kill = max((one.step for one in theirs.record.landed), default=-math.inf)
+    last_kill = max((landed.step for landed in theirs.record.landed), default=-math.inf)
     is_late = _modified_s(theirs.files[name][-1]) > theirs.record.all_restarted_s
-    for one, other in zip(reversed(expected), reversed(found), strict=False):
-        result.differences += compare_contents(name, one, other, last_kill)
-        tensors = sum(isinstance(value, torch.Tensor) for value in one.values.values())
+    for own, other in zip(reversed(expected), reversed(found), strict=False):
+        result.differences += compare_contents(name, own, other, last_kill)
+        tensors = sum(isinstance(value, torch.Tensor) for value in own.values.values())
         result.files += 1
         result.tensors += tensors
         result.has_late_tensors |= is_late and tensors > 0
-        result.curves += len(one.curves)
+        result.curves += len(own.curves)
 
 
 def _read_all(paths: list[Path], mask: names.Mask, ignored: Collection[str]) -> list[Contents]:
     """Read the files of one name. Logs are joined. Of other files without tensors, each start may write a copy."""
     every = [read(path) for path in paths]
-    if all(one.is_log for one in every):
+    if all(contents.is_log for contents in every):
         for later in every[1:]:
             for key, points in later.curves.items():
                 every[0].curves.setdefault(key, []).extend(points)
         every = every[:1]
     elif not holds_tensors(paths[-1]):
         every = every[-1:]
-    return [_select(one, mask, ignored) for one in every]
+    return [_select(contents, mask, ignored) for contents in every]
 
 
 def _select(contents: Contents, mask: names.Mask, ignored: Collection[str]) -> Contents:
@@ -143,12 +143,14 @@ def _select(contents: Contents, mask: names.Mask, ignored: Collection[str]) -> C
         of_keys.text(key): masked(value) for key, value in contents.values.items() if is_result(key, value)
     }
     return replace(
-        contents, values=values, curves={key: one for key, one in contents.curves.items() if is_result(key)}
+        contents,
+        values=values,
+        curves={key: curve for key, curve in contents.curves.items() if is_result(key)},
     )
 
 
-def _have_same_bytes(one: Path, other: Path) -> bool:
-    return other.is_file() and filecmp.cmp(one, other, shallow=False)
+def _have_same_bytes(first: Path, other: Path) -> bool:
+    return other.is_file() and filecmp.cmp(first, other, shallow=False)
 
 
 def _modified_s(path: Path) -> float:

@@ -89,12 +89,12 @@ def _flatten(value: object, key: str = "") -> Iterator[tuple[str, object]]:
     if isinstance(value, _Inert):
         parts, value.parts = value.parts, []  # Objects may refer to each other.
         found = _flatten(parts[0] if len(parts) == 1 else parts, key)
-        yield from ((name, one) for name, one in found if isinstance(one, torch.Tensor))
+        yield from ((name, attribute) for name, attribute in found if isinstance(attribute, torch.Tensor))
     elif isinstance(value, Mapping | list | tuple):
         items = value.items() if isinstance(value, Mapping) else enumerate(cast("list[object]", value))
-        for place, (name, one) in enumerate(cast("Iterable[tuple[object, object]]", items)):
+        for place, (name, item) in enumerate(cast("Iterable[tuple[object, object]]", items)):
             part = str(place if isinstance(name, _Inert) else name)
-            yield from _flatten(one, f"{key}.{part}" if key else part)
+            yield from _flatten(item, f"{key}.{part}" if key else part)
     elif isinstance(value, torch.Tensor):
         tensor = cast("torch.Tensor", getattr(value, "_local_tensor", value)).detach()
         yield key, tensor.dequantize() if tensor.is_quantized else tensor.to_dense()

@@ -81,7 +81,9 @@ class Record:
     @property
     def all_restarted_s(self) -> float:
         """The time from which every group that was killed at all had been killed, so that no writer was an original."""
-        first_s = {one.group: one.time_s for one in sorted(self.landed, key=lambda one: -one.time_s)}
+        first_s = {
+            landed.group: landed.time_s for landed in sorted(self.landed, key=lambda landed: -landed.time_s)
+        }
         return max(first_s.values(), default=0.0)
 
     def step_at(self, time_s: float) -> int:

@@ -91,7 +91,7 @@ class Trials:
         )
         paths = [Path(os.path.realpath(os.path.expanduser(word.rpartition("=")[2]))) for word in words]
         wanted = [
-            next(one for one in (path, *path.parents) if os.path.isdir(one))
+            next(ancestor for ancestor in (path, *path.parents) if os.path.isdir(ancestor))
             for path in (Path.cwd(), *self.outputs, *paths)
         ]
         # No run may find the files of an earlier one.
@@ -117,7 +117,9 @@ class Trials:
         found = self._move_outputs(place / "files") if self.in_place else isolation.written(place / "layers")
         files: dict[str, Path] = {}
         for path, stored in list(found):
-            if not any(path.is_relative_to(one) and not Path.cwd().is_relative_to(one) for one in caches):
+            if not any(
+                path.is_relative_to(cache) and not Path.cwd().is_relative_to(cache) for cache in caches
+            ):
                 kept = place / "files" / path.relative_to("/")
                 kept.parent.mkdir(parents=True, exist_ok=True)
                 name = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
@@ -189,7 +191,7 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
     settings = marks.get("settings") or {}
     record.exact, record.windowed = settings.get("exact", False), settings.get("windowed", False)
     record.first_weights, record.last_weights = (
-        marks.get(f"{one}-weights") or [] for one in ("first", "last")
+        marks.get(f"{which}-weights") or [] for which in ("first", "last")
     )
     record.failure = marks.get("failure") or ("" if record.stopped else _failure(folder))
     return record

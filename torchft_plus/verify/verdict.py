@@ -113,7 +113,7 @@ class Verdict:
             "What to do:": self.advice,
         }
         lines = [
-            one for title, body in sections.items() if body for one in (title, *(f"  {x}" for x in body))
+            line for title, body in sections.items() if body for line in (title, *(f"  {x}" for x in body))
         ]
         return [*lines, f"{self.outcome.name.replace('_', ' ').capitalize()}: {self.headline}."]
 
@@ -166,9 +166,9 @@ def judge(evidence: Evidence) -> Verdict:
     unexplained, varying = _unexplained(suspects, evidence)
     if varying:
         notes.append(
-            f"{_some(sorted({_name(one) for one in varying}))}: different in every run, also without kills"
+            f"{_some(sorted({_name(difference) for difference in varying}))}: different in every run, also without kills"
         )
-    is_clear = _is_exact(evidence) or any(one.size >= _CLEAR for one in unexplained)
+    is_clear = _is_exact(evidence) or any(difference.size >= _CLEAR for difference in unexplained)
     if unexplained and is_clear and all(map(_is_metric, unexplained)) and not killed.short_steps:
         rest = _judge_coverage(evidence, notes, varying)
         if rest.outcome is Outcome.SAFE:
@@ -193,7 +193,7 @@ def judge(evidence: Evidence) -> Verdict:
 
 def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> Verdict:
     comparison, killed = evidence.comparison, evidence.killed
-    returned = {one.group for one in killed.landed if one.returned}
+    returned = {landed.group for landed in killed.landed if landed.returned}
     if spared := [name for name in evidence.groups if name not in returned]:
         steps = killed.last_step - killed.first_step
         advice = f"Let it train for at least {max(2 * steps, steps_wanted(len(evidence.groups)))} steps."
@@ -211,7 +211,11 @@ def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Differen
             return Verdict(
                 Outcome.INCONCLUSIVE, headline, _beyond_tolerance(evidence), [_FIX_ROUNDING], notes
             )
-    sizes = [one.size for one in comparison.differences if one.kind == "tensor" and one not in varying]
+    sizes = [
+        difference.size
+        for difference in comparison.differences
+        if difference.kind == "tensor" and difference not in varying
+    ]
     closeness = f"up to rounding (at most {max(sizes):.1e} of a tensor's norm)" if sizes else "bit for bit"
     if sizes and evidence.tolerance:
         closeness = closeness.replace("up to rounding", "within the tolerance")
@@ -230,7 +234,9 @@ def _judge_control(evidence: Evidence, notes: list[str]) -> Verdict | None:
     undisturbed, control = evidence.undisturbed, evidence.control
     limit = 0.0 if _is_exact(evidence) else _NOISY_TENSOR
     noisy = [
-        one for one in evidence.control_comparison.differences if one.kind == "tensor" and one.size > limit
+        difference
+        for difference in evidence.control_comparison.differences
+        if difference.kind == "tensor" and difference.size > limit
     ]
     has_same_weights = (_weights_distance(undisturbed, control) or 0.0) <= _NOISY_WEIGHTS
     if has_same_weights and not noisy and undisturbed.last_step == control.last_step:
@@ -242,7 +248,7 @@ def _judge_control(evidence: Evidence, notes: list[str]) -> Verdict | None:
             "Seed every random generator, and use deterministic kernels. If training only amplifies rounding errors, set"
             " fault_tolerance.exact_sums = true or lower --steps."
         )
-    where = f" in {_some(sorted({one.file for one in noisy}))}" if noisy else ""
+    where = f" in {_some(sorted({difference.file for difference in noisy}))}" if noisy else ""
     headline = f"two runs without kills also differ{where}, so the effect of a kill cannot be judged"
     return Verdict(Outcome.NOT_DETERMINISTIC, headline, _beyond_tolerance(evidence), [advice], notes)
 
@@ -261,9 +267,11 @@ def _elastic(evidence: Evidence, notes: list[str]) -> Verdict:
 # --- which differences count ---
 
 
-def _is_metric(one: Difference) -> bool:
+def _is_metric(difference: Difference) -> bool:
     """Return whether this is a logged value at the right step, or a floating-point number in a report."""
-    return one.kind == "curve" or (one.kind == "value" and one.size < math.inf and one.file.endswith(".json"))
+    return difference.kind == "curve" or (
+        difference.kind == "value" and difference.size < math.inf and difference.file.endswith(".json")
+    )
 
 
 def _is_exact(evidence: Evidence) -> bool:
@@ -272,9 +280,10 @@ def _is_exact(evidence: Evidence) -> bool:
 
 def _beyond_tolerance(evidence: Evidence) -> list[Difference]:
     found = [
-        one
-        for one in evidence.comparison.differences
-        if one.size > max(one.tolerance, evidence.tolerance) or (one.kind == "tensor" and _is_exact(evidence))
+        difference
+        for difference in evidence.comparison.differences
+        if difference.size > max(difference.tolerance, evidence.tolerance)
+        or (difference.kind == "tensor" and _is_exact(evidence))
     ]
     expected, taken = evidence.undisturbed.last_step, evidence.killed.last_step
     if expected != taken:
@@ -287,36 +296,42 @@ def _not_from_short_steps(evidence: Evidence) -> list[Difference]:
     trained = _weights_distance(evidence.undisturbed, evidence.killed)
     if trained is None or trained > _SAME_WEIGHTS:
         return []
-    tensors = [one for one in _beyond_tolerance(evidence) if one.kind == "tensor" and not one.family]
-    return [one for one in tensors if one.size > 100 * _SAME_WEIGHTS]
+    tensors = [
+        difference
+        for difference in _beyond_tolerance(evidence)
+        if difference.kind == "tensor" and not difference.family
+    ]
+    return [difference for difference in tensors if difference.size > 100 * _SAME_WEIGHTS]
 
 
 def _unexplained(suspects: list[Difference], evidence: Evidence) -> tuple[list[Difference], list[Difference]]:
     """Return the differences that the control does not explain, and those that it shows to vary by themselves."""
     noise: dict[tuple[str, str], float] = {}
     peers: dict[tuple[str, str, str], list[float]] = {}
-    for one in evidence.control_comparison.differences:
-        noise[_place(one)] = max(one.size, noise.get(_place(one), 0.0))
-        if one.size <= (_NOISY_TENSOR if one.kind == "tensor" else _NOISY_NUMBER):
-            peers.setdefault((one.file, one.kind, one.family), []).append(one.size)
+    for difference in evidence.control_comparison.differences:
+        noise[_place(difference)] = max(difference.size, noise.get(_place(difference), 0.0))
+        if difference.size <= (_NOISY_TENSOR if difference.kind == "tensor" else _NOISY_NUMBER):
+            peers.setdefault((difference.file, difference.kind, difference.family), []).append(
+                difference.size
+            )
     unexplained: list[Difference] = []
     varying: list[Difference] = []
-    for one in suspects:
+    for difference in suspects:
         # Whether a few numbers meet a rounding error is a matter of chance, so their peers count too.
-        sizes = sorted(peers.get((one.file, one.kind, one.family), [0.0]))
-        level = max(noise.get(_place(one), 0.0), sizes[len(sizes) // 2])
-        if one.kind != "tensor" and level > _NOISY_NUMBER:
-            varying.append(one)
-        elif one.size > min(_MARGIN * level, max(_NOISY_TENSOR, 2 * level)):
-            unexplained.append(one)
+        sizes = sorted(peers.get((difference.file, difference.kind, difference.family), [0.0]))
+        level = max(noise.get(_place(difference), 0.0), sizes[len(sizes) // 2])
+        if difference.kind != "tensor" and level > _NOISY_NUMBER:
+            varying.append(difference)
+        elif difference.size > min(_MARGIN * level, max(_NOISY_TENSOR, 2 * level)):
+            unexplained.append(difference)
     return unexplained, varying
 
 
-def _place(one: Difference) -> tuple[str, str]:
+def _place(difference: Difference) -> tuple[str, str]:
     """Files with random names never match, so they are identified by their folder and type."""
-    if one.kind in ("missing", "extra"):
-        return posixpath.dirname(one.file), f"*{posixpath.splitext(one.file)[1]}"
-    return one.file, one.key
+    if difference.kind in ("missing", "extra"):
+        return posixpath.dirname(difference.file), f"*{posixpath.splitext(difference.file)[1]}"
+    return difference.file, difference.key
 
 
 def _weights_distance(ours: Record, theirs: Record) -> float | None:
@@ -332,7 +347,7 @@ def _weights_distance(ours: Record, theirs: Record) -> float | None:
 
 
 def _advice(differences: list[Difference], evidence: Evidence) -> list[str]:
-    kinds = {one.kind for one in differences}
+    kinds = {difference.kind for difference in differences}
     trained = _weights_distance(evidence.undisturbed, evidence.killed)
     noise = _weights_distance(evidence.undisturbed, evidence.control) if evidence.control else None
     is_same = trained is not None and trained <= max(_SAME_WEIGHTS, _MARGIN * (noise or 0.0))
@@ -340,7 +355,7 @@ def _advice(differences: list[Difference], evidence: Evidence) -> list[str]:
     advice = [_FIX_COUNTER] * is_mislabelled + [_FIX_WRITER] * bool(kinds & {"missing", "points"})
     if "tensor" in kinds:
         advice.append(_FIX_STATE if is_same else _FIX_WEIGHTS)
-        if is_same and not is_mislabelled and len({one.file for one in differences}) > 1:
+        if is_same and not is_mislabelled and len({difference.file for difference in differences}) > 1:
             advice.append(f"Or a checkpoint holds another step than its name says. {_FIX_COUNTER}")
     if "curve" in kinds and (is_same or "tensor" not in kinds):
         advice.append(_FIX_CURVE)
@@ -370,7 +385,7 @@ def _not_covered(evidence: Evidence) -> list[str]:
         )
         notes.append(f"a kill during a save: {why}")
     for kill in killed.planned:
-        landed = next((one for one in killed.landed if one.kill == kill), None)
+        landed = next((candidate for candidate in killed.landed if candidate.kill == kill), None)
         what = f"the kill of {kill.group} after step" if kill.group else "the kill during the save of step"
         if landed is None or not (landed.returned or kill.last):
             notes.append(
@@ -382,11 +397,15 @@ def _not_covered(evidence: Evidence) -> list[str]:
         notes.append(
             f"{_some([name for name, why in comparison.unreadable.items() if why == reason])}: {reason}"
         )
-    if sets := sorted({one.key for one in comparison.differences if one.kind == "order"}):
+    if sets := sorted(
+        {difference.key for difference in comparison.differences if difference.kind == "order"}
+    ):
         notes.append(f"the order of the names in {_some(sets)}, which differs as that of a Python set does")
-    excused = [one for one in comparison.differences if one.tolerance == math.inf]
-    lacking = {one.file: one for one in excused if one.kind == "points"}
-    notes += [f"{_name(one)} {one.text}: lost with a killed writer" for one in lacking.values()]
+    excused = [difference for difference in comparison.differences if difference.tolerance == math.inf]
+    lacking = {difference.file: difference for difference in excused if difference.kind == "points"}
+    notes += [
+        f"{_name(difference)} {difference.text}: lost with a killed writer" for difference in lacking.values()
+    ]
     return notes
 
 
@@ -399,19 +418,19 @@ def _how_to_save(record: Record) -> str:
 def _list_differences(differences: Sequence[Difference]) -> list[str]:
     """Return one line for each file, about its largest difference."""
     by_file: dict[str, list[Difference]] = {}
-    for one in differences:
-        by_file.setdefault(one.file, []).append(one)
+    for difference in differences:
+        by_file.setdefault(difference.file, []).append(difference)
     lines: list[str] = []
-    for found in sorted(by_file.values(), key=lambda found: -max(one.size for one in found)):
-        found.sort(key=lambda one: -one.size)
-        others = f"; also {_some([one.key for one in found[1:]])}" if found[1:] else ""
+    for found in sorted(by_file.values(), key=lambda found: -max(difference.size for difference in found)):
+        found.sort(key=lambda difference: -difference.size)
+        others = f"; also {_some([difference.key for difference in found[1:]])}" if found[1:] else ""
         lines.append(f"{_name(found[0])} {found[0].text}{others}")
     more = len(lines) - _MOST_LINES
     return lines[:_MOST_LINES] + [f"and {more} more files"] * (more > 0)
 
 
-def _name(one: Difference) -> str:
-    return f"{one.file}: {one.key}" if one.key else one.file
+def _name(difference: Difference) -> str:
+    return f"{difference.file}: {difference.key}" if difference.key else difference.file
 
 
 def _some(names: Sequence[str]) -> str:

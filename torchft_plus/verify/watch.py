@@ -43,7 +43,9 @@ class Watch:
         kills = [number for number, mark in marks.items() if mark and mark["group"] == group]
         self._failures[group] += bool(event.fields.get("first"))
         self._exits[group] += event.integer("rank") == 0
-        is_awaited = any(not (self._marks.has(f"returned-{one}") or self._kills[one].last) for one in kills)
+        is_awaited = any(
+            not (self._marks.has(f"returned-{index}") or self._kills[index].last) for index in kills
+        )
         if self._failures[group] > len(kills) and not self.finished:
             how = event.text("signal") or f"exit status {event.integer('status')}"
             self._fail(f"{group} ended with {how}: {event.text('last_line')}")

@@ -64,7 +64,7 @@ class Download:
     def __init__(self, reply: pb.WeightsReply, security: Security, timeout_s: float) -> None:
         self._security, self._timeout_s = security, timeout_s
         self._readers = list(reply.readers)
-        self._learners = {one.address: one.digest for one in reply.learners}
+        self._learners = {learner.address: learner.digest for learner in reply.learners}
         self._connections: dict[str, _Source] = {}
         self._threads: dict[str, threading.Thread] = {}
         self._wanted: dict[Part, list[int]] = {}
@@ -78,7 +78,10 @@ class Download:
 
     def manifest(self, digest: str) -> bytes:
         """Return the verified manifest of a part. Raises Incomplete."""
-        for address in (*self._readers, *(one for one, has in self._learners.items() if has == digest)):
+        for address in (
+            *self._readers,
+            *(learner for learner, has in self._learners.items() if has == digest),
+        ):
             if address not in self.errors:
                 try:
                     return self._connect(address).manifest(digest)
@@ -139,7 +142,11 @@ class Download:
             self._threads[address] = thread
 
     def _work(self, address: str) -> None:
-        parts = [one for one in self._wanted if self._learners.get(address, one.digest) == one.digest]
+        parts = [
+            candidate
+            for candidate in self._wanted
+            if self._learners.get(address, candidate.digest) == candidate.digest
+        ]
         asked: deque[tuple[Part, int]] = deque()
         reason = "it has nothing more to send"
         try:
@@ -166,7 +173,7 @@ class Download:
         with self._changed:
             while not self._closed:
                 if open_parts := [part for part in parts if self._wanted[part]]:
-                    part = min(open_parts, key=lambda one: self._wanted[one][0])
+                    part = min(open_parts, key=lambda candidate: self._wanted[candidate][0])
                     return part, heapq.heappop(self._wanted[part])
                 if not wait:
                     break

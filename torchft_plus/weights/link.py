@@ -65,7 +65,7 @@ class Link:
         timeout_s = self._timeout_s + request.reader.query.wait_ms / 1000
         failure: Exception | None = None
         try:
-            choices = sorted(candidates(self._address), key=lambda one: one != self._answered)
+            choices = sorted(candidates(self._address), key=lambda candidate: candidate != self._answered)
         except (OSError, ValueError) as error:  # The file with the address may not be written yet.
             choices, failure = [], error
         for address in choices:

@@ -87,8 +87,8 @@ class Manifest:
     def to_bytes(self) -> bytes:
         """Return the manifest as JSON."""
         shards = [
-            [one.name, one.dtype, one.shape, one.start, one.sizes, one.offset, one.sample]
-            for one in self.shards
+            [shard.name, shard.dtype, shard.shape, shard.start, shard.sizes, shard.offset, shard.sample]
+            for shard in self.shards
         ]
         fields = [FORMAT, shards, self.samples, self.size_bytes, self.piece_bytes, self.checksums]
         return json.dumps(fields, separators=(",", ":")).encode()
@@ -170,11 +170,11 @@ def _is_grid(shards: Sequence[Shard], shape: Sequence[int]) -> bool:
     """Return whether blocks with distinct starts cover a tensor exactly once."""
     for dimension, size in enumerate(shape if shards else ()):
         spans = sorted(
-            {(one.start[dimension], one.start[dimension] + one.sizes[dimension]) for one in shards}
+            {(shard.start[dimension], shard.start[dimension] + shard.sizes[dimension]) for shard in shards}
         )
         if [0, *(end for _, end in spans)] != [*(start for start, _ in spans), size]:
             return False
-    return sum(math.prod(one.sizes) for one in shards) == math.prod(shape)
+    return sum(math.prod(shard.sizes) for shard in shards) == math.prod(shape)
 
 
 def difference(published: Mapping[str, Whole], target: Mapping[str, torch.Tensor]) -> str | None:
@@ -183,7 +183,9 @@ def difference(published: Mapping[str, Whole], target: Mapping[str, torch.Tensor
     for name, whole in published.items():
         own, theirs = target.get(name), f"{dtype_name(whole.dtype)}{list(whole.shape)}"
         if own is None:
-            extra = next((f", which has {one!r}" for one in target if one not in published), "")
+            extra = next(
+                (f", which has {unpublished!r}" for unpublished in target if unpublished not in published), ""
+            )
             return f"{name!r} is published as {theirs}, but is missing in this model{extra}"
         castable = own.dtype == whole.dtype or (own.is_floating_point() and whole.dtype.is_floating_point)
         if tuple(own.shape) != whole.shape or not castable:

@@ -75,7 +75,11 @@ class _Staged:
         """Copy all tensors. On one thread, a copy in host memory takes more than half as long as the download."""
         size_bytes = sum(tensor.nbytes for tensor in target.values())
         threads = min(_COPY_THREADS, os.cpu_count() or 1, size_bytes // _BYTES_PER_THREAD)
-        if threads > 1 and torch.get_num_threads() == 1 and all(one.is_cpu for one in target.values()):
+        if (
+            threads > 1
+            and torch.get_num_threads() == 1
+            and all(destination.is_cpu for destination in target.values())
+        ):
             with ThreadPoolExecutor(threads, "weights-copy") as pool:
                 list(pool.map(self.copy, target, target.values()))
         else:

@@ -43,9 +43,9 @@ def named_tensors(source: Tensors) -> list[Named]:
         ValueError: It has no tensors, or two with the same name.
     """
     found: dict[str, Named] = {}
-    for one in _walk(source, ""):
-        if found.setdefault(one.name, one) is not one:
-            raise ValueError(f"two tensors of the weights are named {one.name!r}: rename one")
+    for named in _walk(source, ""):
+        if found.setdefault(named.name, named) is not named:
+            raise ValueError(f"two tensors of the weights are named {named.name!r}: rename one")
     if not found:
         raise ValueError(
             "the weights have no tensors: pass a module with parameters, or a mapping of tensors"
@@ -91,9 +91,9 @@ def _sharded_parameters(root: nn.Module) -> dict[int, torch.Tensor]:
     for module in cast("Iterator[Any]", root.modules()):
         if fsdp is not None and isinstance(module, fsdp.FSDPModule):
             for group in module._get_fsdp_state()._fsdp_param_groups:
-                for one in () if group.is_sharded else group.fsdp_params:
-                    found[id(getattr(one._module_info.module, one._module_info.param_name))] = (
-                        one.sharded_param
+                for parameter in () if group.is_sharded else group.fsdp_params:
+                    found[id(getattr(parameter._module_info.module, parameter._module_info.param_name))] = (
+                        parameter.sharded_param
                     )
     return found
 
@@ -139,11 +139,13 @@ def _start_of(tensor: DTensor, local: torch.Tensor, name: str) -> tuple[int, ...
     mesh, placements = tensor.device_mesh, tensor.placements
     coordinate = mesh.get_coordinate()
     if coordinate is None or any(
-        at and one.is_replicate() for at, one in zip(coordinate, placements, strict=True)
+        at and placement.is_replicate() for at, placement in zip(coordinate, placements, strict=True)
     ):
         return None
     sizes, start = compute_local_shape_and_global_offset(tensor.shape, mesh, placements)
-    if any(one.is_partial() for one in placements) or (local.numel() and tuple(sizes) != local.shape):
+    if any(placement.is_partial() for placement in placements) or (
+        local.numel() and tuple(sizes) != local.shape
+    ):
         raise UnsupportedStateError(
             f"{name!r} has the placements {placements}, so its shards are not blocks of the whole tensor: "
             "leave it out of what is published"

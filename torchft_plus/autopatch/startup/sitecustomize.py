@@ -32,8 +32,12 @@ class _Finder:
             return None
         self._searching.add(name)
         try:
-            specs = (one.find_spec(name, path, target) for one in sys.meta_path if hasattr(one, "find_spec"))
-            spec = next((one for one in specs if one is not None), None)
+            specs = (
+                finder.find_spec(name, path, target)
+                for finder in sys.meta_path
+                if hasattr(finder, "find_spec")
+            )
+            spec = next((candidate for candidate in specs if candidate is not None), None)
         finally:
             self._searching.discard(name)
         if spec is not None and spec.loader is not None:

@@ -105,8 +105,12 @@ class NcclBackend:
 
     def _claim_old(self) -> list[NcclCommunicator]:
         with self._lock:
-            old = [one for one in self._communicators if one.error or one.spec.world_size == 1]
-            self._communicators = [one for one in self._communicators if one not in old]
+            old = [
+                existing
+                for existing in self._communicators
+                if existing.error or existing.spec.world_size == 1
+            ]
+            self._communicators = [existing for existing in self._communicators if existing not in old]
         for communicator in old:
             communicator.retire()
         return [communicator for communicator in old if communicator.claim()]
@@ -152,7 +156,7 @@ class NcclBackend:
         All survivors collect them at the same time, so only the oldest member restarts, and only if others hold the state.
         """
         with self._lock:
-            self._blocked = [*(one for one in self._blocked if one.in_library), build]
+            self._blocked = [*(blocked for blocked in self._blocked if blocked.in_library), build]
             count = len(self._blocked)
         message = f"{count} abandoned {self.name} build(s) are blocked in the library, each holding GPU memory and a CPU core"
         if count > MAX_BLOCKED_BUILDS and spec.rank == 0 and spec.contributors >= _CONTRIBUTORS_FOR_RESTART:

@@ -50,7 +50,7 @@ class Build:
         self._own_id: bytes | None = None
         self._unused: list[Handle] = []
         """The old handles that the plan does not build on."""
-        self._to_free = [one.handle for one in old]
+        self._to_free = [communicator.handle for communicator in old]
         """The handles to free if the build fails, in order."""
         self.in_library = False
         """True during a call that builds. On RCCL, it may never return if a peer dies."""
@@ -79,7 +79,7 @@ class Build:
         self._settings.enter_thread()
         plan = choose(self._exchange_offers())
         parent = self._old[-1].handle if self._spec.rank < plan.members_with_parent else None
-        self._unused = [one.handle for one in self._old if one.handle is not parent]
+        self._unused = [previous.handle for previous in self._old if previous.handle is not parent]
         # A failed shrink leaves the parent pointing into the child, so the parent goes first. A grow uses the parent's sockets.
         family = [parent, self._new] if plan.way == "shrink" else [self._new, parent]
         self._to_free = [*filter(None, family), *self._unused]

@@ -47,11 +47,13 @@ class NcclGroup:
 
     def reduce(self, tensors: Tensors, opts: Any) -> OperationWork:
         op, divide = as_sum(opts, tensors, self._spec.world_size)
-        calls = (self._calls.reduce(one, one, op, opts.rootRank) for one in tensors)
+        calls = (self._calls.reduce(tensor, tensor, op, opts.rootRank) for tensor in tensors)
         return self._run(tensors, *calls, finish=divide if opts.rootRank == self._spec.rank else None)
 
     def broadcast(self, tensors: Tensors, opts: Any) -> OperationWork:
-        return self._run(tensors, *(self._calls.broadcast(one, one, opts.rootRank) for one in tensors))
+        return self._run(
+            tensors, *(self._calls.broadcast(tensor, tensor, opts.rootRank) for tensor in tensors)
+        )
 
     def gather(self, outputs: list[Tensors], inputs: Tensors, opts: Any) -> OperationWork:
         at_root = self._calls.recv_each(outputs[0]) if opts.rootRank == self._spec.rank else []
@@ -73,10 +75,10 @@ class NcclGroup:
         )
 
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> OperationWork:
-        return self._run(tensors, *(self._calls.send(one, peer) for one in tensors))
+        return self._run(tensors, *(self._calls.send(tensor, peer) for tensor in tensors))
 
     def recv(self, tensors: Tensors, peer: int, tag: int = 0) -> OperationWork:
-        return self._run(tensors, *(self._calls.recv(one, peer) for one in tensors))
+        return self._run(tensors, *(self._calls.recv(tensor, peer) for tensor in tensors))
 
     def barrier(self, opts: Any = None) -> OperationWork:
         token = torch.empty(1, dtype=torch.uint8, device=self._device)

@@ -64,7 +64,7 @@ class TorchNcclBackend:
             kept.append(self._build(alone))
             return kept[0].process_group()
 
-        return LocalCommunicator(spec, make_group, lambda: [one.retire() for one in kept])
+        return LocalCommunicator(spec, make_group, lambda: [communicator.retire() for communicator in kept])
 
     def release(self) -> None:
         """Do nothing: a retired communicator frees itself."""

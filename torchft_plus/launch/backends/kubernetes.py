@@ -68,7 +68,7 @@ class KubernetesRun:
         while True:
             try:
                 job_sets = self.api.call("GET", f"{self._job_sets},{_COMPONENT}!=worker")[1]["items"]
-                if not job_sets or not all(one["spec"].get("suspend") for one in job_sets):
+                if not job_sets or not all(job_set["spec"].get("suspend") for job_set in job_sets):
                     return
                 if not is_queued:
                     logger.warning(
@@ -87,7 +87,8 @@ class KubernetesRun:
         except ApiError as error:
             raise ConfigError(f"the launcher cannot list the run's JobSets: {error}.") from error
         return {
-            one["metadata"]["labels"][ON_DEMAND_LABEL]: not one["spec"].get("suspend") for one in job_sets
+            job_set["metadata"]["labels"][ON_DEMAND_LABEL]: not job_set["spec"].get("suspend")
+            for job_set in job_sets
         }
 
     def set_running(self, group: str, is_running: bool) -> None:
@@ -281,4 +282,4 @@ def _host_of(pod: dict[str, Any]) -> str:
 
 def _container_state(pod: dict[str, Any]) -> dict[str, Any]:
     statuses = pod.get("status", {}).get("containerStatuses", [])
-    return next((one.get("state", {}) for one in statuses if one.get("name") == "agent"), {})
+    return next((status.get("state", {}) for status in statuses if status.get("name") == "agent"), {})

@@ -89,7 +89,7 @@ class HostAgent:
 
     @property
     def _zygotes(self) -> list[ZygoteKeeper]:
-        return [one.zygote for one in self._programs.values() if one.zygote is not None]
+        return [program.zygote for program in self._programs.values() if program.zygote is not None]
 
     @property
     def importing(self) -> bool:
@@ -150,7 +150,12 @@ class HostAgent:
         for zygote in self._zygotes:
             zygote.poll(now_s, may_start=self.calm)
         self._stacks.poll(
-            {child.pid for one in self._incarnations.values() for child in one.children() if not child.reaped}
+            {
+                child.pid
+                for running in self._incarnations.values()
+                for child in running.children()
+                if not child.reaped
+            }
         )
         held, self._held = self._held, []
         for order in held:

@@ -47,7 +47,7 @@ class Checker:
         """Start a check. A repeated order does nothing, and a new one for the same host replaces the earlier one."""
         if order.check in self._running:
             return
-        for name in [name for name, one in self._running.items() if one.host == order.host]:
+        for name in [name for name, check in self._running.items() if check.host == order.host]:
             self._abandon(name)
         options = self._run.launch.restarts
         environment = host_environment(self._environment, self._run, order.slot) | {HOST_VARIABLE: order.host}
@@ -61,15 +61,15 @@ class Checker:
         """Return the checks that have ended, each with its host. Never blocks."""
         self._stuck = [child for child in self._stuck if not child.reap()]
         results: list[tuple[str, pb.CheckResult]] = []
-        for name, one in list(self._running.items()):
-            if one.child.reap() or (one.failure and now_s >= one.until_s):
-                results.append((one.host, pb.CheckResult(check=name, failure=_failure(one))))
+        for name, check in list(self._running.items()):
+            if check.child.reap() or (check.failure and now_s >= check.until_s):
+                results.append((check.host, pb.CheckResult(check=name, failure=_failure(check))))
                 self._abandon(name)
-            elif now_s >= one.until_s:
+            elif now_s >= check.until_s:
                 limit_s = self._run.launch.restarts.host_check_timeout_s
-                one.failure = f"it did not end within launch.host_check_timeout_s = {limit_s:g}"
-                one.until_s = now_s + _KILL_S
-                one.child.signal(signal.SIGKILL)
+                check.failure = f"it did not end within launch.host_check_timeout_s = {limit_s:g}"
+                check.until_s = now_s + _KILL_S
+                check.child.signal(signal.SIGKILL)
         return results
 
     def close(self) -> bool:
@@ -85,7 +85,7 @@ class Checker:
         self._stuck.append(child)
 
 
-def _failure(one: _Running) -> str:
-    status = 0 if one.failure else one.child.exit_status() or 0
-    failure = f"signal {-status}" if status < 0 else f"exit status {status}" if status else one.failure
-    return failure and failure + "".join(f": {line[-300:]}" for line in one.child.last_lines(1))
+def _failure(check: _Running) -> str:
+    status = 0 if check.failure else check.child.exit_status() or 0
+    failure = f"signal {-status}" if status < 0 else f"exit status {status}" if status else check.failure
+    return failure and failure + "".join(f": {line[-300:]}" for line in check.child.last_lines(1))

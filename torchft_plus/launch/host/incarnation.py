@@ -102,7 +102,7 @@ class HostIncarnation:
 
     def children(self, rank: int | None = None) -> list[ChildProcess]:
         """Return the processes of all ranks, or of one."""
-        return [one.child for number, one in sorted(self.ranks.items()) if rank in (None, number)]
+        return [process.child for number, process in sorted(self.ranks.items()) if rank in (None, number)]
 
     def poll(self) -> pb.IncarnationState | None:
         """Reap exited ranks and return the state, or None while a rank has yet to be started. Never blocks."""

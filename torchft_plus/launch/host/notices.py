@@ -57,21 +57,25 @@ class NoticeWatch:
             for host in self._polls:
                 self._events.emit("notice", host=host, seconds=self._options.notice_s)
         if self._options.notice_command and not self._is_closed:
-            for host, one in self._polls.items():
-                if one.child is not None and one.child.reap():
-                    child, one.child = one.child, None
-                    one.next_s = now_s + max(self._options.notice_every_s, self._judge(host, one, child))
-                elif now_s >= one.next_s and one.child is not None:
-                    one.child.signal(signal.SIGKILL)
-                elif now_s >= one.next_s:
+            for host, host_poll in self._polls.items():
+                if host_poll.child is not None and host_poll.child.reap():
+                    child, host_poll.child = host_poll.child, None
+                    host_poll.next_s = now_s + max(
+                        self._options.notice_every_s, self._judge(host, host_poll, child)
+                    )
+                elif now_s >= host_poll.next_s and host_poll.child is not None:
+                    host_poll.child.signal(signal.SIGKILL)
+                elif now_s >= host_poll.next_s:
                     command = with_own_python(self._options.notice_command)
-                    one.child = ChildProcess(command, self._environment | {HOST_VARIABLE: host}, self._log)
-                    one.next_s = now_s + max(LEAST_TIMEOUT_S, self._options.notice_every_s)
+                    host_poll.child = ChildProcess(
+                        command, self._environment | {HOST_VARIABLE: host}, self._log
+                    )
+                    host_poll.next_s = now_s + max(LEAST_TIMEOUT_S, self._options.notice_every_s)
 
     def close(self) -> bool:
         """Kill the running commands. Returns whether they are gone; may be called until they are."""
         self._is_closed = True
-        children = [one.child for one in self._polls.values() if one.child is not None]
+        children = [poll.child for poll in self._polls.values() if poll.child is not None]
         for child in children:
             child.signal(signal.SIGKILL)
         return not [child for child in children if not child.reap()]

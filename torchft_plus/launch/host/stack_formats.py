@@ -41,7 +41,7 @@ def parse_py_spy(text: str) -> tuple[Threads, int]:
             for trace in traces
         }
         # The oldest thread is listed last.
-        main = next((one for one in traces if one.get("os_thread_id") == one["pid"]), traces[-1])
+        main = next((thread for thread in traces if thread.get("os_thread_id") == thread["pid"]), traces[-1])
         return threads, int(main["thread_id"])
     except (LookupError, TypeError) as error:
         raise ValueError(f"py-spy's output has an unknown format: {error!r}") from error

@@ -113,9 +113,15 @@ class StackReader:
 
         def run() -> None:
             with ThreadPoolExecutor(max(1, len(work))) as pool:
-                results = [future.result() for future in [pool.submit(_read, *one) for one in work]]
+                results = [
+                    future.result() for future in [pool.submit(_read, *arguments) for arguments in work]
+                ]
             # A rank that has exited meanwhile does not hang.
-            results = [one for one in results if one[0].frames or not _has_exited(ranks[one[0].ranks[0]].pid)]
+            results = [
+                result
+                for result in results
+                if result[0].frames or not _has_exited(ranks[result[0].ranks[0]].pid)
+            ]
             self._events.emit(
                 "host_stacks",
                 id=request,
@@ -130,7 +136,9 @@ class StackReader:
 
     def is_reading(self, children: Collection[ChildProcess]) -> bool:
         """Return whether the stacks of any of these are being read. That takes a few seconds at most."""
-        self._readings = [one for one in self._readings if one[0].is_alive() and time.monotonic() < one[1]]
+        self._readings = [
+            reading for reading in self._readings if reading[0].is_alive() and time.monotonic() < reading[1]
+        ]
         return any(child in read for _, _, read in self._readings for child in children)
 
     def close(self) -> None:

@@ -210,7 +210,7 @@ class RestartPolicy:
             self._migrations.deadline_ms,
             *(group.deadline_ms() for group in self.groups.values()),
         )
-        return min((one for one in deadlines_ms if one is not None), default=None)
+        return min((deadline for deadline in deadlines_ms if deadline is not None), default=None)
 
     def is_calm(self) -> bool:
         """Return True if no group is recovering, so that starting a standby or zygote would slow none down."""
@@ -291,8 +291,10 @@ class RestartPolicy:
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
         for group in self.groups.values():
-            one = group.incarnation
-            is_awaited = one.ended_ranks or one.unwinding or one.finishing or self._ending
+            incarnation = group.incarnation
+            is_awaited = (
+                incarnation.ended_ranks or incarnation.unwinding or incarnation.finishing or self._ending
+            )
             is_left_alone = group.phase is Phase.RUNNING and not is_awaited
             assert (group.until_ms is None) == (is_left_alone or group.phase in ENDED), (
                 "every wait has a deadline"
@@ -313,7 +315,7 @@ class RestartPolicy:
         if group.phase is Phase.RUNNING and not event.injected:
             self._charge(group)
             group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
-            all_refused = all(one.refused for one in self.groups.values() if one.phase not in ENDED)
+            all_refused = all(other.refused for other in self.groups.values() if other.phase not in ENDED)
             if event.status == exit_status.REFUSED and group.incarnation.completed:
                 self._status = self._status or event.status
             elif event.status == exit_status.REFUSED and group.is_new:
@@ -435,7 +437,7 @@ class RestartPolicy:
         if order.warning:
             text += f". Warning: {order.warning}"
         is_safe = any(
-            one.is_wanted and keeps_training(one, order.out_of_sync) for one in self.groups.values()
+            other.is_wanted and keeps_training(other, order.out_of_sync) for other in self.groups.values()
         )
         for group in removed:
             self._remove(group, is_needless=is_safe and group.replica_id in order.out_of_sync)
@@ -732,14 +734,17 @@ class RestartPolicy:
     # --- the end --------------------------------------------------------------------------------------------
 
     def _finishing(self, group: SupervisedGroup, event: Finishing) -> None:
-        one = group.incarnation
-        one.completed = event.completed
+        incarnation = group.incarnation
+        incarnation.completed = event.completed
         if group.phase is Phase.RUNNING and event.at_end:
             self._let_finish(group)
-        elif group.phase is Phase.RUNNING and one.finishing:
-            one.finishing, is_awaited = False, self._ending or one.ended_ranks or one.unwinding
+        elif group.phase is Phase.RUNNING and incarnation.finishing:
+            incarnation.finishing, is_awaited = (
+                False,
+                self._ending or incarnation.ended_ranks or incarnation.unwinding,
+            )
             group.until_ms = self._now_ms + self._limits.stop_grace_ms if is_awaited else None
-        elif one.held and not (one.completed or self._ending):
+        elif incarnation.held and not (incarnation.completed or self._ending):
             self._restart_or_give_up(group)
 
     def _let_finish(self, group: SupervisedGroup) -> None:
@@ -760,14 +765,14 @@ class RestartPolicy:
 
     def _end_overdue(self, group: SupervisedGroup) -> None:
         """Kill a group that should have exited by now."""
-        name, one, grace_s = group.replica_id, group.incarnation, self._limits.stop_grace_ms / 1000
-        missing = set(range(self._ranks)) - one.ended_ranks.keys()
+        name, incarnation, grace_s = group.replica_id, group.incarnation, self._limits.stop_grace_ms / 1000
+        missing = set(range(self._ranks)) - incarnation.ended_ranks.keys()
         if not missing:
             self._effects.append(
                 Say(f"{name} has exited, but its processes are still there after {grace_s:g} s.")
             )
-        elif one.finishing:
-            one.overran = True
+        elif incarnation.finishing:
+            incarnation.overran = True
             reason = (
                 f"its script did not end within launch.finish_timeout_s = {self._options.finish_timeout_s:g}"
             )
@@ -779,7 +784,7 @@ class RestartPolicy:
                 Say(f"{name}: rank {min(missing)} did not exit within {grace_s:g} s after the others.")
             )
         self._kill(group)
-        if not missing and all(one.ended_ranks.values()):
+        if not missing and all(incarnation.ended_ranks.values()):
             self._finish(group)
         else:
             self._charge(group)
@@ -827,7 +832,10 @@ class RestartPolicy:
         groups = self.groups.values()
         completed = any(group.incarnation.completed for group in groups)
         # While another group trains on, the script that shut down may only have left early.
-        if completed and (self._status or all(one.incarnation.completed for one in groups if one.trains)):
+        if completed and (
+            self._status
+            or all(supervised.incarnation.completed for supervised in groups if supervised.trains)
+        ):
             self._end_training()
         self._review_migrations()
         effects, self._effects = self._effects, []

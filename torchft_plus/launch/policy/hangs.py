@@ -85,27 +85,32 @@ class HangClocks:
         """
         passed_ms = 0 if self._looked_ms is None else min(now_ms - self._looked_ms, LONGEST_TICK_MS)
         before, self._clocks, self._looked_ms = self._clocks, {}, now_ms
-        is_safe = is_over or any(one.holds_state and not one.is_suspect for one in vitals.values())
+        is_safe = is_over or any(signs.holds_state and not signs.is_suspect for signs in vitals.values())
         overruns: list[Overrun] = []
-        for name, one in vitals.items():
-            if not (one.is_suspect or one.is_working):
+        for name, signs in vitals.items():
+            if not (signs.is_suspect or signs.is_working):
                 continue
-            clock = self._clocks[name] = _Clock(one.signs)
-            if (old := before.get(name)) is not None and old.signs == one.signs:
+            clock = self._clocks[name] = _Clock(signs.signs)
+            if (old := before.get(name)) is not None and old.signs == signs.signs:
                 clock.still_ms = old.still_ms + passed_ms
-                clock.out_ms = old.out_ms + passed_ms if is_safe and one.is_suspect and one.is_out else 0
+                clock.out_ms = old.out_ms + passed_ms if is_safe and signs.is_suspect and signs.is_out else 0
             for spent_ms, limit_ms, is_evicted in (
                 (clock.out_ms, self._limits.evicted_ms, True),
                 (clock.still_ms, self._limits.hang_ms, False),
             ):
-                limit_ms, extra_ms = doubled(limit_ms, one.failures), one.is_working * self._limits.busy_ms
+                limit_ms, extra_ms = (
+                    doubled(limit_ms, signs.failures),
+                    signs.is_working * self._limits.busy_ms,
+                )
                 if limit_ms and spent_ms >= limit_ms + extra_ms:
                     overruns.append(Overrun(name, limit_ms + extra_ms, is_evicted, bool(extra_ms)))
                     break
         still_ms = (
-            self._clocks[name].still_ms - one.is_working * self._limits.busy_ms if name in self._clocks else 0
-            for name, one in vitals.items()
-            if one.holds_state
+            self._clocks[name].still_ms - signs.is_working * self._limits.busy_ms
+            if name in self._clocks
+            else 0
+            for name, signs in vitals.items()
+            if signs.holds_state
         )
         self.standstill_ms = 0 if is_over else max(0, min(still_ms, default=0))
         return overruns

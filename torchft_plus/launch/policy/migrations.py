@@ -48,19 +48,25 @@ class Migrations:
     def is_saving(self) -> bool:
         """Whether groups are leaving with a checkpoint. None may start before that is written."""
         groups = self._placement.groups.values()
-        return self.is_active and any(one.incarnation.saves and one.phase in ACTIVE for one in groups)
+        return self.is_active and any(group.incarnation.saves and group.phase in ACTIVE for group in groups)
 
     def resume(self) -> None:
         """Call after an earlier launcher's groups and hosts have been restored."""
         groups, hosts = self._placement.groups.values(), self._placement.hosts.values()
-        self.is_active = any(one.successor_hosts or one.incarnation.saves for one in groups) or any(
+        self.is_active = any(group.successor_hosts or group.incarnation.saves for group in groups) or any(
             host.notice_ms is not None for host in hosts
         )
 
     def may_start(self, group: SupervisedGroup, now_ms: int) -> bool:
         """Return whether the group can get a successor now."""
-        one = group.incarnation
-        is_leaving = one.drained or one.removed or one.saves or one.finishing or one.ended_ranks
+        incarnation = group.incarnation
+        is_leaving = (
+            incarnation.drained
+            or incarnation.removed
+            or incarnation.saves
+            or incarnation.finishing
+            or incarnation.ended_ranks
+        )
         is_free = group.trains and not (is_leaving or group.successor_hosts or group.vacated)
         return bool(self._timeout_ms) and is_free and self._placement.has_room(now_ms)
 
@@ -126,24 +132,30 @@ class Migrations:
         for host in hosts:
             if host.spared_ms is not None and (now_ms >= host.spared_ms or host.state is HostState.LOST):
                 host.notice_ms = host.half_time_ms = host.spared_ms = None
-        for group in (one for one in groups if one.successor_hosts):
+        for group in (member for member in groups if member.successor_hosts):
             self._review_successor(group, now_ms, is_ending)
-        noticed = [one for one in groups if one.phase is Phase.RUNNING and one.has_notice and not is_ending]
-        noticed = [one for one in noticed if not one.incarnation.finishing]
+        noticed = [
+            member
+            for member in groups
+            if member.phase is Phase.RUNNING and member.has_notice and not is_ending
+        ]
+        noticed = [member for member in noticed if not member.incarnation.finishing]
         for group in noticed:
             if not group.incarnation.had_successor and self.may_start(group, now_ms):
                 group.incarnation.had_successor = True
                 self._start(group, now_ms)
         times = [*self._save_if_none_stays(noticed, now_ms), *map(self._leave_ms, noticed)]
-        times += [*(one.successor_until_ms for one in groups), *(host.spared_ms for host in hosts)]
-        self.deadline_ms = min((one for one in times if one is not None and one > now_ms), default=None)
+        times += [*(member.successor_until_ms for member in groups), *(host.spared_ms for host in hosts)]
+        self.deadline_ms = min(
+            (time_ms for time_ms in times if time_ms is not None and time_ms > now_ms), default=None
+        )
         self.is_active = self.deadline_ms is not None or self.is_saving
-        due = [one for one in noticed if now_ms >= self._leave_ms(one)]
+        due = [member for member in noticed if now_ms >= self._leave_ms(member)]
         for group in due:
             self._log(group, "leaving", "leaves its hosts, because their notice ends")
         # A group that is still starting gets no order from the Lighthouse, and has loaded an older checkpoint.
-        starting = (one for one in groups if one.phase is Phase.RUNNING and not one.trains)
-        return due + [one for one in starting if one.incarnation.saves and one not in due]
+        starting = (member for member in groups if member.phase is Phase.RUNNING and not member.trains)
+        return due + [member for member in starting if member.incarnation.saves and member not in due]
 
     def _review_successor(self, group: SupervisedGroup, now_ms: int, is_ending: bool) -> None:
         if is_ending or not group.is_live or group.incarnation.finishing:
@@ -158,17 +170,17 @@ class Migrations:
     def _save_if_none_stays(self, noticed: list[SupervisedGroup], now_ms: int) -> list[int]:
         """Make all groups leave with a checkpoint if all have a notice. Return the time to which that is put off, if it is."""
         groups = self._placement.groups.values()
-        if not any(one.trains for one in noticed) or self.is_saving:
+        if not any(member.trains for member in noticed) or self.is_saving:
             return []
-        staying = (one for one in groups if one.phase is Phase.RUNNING and not one.has_notice)
-        if any(one.trains or one.incarnation.took_over for one in staying):
+        staying = (member for member in groups if member.phase is Phase.RUNNING and not member.has_notice)
+        if any(member.trains or member.incarnation.took_over for member in staying):
             return []
         save_ms = min(
-            host.half_time_ms for one in noticed for host in one.hosts if host.half_time_ms is not None
+            host.half_time_ms for member in noticed for host in member.hosts if host.half_time_ms is not None
         )
-        if now_ms < save_ms and any(one.successor_hosts for one in noticed):
+        if now_ms < save_ms and any(member.successor_hosts for member in noticed):
             return [save_ms]
-        for group in (one for one in groups if one.phase in ACTIVE):
+        for group in (member for member in groups if member.phase in ACTIVE):
             if group.successor_hosts:
                 self._cancel(group, "it did not take over in half of the notice's time", now_ms)
             group.incarnation.saves = True

@@ -112,7 +112,8 @@ class Placement:
         beyond = len(usable) + len(others) - needed - wanted
         surplus = () if needed else ((others, beyond), (usable, len(usable) - wanted))
         return HostDemand(
-            max(0, needed - len(usable), -beyond), tuple(one for one in surplus if one[0] and one[1] > 0)
+            max(0, needed - len(usable), -beyond),
+            tuple(entry for entry in surplus if entry[0] and entry[1] > 0),
         )
 
     def shortage(self, added: Collection[SupervisedGroup], now_ms: int) -> int:
@@ -120,7 +121,9 @@ class Placement:
         lacking = self._needed() - len(self._usable(now_ms))
         lacking += self._size * sum(not self._keeps_hosts(group) for group in added)
         excluded = [
-            one for one in self._spares if one.state is not HostState.LOST and one.free_from_ms > now_ms
+            spare
+            for spare in self._spares
+            if spare.state is not HostState.LOST and spare.free_from_ms > now_ms
         ]
         if lacking > len(excluded):
             return lacking - len(excluded)
@@ -246,7 +249,11 @@ class Placement:
 
     def _usable(self, now_ms: int) -> list[Host]:
         """Return the spares that are free, or will be once their agents have connected."""
-        return [one for one in self._spares if one.state is not HostState.LOST and one.free_from_ms <= now_ms]
+        return [
+            spare
+            for spare in self._spares
+            if spare.state is not HostState.LOST and spare.free_from_ms <= now_ms
+        ]
 
     def _keeps_hosts(self, group: SupervisedGroup) -> bool:
         return bool(group.hosts) and not (group.incarnation.drained or self._miscomputes(group.suspect))

@@ -100,7 +100,7 @@ class Rollout:
         if not self.stage:
             return []
         wanted, moving = self.stable if self.stage == "reverting" else self.target, groups.get(self.moving)
-        left = [name for name, one in groups.items() if {one.version, one.successor} - {0, wanted}]
+        left = [name for name, group in groups.items() if {group.version, group.successor} - {0, wanted}]
         if moving is not None and moving.trains and self.moving not in left:
             name, was_canary = self.moving, self.stage == "canary"
             self._enter("rolling" if was_canary else self.stage, now_s)
@@ -120,7 +120,7 @@ class Rollout:
         if not self.renewed and moving.may_renew:
             self.renewed = True
             return [Renew(self.moving)]
-        if not self.renewed and any(one.is_vacating for one in groups.values()):
+        if not self.renewed and any(group.is_vacating for group in groups.values()):
             return []
         if moving.standby != wanted:
             self.ready_step = None
@@ -129,9 +129,9 @@ class Rollout:
 
     def _retire(self, groups: Mapping[str, GroupState], least: int) -> list[Action]:
         if self.ready_step is None:
-            self.ready_step = max(one.step for one in groups.values())
+            self.ready_step = max(group.step for group in groups.values())
         # Only a new step shows that a group has not hung.
-        staying = [name for name, one in groups.items() if one.trains and one.step > self.ready_step]
+        staying = [name for name, group in groups.items() if group.trains and group.step > self.ready_step]
         if len(set(staying) - {self.moving}) < max(1, least):
             return []
         self.ready_step = None

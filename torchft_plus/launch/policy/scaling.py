@@ -43,4 +43,6 @@ def count_of(number: int, noun: str) -> str:
 
 def names_of(groups: Collection[SupervisedGroup]) -> str:
     """Return the groups' names for a message, or their number if there are many."""
-    return count_of(len(groups), "group") if len(groups) > 8 else ", ".join(one.replica_id for one in groups)
+    return (
+        count_of(len(groups), "group") if len(groups) > 8 else ", ".join(group.replica_id for group in groups)
+    )

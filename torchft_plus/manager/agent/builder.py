@@ -175,8 +175,8 @@ class CommunicatorBuilder:
             self._cancelled.set()
             communicator, self._communicator = self._communicator, None
             threads, prepared = self._threads, self._take_prepared()
-        for one in filter(None, (communicator, prepared)):
-            one.retire()
+        for retiring in filter(None, (communicator, prepared)):
+            retiring.retire()
         for thread in threads:
             thread.join(min(self._timeouts.current.configure_ms, timeout_ms) / 1000)
 
@@ -289,7 +289,7 @@ class CommunicatorBuilder:
         """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
         with self._lock:
             old = [command for under, command in self._hosted if under < quorum_id]
-            self._hosted = [one for one in self._hosted if one[0] >= quorum_id]
+            self._hosted = [hosted for hosted in self._hosted if hosted[0] >= quorum_id]
         for command in old:
             with contextlib.suppress(RuntimeError):  # The leader is ending.
                 store = self._spec(command, self._closed).store

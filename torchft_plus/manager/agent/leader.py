@@ -309,7 +309,10 @@ class LeaderAgent(Agent):
             if settings.build_ahead
             else 0
         )
-        return [replace(one, build_ahead_ms=build_ms) if isinstance(one, Hello) else one for one in messages]
+        return [
+            replace(message, build_ahead_ms=build_ms) if isinstance(message, Hello) else message
+            for message in messages
+        ]
 
     def _heartbeat(self) -> Progress:
         if self.core is None:

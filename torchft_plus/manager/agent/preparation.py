@@ -58,7 +58,9 @@ class Preparation:
 
     def id_for(self, quorum: Quorum) -> int:
         """Return the order's id if all ranks hold a communicator for exactly the members of ``quorum``, else 0."""
-        expected, formed = ([member.process for member in one.members] for one in (self.mesh.quorum, quorum))
+        expected, formed = (
+            [member.process for member in compared.members] for compared in (self.mesh.quorum, quorum)
+        )
         return self.id if self._answer == Prepared(self.id) and expected == formed else 0
 
     def _finish(self, answer: Prepared) -> None:

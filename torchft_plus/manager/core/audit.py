@@ -24,11 +24,11 @@ class AuditVerdict(NamedTuple):
 
 def judge(work: Sequence[pb.ShardWork], tolerance: float) -> AuditVerdict:
     """Compare the fingerprints in ``work``. Gradients may differ by ``tolerance`` times their norm."""
-    audited = [one for one in work if one.fingerprints]
-    fewest = everybody = [one.replica_rank for one in audited]
+    audited = [entry for entry in work if entry.fingerprints]
+    fewest = everybody = [entry.replica_rank for entry in audited]
     # Agreement within a tolerance is not transitive, so use the member that the fewest others disagree with.
     for witness in audited:
-        others = [one.replica_rank for one in audited if _differing_ranks(one, witness, tolerance)]
+        others = [entry.replica_rank for entry in audited if _differing_ranks(entry, witness, tolerance)]
         if not (fewest := min(fewest, others, key=len)):
             break
     return AuditVerdict(len(audited), fewest if 2 * len(fewest) < len(audited) else everybody)
@@ -38,13 +38,13 @@ def suspect_ranks(
     work: Sequence[pb.ShardWork], verdict: AuditVerdict, member: int, tolerance: float
 ) -> list[int]:
     """Return the group ranks in which the outvoted ``member`` differs from some member of the majority."""
-    own = next(one for one in work if one.replica_rank == member)
-    trusted = [one for one in work if one.replica_rank not in verdict.distrusted]
-    return sorted({rank for one in trusted for rank in _differing_ranks(own, one, tolerance)})
+    own = next(entry for entry in work if entry.replica_rank == member)
+    trusted = [entry for entry in work if entry.replica_rank not in verdict.distrusted]
+    return sorted({rank for entry in trusted for rank in _differing_ranks(own, entry, tolerance)})
 
 
-def _differing_ranks(one: pb.ShardWork, other: pb.ShardWork, tolerance: float) -> list[int]:
-    pairs = zip(one.fingerprints, other.fingerprints, strict=False)
+def _differing_ranks(first: pb.ShardWork, other: pb.ShardWork, tolerance: float) -> list[int]:
+    pairs = zip(first.fingerprints, other.fingerprints, strict=False)
     return [
         rank for rank, (a, b) in enumerate(pairs) if a.digest != b.digest and not _is_near(a, b, tolerance)
     ]

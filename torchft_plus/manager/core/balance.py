@@ -69,7 +69,11 @@ def top_ups(
     """Distribute the ``missing`` shards of a step among the ``counted`` members, in proportion to their speeds."""
     members = _members(policy, counted)[0]
     _fill(_active(policy, members), missing, policy.max_micro_batches or policy.shards)
-    return {one.rank: more for one in members if (more := [shard for shard in one.held if shard in missing])}
+    return {
+        member.rank: more
+        for member in members
+        if (more := [shard for shard in member.held if shard in missing])
+    }
 
 
 def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
@@ -100,7 +104,7 @@ def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
 
 def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list[_Member], set[int]]:
     """Return the members with their assumed costs, and the shards that none holds."""
-    members = [_Member(one.replica_rank, one, one.shards[:], one.cost_us) for one in work]
+    members = [_Member(entry.replica_rank, entry, entry.shards[:], entry.cost_us) for entry in work]
     free, most = set(range(policy.shards)), policy.max_micro_batches or policy.shards
     # A shard that was computed again for a member that abstained stays with the member whose gradient counted.
     for member in sorted(members, key=lambda member: member.work.abstains):
@@ -133,12 +137,16 @@ def _active(policy: pb.BatchPolicy, members: list[_Member]) -> list[_Member]:
     limit = min(policy.active_groups or policy.shards, policy.shards)
     if len(members) <= limit:
         return members
-    return sorted(members, key=lambda one: (not one.held, one.cost, one.rank))[:limit]
+    return sorted(members, key=lambda member: (not member.held, member.cost, member.rank))[:limit]
 
 
 def _fill(active: Sequence[_Member], shards: Collection[int], most: int) -> None:
     """Give each of ``shards`` to the member that would finish it first, until each holds ``most``."""
-    takers = [((len(one.held) + 1) * one.cost, one.rank, one) for one in active if len(one.held) < most]
+    takers = [
+        ((len(candidate.held) + 1) * candidate.cost, candidate.rank, candidate)
+        for candidate in active
+        if len(candidate.held) < most
+    ]
     heapq.heapify(takers)
     for shard in sorted(shards):
         if not takers:
@@ -175,8 +183,12 @@ def _exchange(members: Sequence[_Member], active: Sequence[_Member]) -> tuple[_M
 
 def _is_uneven(active: Sequence[_Member], most: int) -> bool:
     """Return True if some member certainly finishes later than another would with one more shard."""
-    latest = max([len(one.held) * one.cost / one.spread for one in active], default=0.0)
-    return any((len(one.held) + 1) * one.cost * one.spread < latest for one in active if len(one.held) < most)
+    latest = max([len(member.held) * member.cost / member.spread for member in active], default=0.0)
+    return any(
+        (len(member.held) + 1) * member.cost * member.spread < latest
+        for member in active
+        if len(member.held) < most
+    )
 
 
 def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]]:
@@ -220,9 +232,19 @@ def _counts(active: Sequence[_Member], most: int) -> dict[int, int]:
     """Return the numbers of shards with which the last member finishes soonest, changing as few as possible."""
     counts = {member.rank: len(member.held) for member in active}
     # A member that was too slow for any shard is tried with one, because it may still be.
-    limits = {one.rank: 1 if one.is_untried and one.measured_us else most for one in active}
-    givers = [(-len(one.held) * one.cost, one.rank, one.cost) for one in active if one.held]
-    takers = [((len(one.held) + 1) * one.cost, one.rank, one.cost) for one in active if len(one.held) < most]
+    limits = {
+        candidate.rank: 1 if candidate.is_untried and candidate.measured_us else most for candidate in active
+    }
+    givers = [
+        (-len(candidate.held) * candidate.cost, candidate.rank, candidate.cost)
+        for candidate in active
+        if candidate.held
+    ]
+    takers = [
+        ((len(candidate.held) + 1) * candidate.cost, candidate.rank, candidate.cost)
+        for candidate in active
+        if len(candidate.held) < most
+    ]
     heapq.heapify(givers)
     heapq.heapify(takers)
     while givers and takers and takers[0][0] < -givers[0][0]:

@@ -148,12 +148,12 @@ def _check_contribution(message: pb.ControlBlock | pb.RankPosted, group_ranks: r
 
 
 def _check_work(block: pb.ControlBlock, members: list[int]) -> None:
-    if named := [one.replica_rank for one in block.work[:]]:
+    if named := [entry.replica_rank for entry in block.work[:]]:
         if len(set(named).intersection(members)) < len(named):
             raise WireError(
                 "it names the shards of a member twice, or of a member that it does not represent"
             )
-        if any(len(set(one.shards)) < len(one.shards) for one in block.work):
+        if any(len(set(entry.shards)) < len(entry.shards) for entry in block.work):
             raise WireError("it names a shard twice")
 
 

@@ -27,15 +27,15 @@ class Trial(Enum):
 
 def canaries_of(blocks: Sequence[pb.ControlBlock]) -> set[int]:
     """Return the replica ranks of the canaries that are in sync."""
-    return {one.replica_rank for block in blocks if block.canary for one in block.work}
+    return {entry.replica_rank for block in blocks if block.canary for entry in block.work}
 
 
 def in_regular_audit(work: Sequence[pb.ShardWork], canaries: Collection[int]) -> list[pb.ShardWork]:
     """Return the work that the majority judges. An audit for a canary's sake blames no other group."""
     return [
-        one
-        for one in work
-        if one.fingerprints and not one.fingerprints[0].for_canary and one.replica_rank not in canaries
+        entry
+        for entry in work
+        if entry.fingerprints and not entry.fingerprints[0].for_canary and entry.replica_rank not in canaries
     ]
 
 
@@ -43,18 +43,18 @@ def try_canaries(
     work: Sequence[pb.ShardWork], canaries: Collection[int], distrusted: Collection[int], tolerance: float
 ) -> dict[int, Trial]:
     """Return the outcome for each canary. It passes if its fingerprints equal those of one trusted group."""
-    others = [one for one in work if one.replica_rank not in canaries]
-    witnesses = [one for one in others if one.fingerprints and one.replica_rank not in distrusted]
+    others = [entry for entry in work if entry.replica_rank not in canaries]
+    witnesses = [entry for entry in others if entry.fingerprints and entry.replica_rank not in distrusted]
 
     def outcome(canary: pb.ShardWork) -> Trial:
         if not others:
             return Trial.ALONE
         if not (canary.fingerprints and witnesses):
             return Trial.FAILED if canary.dropped else Trial.PENDING  # Its batches must not be dropped.
-        agrees = any(not judge([canary, one], tolerance).distrusted for one in witnesses)
+        agrees = any(not judge([canary, witness], tolerance).distrusted for witness in witnesses)
         return Trial.PASSED if agrees else Trial.FAILED
 
-    return {one.replica_rank: outcome(one) for one in work if one.replica_rank in canaries}
+    return {entry.replica_rank: outcome(entry) for entry in work if entry.replica_rank in canaries}
 
 
 def must_yield(blocks: Sequence[pb.ControlBlock], own: pb.ControlBlock) -> bool:

@@ -108,7 +108,7 @@ def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
 def has_staying_holder(blocks: Sequence[pb.ControlBlock], successors: Collection[int] = ()) -> bool:
     """Return True if a member that is not about to leave has computed its part of the step (rule M21)."""
     return any(
-        (block.weight > 0 or any(one.replica_rank not in successors for one in block.work))
+        (block.weight > 0 or any(entry.replica_rank not in successors for entry in block.work))
         and not block.leaves
         for block in blocks
     )
@@ -146,7 +146,7 @@ def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
                     scalars[name] = scalars.get(name, 0.0) + own[name]
         else:
             own = block.scalars
-            for name in sorted(one for one in own if one.startswith(NOTE_PREFIX + OFFER)):
+            for name in sorted(note for note in own if note.startswith(NOTE_PREFIX + OFFER)):
                 scalars[name] = scalars.get(name, 0.0) + own[name]
         if not finite:
             failed += ranks_of(blocks, at)

@@ -147,7 +147,10 @@ class Membership:
             f"the model, optimizer flags or buckets of {hello.replica_id} ({hello.layout_digest}) differ from this group's: "
             "start every replica group from the same configuration"
         )
-        if min(rank, self.rank, key=lambda one: (not self.quorum.members[one].contributor, one)) == self.rank:
+        if (
+            min(rank, self.rank, key=lambda index: (not self.quorum.members[index].contributor, index))
+            == self.rank
+        ):
             self.fail(reason, rank)
         else:
             self.end_fatally(reason)
@@ -169,10 +172,13 @@ class Membership:
         checked = [hello for hello in holders if not hello.awaits_trial]
         donors = [hello.state_addresses for hello in checked or holders]
         each = (
-            pb.DonorsCommand(head=from_head(base), addresses=[one[rank] for one in donors if rank < len(one)])
+            pb.DonorsCommand(
+                head=from_head(base),
+                addresses=[addresses[rank] for addresses in donors if rank < len(addresses)],
+            )
             for rank in range(self.group.group_world_size)
         )
-        self._out.add(TellEach(tuple(pb.Command(donors=one) for one in each)))
+        self._out.add(TellEach(tuple(pb.Command(donors=rank_donors) for rank_donors in each)))
 
     def send(self, frame: pb.PeerFrame) -> None:
         """Send a frame to all other leaders of the quorum."""

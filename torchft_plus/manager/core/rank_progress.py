@@ -47,7 +47,9 @@ class RankProgress:
 
     def marks(self) -> Marks:
         """Return the current marks."""
-        return tuple(one.counter + reports for one, reports in zip(self.threads, self._reports, strict=True))
+        return tuple(
+            thread.counter + reports for thread, reports in zip(self.threads, self._reports, strict=True)
+        )
 
     def working(self) -> list[int]:
         """Return the ranks that are not waiting for other groups.
@@ -59,7 +61,11 @@ class RankProgress:
             return [rank for rank in ranks if self.recovering.get(rank) != pb.RankRecovery.WAITING]
         if self.waiting_scripts:
             return []
-        return [rank for rank, one in enumerate(self.threads) if one.phase not in (*WAITING_PHASES, FINISHED)]
+        return [
+            rank
+            for rank, thread in enumerate(self.threads)
+            if thread.phase not in (*WAITING_PHASES, FINISHED)
+        ]
 
     def furthest_behind(self) -> list[int]:
         """Return the working ranks that have made the least progress. The others may be waiting for them."""

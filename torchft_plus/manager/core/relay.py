@@ -140,27 +140,29 @@ class Relay:
 
     def deadline_ms(self) -> int | None:
         """Return when to call ``tick`` next, or None."""
-        times = [one.due_ms for one in self._rounds.values() if one.due_ms is not None]
+        times = [state.due_ms for state in self._rounds.values() if state.due_ms is not None]
         return min(times) if times else None
 
     def story(self) -> list[str]:
         """Describe each retained round in one line. A relay makes no decisions, so it keeps no history."""
         return [
-            f"step {step} round {round_}: tallies of {sorted(one.tallies)}, {one.yes.bit_count()} yes votes"
-            for (step, round_), one in self._rounds.items()
+            f"step {step} round {round_}: tallies of {sorted(state.tallies)}, {state.yes.bit_count()} yes votes"
+            for (step, round_), state in self._rounds.items()
         ]
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
-        for one in self._rounds.values():
-            assert one.tallies.keys() <= {self.topology.rank, *self.topology.children}, (
+        for state in self._rounds.values():
+            assert state.tallies.keys() <= {self.topology.rank, *self.topology.children}, (
                 "tallies come from below"
             )
-            assert one.yes <= self.topology.everybody, "only members vote"
+            assert state.yes <= self.topology.everybody, "only members vote"
 
     def tick(self, now_ms: int) -> list[RelayEffect]:
         """Forward the partial progress of every round that is due, and mark those rounds as watched."""
-        due = [key for key, one in self._rounds.items() if one.due_ms is not None and one.due_ms <= now_ms]
+        due = [
+            key for key, state in self._rounds.items() if state.due_ms is not None and state.due_ms <= now_ms
+        ]
         return [write for key in due for write in self._flush(key)]
 
     def _updated_round(self, key: Key, now_ms: int) -> _Round:

@@ -94,16 +94,16 @@ def cover(
     """
     counted: dict[int, Sequence[int]] = {}
     taken, excluded, dropped = set[int](), set[int](), set[int]()
-    for one in work:
-        if one.abstains:
-            dropped.update(one.shards if one.dropped else ())
-        elif one.replica_rank in distrusted or not taken.isdisjoint(one.shards):
-            excluded.add(one.replica_rank)
+    for entry in work:
+        if entry.abstains:
+            dropped.update(entry.shards if entry.dropped else ())
+        elif entry.replica_rank in distrusted or not taken.isdisjoint(entry.shards):
+            excluded.add(entry.replica_rank)
         else:
-            counted[one.replica_rank] = one.shards
-            taken.update(one.shards)
+            counted[entry.replica_rank] = entry.shards
+            taken.update(entry.shards)
     if policy.wait:
-        own = {one.replica_rank: list(one.shards) for one in work}
+        own = {entry.replica_rank: list(entry.shards) for entry in work}
         awaited = sorted(set(range(policy.shards)).difference(*own.values()))
         if len(taken | dropped) < policy.shards:
             excluded.update(
@@ -111,13 +111,15 @@ def cover(
             )  # Nobody can stand in for a member that abstains, so all take their batches again.
         return Coverage(frozenset(excluded), {}, len(taken), own, awaited=awaited)
     missing = set(range(policy.shards)) - taken - dropped if policy.top_up else set[int]()
-    if by_speed and any(one.cost_us for one in work):
-        helpers = [one for one in work if one.replica_rank in counted] if missing else []
+    if by_speed and any(entry.cost_us for entry in work):
+        helpers = [entry for entry in work if entry.replica_rank in counted] if missing else []
         top_ups = balance.top_ups(policy, helpers, missing) if helpers else {}
         return Coverage(frozenset(excluded), top_ups, len(taken), *balance.deal(policy, work))
     shares = assign(policy, counted, dropped - taken) if missing else {}
     top_ups = {
-        rank: more for rank, share in shares.items() if (more := [one for one in share if one not in taken])
+        rank: more
+        for rank, share in shares.items()
+        if (more := [shard for shard in share if shard not in taken])
     }
-    next_step = assign(policy, {one.replica_rank: one.shards for one in work})
+    next_step = assign(policy, {entry.replica_rank: entry.shards for entry in work})
     return Coverage(frozenset(excluded), top_ups, len(taken), next_step)

@@ -82,7 +82,7 @@ class CostEstimate:
         work.cost_us, work.samples = usual_us, len(self._history)
         for steps, factor in _CHANGES:
             last = self._unusual[-steps:]
-            if len(last) == steps and all(_factor(one, usual_us) >= factor for one in last):
+            if len(last) == steps and all(_factor(time_us, usual_us) >= factor for time_us in last):
                 work.cost_us, work.samples = median_low(self._unusual), len(self._unusual)
         work.best_us = min(self._best_us or usual_us, usual_us)
         work.retry = self._idle_steps >= self._retry_steps
@@ -117,7 +117,9 @@ class Speedometer:
             for work in block.work:
                 self._cost.fill(work)
                 if opened := reports[0].opened:
-                    work.opened.extend(sorted(set(opened).intersection(*(one.opened for one in reports))))
+                    work.opened.extend(
+                        sorted(set(opened).intersection(*(report.opened for report in reports)))
+                    )
 
     def _measure(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], members: int) -> None:
         group, first = self._group, reports[0]

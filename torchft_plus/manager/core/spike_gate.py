@@ -51,7 +51,9 @@ class SpikeGate:
                 block.norms.add(replica_rank=rank, norm=own.norm, weight=own.weight, suspect=True)
         elif self._group.on_spike != "off":
             weight = block.weight
-            norm = math.hypot(*[one.norm * (one.weight / weight) for one in reports if weight and one.weight])
+            norm = math.hypot(
+                *[report.norm * (report.weight / weight) for report in reports if weight and report.weight]
+            )
             first_norm, first_weight = self._first = self._first or (norm, weight)
             if norm > 0:
                 added = 0.0 if weight == first_weight else norm * weight + first_norm * first_weight
@@ -70,7 +72,7 @@ class SpikeGate:
 
     def withdraws(self, verdict: Verdict, rank: int) -> bool:
         """Return whether this group must abstain in the round that ``verdict`` asks for."""
-        own = [one for one in verdict.outliers if one.replica_rank == rank]
+        own = [outlier for outlier in verdict.outliers if outlier.replica_rank == rank]
         if own:
             self._left_out = verdict._replace(outliers=own)
         return bool(own)
@@ -83,7 +85,7 @@ class SpikeGate:
             self.dropped_in_a_row = 0
         if verdict is None:
             return ""
-        own = [one for one in verdict.outliers if block.spiked or one.replica_rank == rank]
+        own = [outlier for outlier in verdict.outliers if block.spiked or outlier.replica_rank == rank]
         if not own:
             return ""
         norm = own[0].norm

@@ -66,23 +66,23 @@ def judge_norms(
     for block in blocks:
         if block.history.steps > history.steps:
             history = block.history
-        for one in block.norms[:]:
-            if one.suspect:
-                suspects.append(one)
-            elif one.norm > 0 and 0 < one.weight <= MAX_WEIGHT:
-                measured.append(one)
-                heaviest = max(heaviest, one.weight)
+        for report in block.norms[:]:
+            if report.suspect:
+                suspects.append(report)
+            elif report.norm > 0 and 0 < report.weight <= MAX_WEIGHT:
+                measured.append(report)
+                heaviest = max(heaviest, report.weight)
     if not (measured or suspects):
         return None
     usual = max(history.peak, history.earlier_peak)
     limit = factor * usual if history.steps >= WARM_UP_STEPS and usual > 0 else math.inf
     outliers: list[pb.GroupNorm] = []
     normal_peak = finite_peak = 0.0
-    for one in measured:
+    for report in measured:
         # The mean gradient of a smaller batch is noisier, and counts for less in the average.
-        norm = one.norm * math.sqrt(one.weight / heaviest)
+        norm = report.norm * math.sqrt(report.weight / heaviest)
         if norm > limit:
-            outliers.append(one)
+            outliers.append(report)
         if norm < math.inf:
             finite_peak = max(finite_peak, norm)
             normal_peak = normal_peak if norm > limit else max(normal_peak, norm)
@@ -97,7 +97,7 @@ def judge_norms(
         is_host = is_covered and not outliers and _is_refuted(suspects[0], measured)
         action, outliers = Action.RECOMPUTED if is_host else Action.SKIPPED, suspects
     elif recomputes:
-        helpers = sum(not one.abstains for block in blocks for one in block.work) - 1
+        helpers = sum(not entry.abstains for block in blocks for entry in block.work) - 1
         action = Action.SUSPECTED if len(outliers) == 1 and helpers > 0 else Action.SKIPPED
     else:
         action = Action.DROPPED if alone else Action.SKIPPED
@@ -111,8 +111,8 @@ def _is_refuted(suspect: pb.GroupNorm, measured: Sequence[pb.GroupNorm]) -> bool
     Their norms alone would not show that, because their own micro-batches dilute a bad one.
     """
     added = 0.0
-    for one in measured:
-        added += one.added
+    for report in measured:
+        added += report.added
     return 2 * added < suspect.norm * suspect.weight
 
 

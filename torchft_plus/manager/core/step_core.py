@@ -213,7 +213,7 @@ class StepCore:
             return self._out.take()
         self._voting.move_to(quorum.base)
         member.adopt(quorum, rank)
-        holders = sum(one.contributor for one in quorum.members)
+        holders = sum(peer.contributor for peer in quorum.members)
         self._attendance.enter_quorum(others_hold=holders > holds, alone=len(quorum.members) == 1)
         if self._attendance.intent is Intent.FINISHED:
             self._decline()
@@ -343,8 +343,8 @@ class StepCore:
         self._attendance.ranks.set_waiting(rank, not report.over)
         if not report.over:
             # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
-            for one in [rank] if self._attendance.activities else range(self.group.group_world_size):
-                self._set_ready(one)
+            for group_rank in [rank] if self._attendance.activities else range(self.group.group_world_size):
+                self._set_ready(group_rank)
         attempt, ended = self._voting.attempt, None if report.over else report.operations
         if self._voting.is_current(report.attempt) and attempt.scripts.get(rank) != ended:
             attempt.note_script(rank, ended, now_ms)

@@ -63,9 +63,9 @@ class Topology:
         return (1 << rank) + sum(map(self._subtree, self._children(rank)))
 
     def _hops(self, other: int) -> int:
-        one, hops = self.rank, 0
-        while one != other:
-            one, other, hops = min(one, other), (max(one, other) - 1) // self._fan_out, hops + 1
+        own, hops = self.rank, 0
+        while own != other:
+            own, other, hops = min(own, other), (max(own, other) - 1) // self._fan_out, hops + 1
         return hops
 
 

@@ -50,7 +50,10 @@ def differing_items(reports: Sequence[pb.RankPosted], blocks: Sequence[pb.Contro
     holders, items = _holders(blocks), dict[str, None]()
     for rank, report in enumerate(reports if holders else ()):
         known = {
-            digest for one in holders for state in one.state[rank : rank + 1] for digest in state.digests
+            digest
+            for holder in holders
+            for state in holder.state[rank : rank + 1]
+            for digest in state.digests
         }
         pairs = zip(report.state_names, report.state.digests, strict=False)
         items.update((name, None) for name, digest in pairs if digest not in known)

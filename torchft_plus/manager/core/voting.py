@@ -400,7 +400,9 @@ class Voting:
     def _cover(self, blocks: list[pb.ControlBlock]) -> Coverage:
         """Return the shard coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
         member, policy, step = self._member, self._group.batch, self.attempt.step
-        work = sorted((one for block in blocks for one in block.work), key=lambda one: one.replica_rank)
+        work = sorted(
+            (entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank
+        )
         canaries = canaries_of(blocks)
         audited = in_regular_audit(work, canaries)
         verdict = judge(audited, policy.audit_tolerance)
@@ -422,8 +424,8 @@ class Voting:
                 exit_status.FAILED_AUDIT,
             )
         untried = self._try_canaries(work, canaries, verdict.distrusted) if canaries else set[int]()
-        work = [one for one in work if one.replica_rank not in member.succession.successors]
-        excluded = [one.replica_rank for one in work if one.replica_rank in untried and one.shards]
+        work = [entry for entry in work if entry.replica_rank not in member.succession.successors]
+        excluded = [entry.replica_rank for entry in work if entry.replica_rank in untried and entry.shards]
         coverage = cover(policy, work, verdict.distrusted + excluded, all(block.balances for block in blocks))
         return replace(coverage, audits_canary=True) if untried else coverage
 
@@ -437,7 +439,7 @@ class Voting:
         if own is Trial.PASSED:
             self._is_canary = False
             self._out.emit(
-                "audit", step=step, groups=sum(bool(one.fingerprints) for one in work), distrusted=[]
+                "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
             )
         elif own is Trial.FAILED:
             self._member.end_fatally(

@@ -161,7 +161,7 @@ class Checkpoints:
 
     def forget_earlier_saves(self) -> None:
         """Call after a step. The saves before it are not the final ones, and their callbacks may hold much memory."""
-        self._repeatable = [one for one in self._repeatable if one.call.head == self._role.head]
+        self._repeatable = [save for save in self._repeatable if save.call.head == self._role.head]
 
     def complete(self, hold: bool) -> OSError | None:
         """Wait for background writes. With ``hold``, also until the saves since the last commit are written somewhere.
@@ -174,17 +174,17 @@ class Checkpoints:
         if not hold or not self._role.holds_state:
             return None
         error = None
-        for one in (one for one in repeatable if one.call.head == self._role.head):
-            call = one.call
+        for earlier in (earlier for earlier in repeatable if earlier.call.head == self._role.head):
+            call = earlier.call
             call.request = replace(call.request, last=True, strict=False, misuse="")
             if call.request.local and self._host.settings.group_rank:
                 continue
             verdict = self._await(call)
             if verdict is Verdict.WRITE:
                 with self._writing(call) as save:
-                    if self._host.weights_probe() != one.weights:
+                    if self._host.weights_probe() != earlier.weights:
                         raise OSError("the script has changed the weights since it asked for this save")
-                    one.write(save)
+                    earlier.write(save)
                 verdict = self._await(call)
             error = error or self._error_after(call, verdict)
         return error

@@ -81,8 +81,8 @@ def prune(
 
     def usable() -> list[tuple[int, int]]:
         listing.update(folder.listing())
-        heads = [one for one in folder.committed(listing) if folder.path(one) not in damaged]
-        return [(one.step, one.quorum_id) for one in heads]
+        heads = [commit for commit in folder.committed(listing) if folder.path(commit) not in damaged]
+        return [(commit.step, commit.quorum_id) for commit in heads]
 
     try:
         for old in outdated(listing, common_heads(on_all_ranks(exchange, usable)), head, keep):

@@ -64,7 +64,7 @@ def newest_usable(
                 raise
             failure = error
         found = exchange(None if failure is None else [isinstance(failure, _MISMATCHES), cause_of(failure)])
-        problems = sorted((one for one in found if one is not None), reverse=True)
+        problems = sorted((checkpoint for checkpoint in found if checkpoint is not None), reverse=True)
         if not problems:
             return candidate
         is_mismatch, cause = problems[0]

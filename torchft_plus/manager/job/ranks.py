@@ -81,17 +81,17 @@ class GroupRanks(StepObserver):
 
     def shard_gradients(self, attached: Sequence[AttachedReduction]) -> None:
         """Send only shards between groups, if the layout averages all trained parameters. A collective, before the first step."""
-        reducers = [one for one in attached if isinstance(one, GradientReducer)]
-        parameters = [one._shardable() for one in reducers]
-        covered = {id(one): one.device for some in parameters for one in some}
+        reducers = [attachment for attachment in attached if isinstance(attachment, GradientReducer)]
+        parameters = [part._shardable() for part in reducers]
+        covered = {id(parameter): parameter.device for some in parameters for parameter in some}
         possible = (
             len(reducers) == len(attached)
             and all(parameters)
             and len(set(covered.values())) == 1
             and len(covered) == sum(map(len, parameters))
-            and covered.keys() <= {id(one) for _, one in self._layout.averaged}
+            and covered.keys() <= {id(parameter) for _, parameter in self._layout.averaged}
         )
-        own = [one.digest() for one in reducers] if possible else None
+        own = [part.digest() for part in reducers] if possible else None
         if self.exchange("shards", own) != [own] * self.size or not possible:
             return
         self._shards = GroupShards(self.collectives(), self.size, parameters[0][0].device)
@@ -186,7 +186,9 @@ class GroupRanks(StepObserver):
                 gradient = parameter.grad = torch.zeros_like(parameter, dtype=dtype)
             tensors.append(gradient)
         buffers = {
-            tensor.data_ptr(): tensor for one in self._layout.buffers if (tensor := one.tensor()) is not None
+            tensor.data_ptr(): tensor
+            for buffer in self._layout.buffers
+            if (tensor := buffer.tensor()) is not None
         }
         if self.reducer is None or self.reducer.sends_buffers is None:
             group.average([*tensors, *buffers.values()], share)

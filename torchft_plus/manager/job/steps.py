@@ -84,7 +84,7 @@ def _seeder(group: str) -> Callable[[int], None]:
     setters: list[tuple[int, Callable[[int], object]]] = [
         (random.getrandbits(64), random.seed),
         (int(np.random.randint(2**31)), lambda seed: np.random.seed([seed >> 32, seed % 2**32])),
-        *((one.initial_seed(), one.manual_seed) for one in generators),
+        *((generator.initial_seed(), generator.manual_seed) for generator in generators),
     ]
 
     def seed(step: int) -> None:

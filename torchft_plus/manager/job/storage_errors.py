@@ -20,19 +20,19 @@ def is_failure(error: BaseException) -> bool:
 def is_storage_error(error: BaseException) -> bool:
     """Return whether ``error`` comes from the storage, as opposed to a mistake in the script or a lost rank."""
     return is_failure(error) and any(
-        isinstance(one, OSError | _checkpoint_exception())
-        or type(one).__module__.partition(".")[0] in _STORAGE_PACKAGES
-        or _WRITER_MESSAGES.search(str(one))
-        for one in _chain(error, follow_context=False)
+        isinstance(link, OSError | _checkpoint_exception())
+        or type(link).__module__.partition(".")[0] in _STORAGE_PACKAGES
+        or _WRITER_MESSAGES.search(str(link))
+        for link in _chain(error, follow_context=False)
     )
 
 
 def cause_of(error: BaseException) -> str:
     """Describe ``error`` in one line. torch's writer hides a full disk behind its own error, so an OSError comes first."""
     chain = [
-        one for one in _chain(error, follow_context=True) if not isinstance(one, _checkpoint_exception())
+        link for link in _chain(error, follow_context=True) if not isinstance(link, _checkpoint_exception())
     ]
-    cause = next((one for one in chain if isinstance(one, OSError)), chain[0] if chain else error)
+    cause = next((link for link in chain if isinstance(link, OSError)), chain[0] if chain else error)
     return f"{type(cause).__name__}: {' '.join(str(cause).split())[:300]}"
 
 

@@ -51,7 +51,11 @@ class ExactStep:
             raise UnsupportedLoopError(
                 'exact_sums needs every batch in every step: remove on_death = "skip" and max_micro_batches'
             )
-        on_gpu = any(one.is_cuda for reducer in self._reducers() for _, one in reducer.held_parameters()[:1])
+        on_gpu = any(
+            parameter.is_cuda
+            for reducer in self._reducers()
+            for _, parameter in reducer.held_parameters()[:1]
+        )
         if on_gpu and not torch.are_deterministic_algorithms_enabled():
             raise UnsupportedLoopError(
                 "exact_sums needs deterministic kernels on a GPU: call torch.use_deterministic_algorithms(True), or "
@@ -99,4 +103,4 @@ class ExactStep:
         return total_weight, scalars | {name: join_sum(some) for name, some in bins.items()}
 
     def _reducers(self) -> list[GradientReducer]:
-        return [one for one in self._attached if isinstance(one, GradientReducer)]
+        return [attachment for attachment in self._attached if isinstance(attachment, GradientReducer)]

@@ -178,8 +178,8 @@ def _networks(donors: list[str]) -> list[list[str]]:
     A donor may serve on the interface nearest to its GPU, and also on the one that leads to the Lighthouse. A fetch
     waits long for a network that does not answer, so the first network is tried last if a quick probe fails.
     """
-    near, far = ([one.split(",")[place] for one in donors] for place in (0, -1))
-    probed = next((one for one, other in zip(near, far, strict=True) if one != other), None)
+    near, far = ([donor.split(",")[place] for donor in donors] for place in (0, -1))
+    probed = next((address for address, other in zip(near, far, strict=True) if address != other), None)
     if probed is None:
         return [near]
     try:

@@ -30,7 +30,9 @@ class GlobalGenerators:
         self._updates += 1
         watched = self._updates <= _FIRST_STEPS or self._updates.bit_count() == 1
         generators = _generators() if watched else {}
-        self._before = {name: (one.initial_seed(), one.get_state()) for name, one in generators.items()}
+        self._before = {
+            name: (generator.initial_seed(), generator.get_state()) for name, generator in generators.items()
+        }
 
     def optimizer_stepped(self) -> None:
         """Note which generators were advanced since the commit. One that was seeded again needs no transfer."""
@@ -43,8 +45,8 @@ class GlobalGenerators:
         """Save the states as of the commit of ``step``, because the forward may advance them before a joiner asks."""
         if self._drawn:
             self._at_boundary = {
-                name: (step, one.initial_seed(), one.get_state())
-                for name, one in _generators().items()
+                name: (step, generator.initial_seed(), generator.get_state())
+                for name, generator in _generators().items()
                 if name in self._drawn
             }
 

@@ -34,7 +34,7 @@ class Publishing:
 
     def add(self, name: str, source: Tensors, every: int | None, dtype: torch.dtype | None) -> Publisher:
         """See ``Manager.publish``."""
-        if any(one.name == name and not one.closed for one in self._publishers.values()):
+        if any(publisher.name == name and not publisher.closed for publisher in self._publishers.values()):
             raise ValueError(f"weights named {name!r} are already published: choose another name")
         settings = self._runtime.settings
         learner = Learner(

@@ -56,13 +56,13 @@ def prepare_reductions(attached: Sequence[AttachedReduction], on_spike: str) -> 
     Raises:
         UnsupportedLoopError: ``on_spike`` is "skip", and this loop cannot leave a gradient out.
     """
-    reducers = [one for one in attached if isinstance(one, GradientReducer)]
+    reducers = [attachment for attachment in attached if isinstance(attachment, GradientReducer)]
     if on_spike == "skip" and not attached:
         raise UnsupportedLoopError(
             'on_spike = "skip" cannot see gradients that are averaged by manager.allreduce(): wrap the model in '
             'DistributedDataParallel, or set on_spike = "report"'
         )
-    if on_spike == "skip" and not all(one.check_finite for one in reducers):
+    if on_spike == "skip" and not all(part.check_finite for part in reducers):
         raise UnsupportedLoopError(
             'on_spike = "skip" cannot be used with a GradScaler (fp16), check_finite=False or Lightning\'s manual '
             'optimization, where no gradient is left out of a step: use bf16, or set on_spike = "report"'

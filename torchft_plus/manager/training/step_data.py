@@ -89,11 +89,13 @@ class StepData:
         self._own = dict(positions)
         for data in self._all:
             self._own.update(data.positions())
-        phase = min((one.steps for one in self._phases if one.steps is not None), default=0)
+        phase = min(
+            (data_phase.steps for data_phase in self._phases if data_phase.steps is not None), default=0
+        )
         outcome = loop.finish(scalars, self._own, reader_states, phase if phase < MAX_LOOP_PHASE else 0)
-        for one in self._phases:
-            if one.steps is not None and not outcome.top_up:
-                one.steps += 1
+        for data_phase in self._phases:
+            if data_phase.steps is not None and not outcome.top_up:
+                data_phase.steps += 1
         for data in () if outcome.top_up else self._all:
             data.step_ended()
         return outcome

@@ -459,7 +459,9 @@ class StepLoop:
         self._sentinel.fill(report)
         self.meter.fill(report, self._recorded.waited_s)
         frames = self.core.posted(report)
-        running = tuple([one for one in operations if not one.poll() or one.error is not None])
+        running = tuple(
+            [operation for operation in operations if not operation.poll() or operation.error is not None]
+        )
         if running:
             self._agent.report(*frames)
             _Running(running, report.attempt, self._agent.report)
@@ -534,9 +536,9 @@ class StepLoop:
             reader_states=tuple(command.reader_states[:]),
             micro_batches=command.micro_batches,
             speeds={
-                one.replica_id: Speed(one.own_us / 1e6, one.units, one.tokens)
-                for one in command.speeds[:]
-                if one.own_us and 0 < one.units < math.inf
+                speed.replica_id: Speed(speed.own_us / 1e6, speed.units, speed.tokens)
+                for speed in command.speeds[:]
+                if speed.own_us and 0 < speed.units < math.inf
             },
         )
 

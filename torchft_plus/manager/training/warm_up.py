@@ -12,7 +12,7 @@ from torch import nn
 @contextmanager
 def without_trace(models: Sequence[nn.Module]) -> Generator[None]:
     """Restore the gradients and buffers of ``models``, and torch's random generators, after the block."""
-    gradients = {one: one.grad for model in models for one in model.parameters()}
+    gradients = {tensor: tensor.grad for model in models for tensor in model.parameters()}
     buffers = [
         (module, name, buffer, buffer.detach().clone())
         for model in models

@@ -81,12 +81,19 @@ class Learner:
         self.manager, self._max_norm, self._max_value = manager, max_norm, max_value
         self._settings = manager._runtime.settings  # pyright: ignore[reportPrivateUsage]
         # A loss module keeps its networks outside its submodules.
-        self._moments = moments_in(one for one in [loss, *vars(loss).values()] if isinstance(one, nn.Module))
+        self._moments = moments_in(
+            candidate for candidate in [loss, *vars(loss).values()] if isinstance(candidate, nn.Module)
+        )
         if self._moments and self._settings.group_world_size > 1:
             raise SettingsError("SharedMoments needs groups of one rank: run more groups instead")
         held = _HeldTensors(loss, loss_keys)
         self._device = next(held.parameters()).device
-        norms = {id(one) for part in loss.modules() if isinstance(part, ValueNorm) for one in part.buffers()}
+        norms = {
+            id(statistic)
+            for part in loss.modules()
+            if isinstance(part, ValueNorm)
+            for statistic in part.buffers()
+        }
         self._unchecked = {
             name: buffer
             for name, buffer in held.named_buffers()
@@ -100,7 +107,8 @@ class Learner:
         )
         # The last optimizer steps in every update, so that its hook can update the targets.
         self._optimizers = [
-            (Optimizer(manager, one), delays[one]) for one in sorted(plain, key=lambda one: delays[one] == 1)
+            (Optimizer(manager, optimizer), delays[optimizer])
+            for optimizer in sorted(plain, key=lambda optimizer: delays[optimizer] == 1)
         ]
         _clamp_temperature(loss)
         self._optimizers[-1][0].register_step_post_hook(lambda *_: _clamp_temperature(loss))
@@ -140,7 +148,9 @@ class Learner:
         if manager.should_commit():
             for optimizer, delay in self._optimizers:
                 if step % delay == 0:
-                    self._clip([one for group in optimizer.param_groups for one in group["params"]])
+                    self._clip(
+                        [parameter for group in optimizer.param_groups for parameter in group["params"]]
+                    )
                     optimizer.step()
             for moments, tensor in zip(merged, sums, strict=True):
                 moments.sums += tensor.cpu()
@@ -252,7 +262,7 @@ class Learner:
         torch.manual_seed(seed)
 
     def _clip(self, parameters: list[torch.Tensor]) -> None:
-        parameters = [one for one in parameters if one.grad is not None]
+        parameters = [parameter for parameter in parameters if parameter.grad is not None]
         if parameters and self._max_norm is not None:
             nn.utils.clip_grad_norm_(parameters, self._max_norm)
         if parameters and self._max_value is not None:
@@ -315,7 +325,7 @@ class _HeldTensors(nn.Module):
         for name, parameter in loss.named_parameters():
             self.register_parameter(name.replace(".", ":"), parameter)
         # A network that shares layers with another holds their detached parameters as buffers.
-        trained = {one.untyped_storage().data_ptr() for one in self.parameters()}
+        trained = {weight.untyped_storage().data_ptr() for weight in self.parameters()}
         for name, buffer in loss.named_buffers():
             if buffer.untyped_storage().data_ptr() not in trained:
                 self.register_buffer(name.replace(".", ":"), buffer)
@@ -346,15 +356,24 @@ def _length_of(source: Source) -> int | None:
 def _check_optimizers(
     loss: LossModule, optimizers: list[torch.optim.Optimizer], delays: Mapping[torch.optim.Optimizer, int]
 ) -> None:
-    if any(isinstance(one, Optimizer) for one in optimizers):
+    if any(isinstance(candidate, Optimizer) for candidate in optimizers):
         raise SettingsError("Learner wraps the optimizers itself: pass the plain torch.optim ones")
-    if len(delays) != len(optimizers) or not all(type(one) is int and one > 0 for one in delays.values()):
+    if len(delays) != len(optimizers) or not all(
+        type(delay) is int and delay > 0 for delay in delays.values()
+    ):
         raise SettingsError("delays must map some of the optimizers to numbers of updates from 1")
     if 1 not in delays.values():
         raise SettingsError("at least one optimizer must step in every update")
-    owned = {id(one) for one in loss.parameters()}
-    stepped = (one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"])
-    if (foreign := next((one for one in stepped if id(one) not in owned), None)) is not None:
+    owned = {id(parameter) for parameter in loss.parameters()}
+    stepped = (
+        parameter
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+    )
+    if (
+        foreign := next((parameter for parameter in stepped if id(parameter) not in owned), None)
+    ) is not None:
         raise SettingsError(
             f"an optimizer has a parameter of shape {tuple(foreign.shape)} that the loss module does not train, since it "
             "copies the networks of an ensemble: use loss.parameters(), or loss.qvalue_network_params.parameters() and the like"

@@ -163,10 +163,10 @@ def _refuse_unsupported(trainer: Any) -> None:
         "offline pretraining": isinstance(trainer, OfflineToOnlineTrainer),
         "a trainer that overrides compute_loss": type(trainer).compute_loss is not stock.Trainer.compute_loss,
         "EarlyStopping, which would stop one group": any(
-            isinstance(one, stock.EarlyStopping) for one in hooks
+            isinstance(registered, stock.EarlyStopping) for registered in hooks
         ),
         "RewardNormalizer, whose statistics would differ between the groups": any(
-            isinstance(one, stock.RewardNormalizer) for one in hooks
+            isinstance(registered, stock.RewardNormalizer) for registered in hooks
         ),
         "a second call of replicate": isinstance(collector, _Replicated),
         f"a {type(stepper).__name__}": type(stepper) not in (*known, _Replicated),
@@ -176,7 +176,7 @@ def _refuse_unsupported(trainer: Any) -> None:
         "the trainer's own checkpoints (use manager.save_checkpoint)": trainer._has_checkpoint_destination(),
         "process_loss hooks": trainer._process_loss_ops,
         "optimizer hooks other than one OptimizerHook": stepper is None
-        and [type(one.__wrapped__) for one, _ in trainer._optimizer_ops] != [stock.OptimizerHook],
+        and [type(operation.__wrapped__) for operation, _ in trainer._optimizer_ops] != [stock.OptimizerHook],
     }
     if used := [name for name, value in unsupported.items() if value]:
         raise SettingsError(

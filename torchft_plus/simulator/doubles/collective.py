@@ -131,13 +131,13 @@ class Collective:
         if len({other.spec.quorum_id for other in self.seats.values()}) > 1:
             self._world.fail("M24", "the members of one communicator use it under different quorums")
         inputs = [other.operations[index] for other in self.seats.values()]
-        if any(one.label != operation.label for one in inputs):
+        if any(posted.label != operation.label for posted in inputs):
             self._world.fail(
-                "P1", f"a communicator mixes different reductions: {[one.label for one in inputs]}"
+                "P1", f"a communicator mixes different reductions: {[posted.label for posted in inputs]}"
             )
         if operation.tensor is not None:
-            operation.tensor.fill_(sum(one.number for one in inputs))
-        operation.result = tuple(sorted(one.gradient for one in inputs if one.gradient is not None))
+            operation.tensor.fill_(sum(posted.number for posted in inputs))
+        operation.result = tuple(sorted(posted.gradient for posted in inputs if posted.gradient is not None))
         operation.finish()
 
     def _slowness_ms(self, seat: Seat, index: int) -> int:

@@ -114,8 +114,12 @@ class Directory:
             state = self._acquire(reader, donor, head, cancel)
             if state is None:
                 continue
-            held = {one: version for one in donors if (version := self._version(reader, one, head))}
-            digests = {one: state_digest(version) for one, version in held.items()}
+            held = {
+                candidate: version
+                for candidate in donors
+                if (version := self._version(reader, candidate, head))
+            }
+            digests = {holder: state_digest(version) for holder, version in held.items()}
             if digests[donor] != donor_choice.largest_set(digests, donors):
                 continue
             life, updates = self._servers[donor][0], replica.updates

@@ -23,7 +23,7 @@ class HangOracle:
 
     def read(self, writer: str, process: Process, kind: str, fields: Mapping[str, Any]) -> None:
         """Check an event about ``process`` in the log of ``writer``: "lighthouse" or "group"."""
-        group = next((one for one in self._quorums.groups if one.process == process), None)
+        group = next((candidate for candidate in self._quorums.groups if candidate.process == process), None)
         if group is None:
             return
         if writer == "group" and kind in ("overdue", "resumed"):

@@ -119,7 +119,7 @@ class StepOracle:
         if (
             core is not None
             and core.ended is None
-            and sum(one.core.ended for one in rank.group.ranks.values()) <= 1
+            and sum(peer.core.ended for peer in rank.group.ranks.values()) <= 1
             and waited_ms < self.world.settings.timeouts.shutdown_ms
         ):
             self.world.fail(
@@ -180,7 +180,10 @@ class StepOracle:
             and not (outcome.replaced and outcome.head in self.replaced)
         ):
             self.world.fail("P10", f"a step is skipped for no reason: {what}")
-        if outcome.applied and not 0 < sum(len(one.batches) for one in result) == outcome.total_weight:
+        if (
+            outcome.applied
+            and not 0 < sum(len(contribution.batches) for contribution in result) == outcome.total_weight
+        ):
             self.world.fail("P1", what)
         if len({(gradient.computed_at, gradient.fragment) for gradient in result}) > 1:
             self.world.fail("P1", f"gradients of different states or parts are averaged: {what}")
@@ -188,7 +191,10 @@ class StepOracle:
             self.world.fail("P1", f"the script saw a result other than the committed one: {what}")
 
     def _compare(self, rank: RankView, outcome: StepOutcome, result: tuple[Gradient, ...]) -> None:
-        key, contributions = key_of(outcome.head), tuple(batch for one in result for batch in one.batches)
+        key, contributions = (
+            key_of(outcome.head),
+            tuple(batch for contribution in result for batch in contribution.batches),
+        )
         if key not in self._commits:
             self._check_accounts(outcome, contributions)
             self._count_calm(len(result) + self._spares(outcome))

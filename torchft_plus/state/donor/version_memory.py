@@ -91,7 +91,7 @@ class VersionMemory:
         for segment in segments:
             entry = entries[segment.first][1]
             self._guards.append((entry.local, _counter(entry.local)))
-            data = gather([one.local for _, one in entries[segment.first : segment.last]])
+            data = gather([segment_entry.local for _, segment_entry in entries[segment.first : segment.last]])
             copied = segment.is_batch or not is_plain_memory(entry.local)
             if entry.changes_in_forward and not copied:
                 data, copied = data.clone(), True
@@ -276,7 +276,9 @@ class VersionMemory:
     def _has_headroom(self) -> bool:
         """Return whether the GPU has room for what readers need. Call after a backward, when the step's peak is known."""
         with self._changed:
-            there = {index: one for index, one in self._live_tensors().items() if not lies_on_host(one)}
+            there = {
+                index: tensor for index, tensor in self._live_tensors().items() if not lies_on_host(tensor)
+            }
             segments = self._segments
             needed = [index for index in there if self._needs(segments[index].offset, segments[index].end)]
         # An optimizer's new state is as large as if the whole version were needed.
@@ -292,7 +294,11 @@ class VersionMemory:
             batch
             for on_host in ((True,) if self._stays_on_device else (True, False))
             for batch in batches(
-                ((index, len(one)) for index, one in tensors.items() if lies_on_host(one) == on_host),
+                (
+                    (index, len(tensor))
+                    for index, tensor in tensors.items()
+                    if lies_on_host(tensor) == on_host
+                ),
                 None if on_host or self.recurs else _ACCELERATOR_BATCH_BYTES,
             )
         ]

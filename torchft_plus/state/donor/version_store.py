@@ -111,7 +111,7 @@ class VersionStore:
     def is_asked_for(self, head: Head) -> bool:
         """Return whether readers are expected or waiting for ``head`` and it is not captured yet. Thread-safe."""
         with self.changed:
-            pending = [readers is not None for one, readers in self._pending_pins.copy() if one == head]
+            pending = [readers is not None for pinned, readers in self._pending_pins.copy() if pinned == head]
             is_pinned = pending[-1] if pending else head in self._pins
             return is_pinned and head not in self._versions
 
@@ -398,7 +398,9 @@ class VersionStore:
             self._forget(head, f"its state could not be read: {type(error).__name__}: {error}")
             return
         optimizers = self._registry.optimizers()
-        version.memory.may_grow = not (optimizers and all(getattr(one, "state", None) for one in optimizers))
+        version.memory.may_grow = not (
+            optimizers and all(getattr(optimizer, "state", None) for optimizer in optimizers)
+        )
         self._layout = DataLayout.of(version.specs)
         version.pin = self._pins.get(head)
         self._versions[head] = version

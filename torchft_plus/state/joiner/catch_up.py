@@ -161,8 +161,8 @@ class _Step:
 def _record_bytes(optimizer: Optimizer) -> int:
     """Return the memory needed to copy an optimizer's gradients."""
     gradients = [parameter.grad for parameter in _parameters(optimizer) if parameter.grad is not None]
-    locals_ = [one.to_local() if isinstance(one, DTensor) else one for one in gradients]
-    return sum(one.numel() * one.element_size() for one in locals_)
+    locals_ = [gradient.to_local() if isinstance(gradient, DTensor) else gradient for gradient in gradients]
+    return sum(tensor.numel() * tensor.element_size() for tensor in locals_)
 
 
 def _save_part(optimizer: Optimizer, copier: _Copier) -> _Part:

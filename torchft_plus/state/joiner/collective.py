@@ -52,7 +52,10 @@ def may_be_collective(optimizers: Sequence[Optimizer], container: object = None)
     base = sys.modules[Optimizer.__module__]
     if base._global_optimizer_pre_hooks or base._global_optimizer_post_hooks:
         return True
-    hooked = any(one._optimizer_step_pre_hooks or one._optimizer_step_post_hooks for one in optimizers)
+    hooked = any(
+        optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+        for optimizer in optimizers
+    )
     return (hooked and container is None) or not all(map(_is_local, optimizers))
 
 
@@ -66,7 +69,9 @@ def _is_local(optimizer: Any) -> bool:
     )
     if not stock_step or not kind.__module__.startswith("torch.optim"):
         return False
-    stepped = [one for group in optimizer.param_groups for one in group["params"] if one.grad is not None]
+    stepped = [
+        tensor for group in optimizer.param_groups for tensor in group["params"] if tensor.grad is not None
+    ]
     return all(_steps_locally(parameter, kind in _ELEMENTWISE) for parameter in stepped)
 
 

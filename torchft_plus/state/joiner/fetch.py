@@ -403,8 +403,10 @@ class _Fetch:
         if self._load is None or not self._load.stripes.idle:
             return
         for worker in self._workers:
-            if is_too_slow(*worker.pace(), max(one.best_bytes_per_s for one in self._workers)):
-                others = {one.address for one in self._workers if one is not worker and not one.is_left_out}
+            if is_too_slow(*worker.pace(), max(other.best_bytes_per_s for other in self._workers)):
+                others = {
+                    other.address for other in self._workers if other is not worker and not other.is_left_out
+                }
                 if is_replaceable(self._load.shares, worker.address, others):
                     worker.replace()
 

@@ -154,7 +154,7 @@ class FetchWorker:
         if not asked:
             return 0, 0.0, 0.0
         received_bytes, seconds = self._received_bytes, time.monotonic() - self._started
-        owed_bytes = sum(end - start for start, end in (self._stripes.span(*one) for one in asked))
+        owed_bytes = sum(end - start for start, end in (self._stripes.span(*request) for request in asked))
         return max(1, owed_bytes - received_bytes), received_bytes / max(seconds, 1e-9), seconds
 
     @property

@@ -20,11 +20,13 @@ def check_loaded(registry: StateRegistry, manifest: Manifest) -> None:
     The fetch has checked the bytes that arrived, but a callable may drop or convert some of them.
     """
     sources = {
-        name: one for name, one in registry.sources.items() if isinstance(one, StateDictSource) and one.shared
+        name: source
+        for name, source in registry.sources.items()
+        if isinstance(source, StateDictSource) and source.shared
     }
     if not sources or not manifest.checksums:
         return
-    entries = {name: entry for one in sources.values() for name, entry in one.capture().entries.items()}
+    entries = {name: entry for source in sources.values() for name, entry in source.capture().entries.items()}
     segments = segments_of(manifest.tensors)
     loaded: dict[int, list[torch.Tensor]] = {}
     for index in shared_indices(segments):

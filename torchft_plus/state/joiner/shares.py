@@ -30,4 +30,6 @@ def is_replaceable(shares: dict[str, Share], donor: str, others: set[str]) -> bo
     if others - shares.keys():
         return True
     wanted = [shares[donor]] if donor in shares else shares.values()
-    return {part for share in wanted for part in share} <= {part for one in others for part in shares[one]}
+    return {part for share in wanted for part in share} <= {
+        part for other in others for part in shares[other]
+    }

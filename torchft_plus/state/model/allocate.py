@@ -40,7 +40,11 @@ def allocate(spec: TensorSpec, known: Iterable[torch.Tensor]) -> torch.Tensor:
         return torch.empty(spec.shape, dtype=dtype, device="cpu")
     known, again = itertools.tee(known)
     like = next(
-        (one for one in itertools.islice(known, 1 if on_host else None) if one.device.type == spec.device),
+        (
+            tensor
+            for tensor in itertools.islice(known, 1 if on_host else None)
+            if tensor.device.type == spec.device
+        ),
         None,
     )
     if like is not None and _laid_out_alike(spec, like):

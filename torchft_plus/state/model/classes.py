@@ -44,7 +44,9 @@ def find_class(name: str, path: str) -> type:
         StateError: there is none.
     """
     # Searching the class tree also finds classes that are defined in a function.
-    kind = _found.get(name) or next((one for one in _all_classes() if _name(one) == name), None)
+    kind = _found.get(name) or next(
+        (candidate for candidate in _all_classes() if _name(candidate) == name), None
+    )
     if kind is None:
         raise StateError(
             f"{path} is a {name[:200]} at the donor, and this process has no such class yet: import or define it "

@@ -67,8 +67,8 @@ def plain(local: torch.Tensor) -> torch.Tensor:
 def host_digest(data: Sequence[torch.Tensor]) -> int:
     """Return the digest of the concatenation of host byte tensors. Releases the GIL while hashing."""
     state = xxhash.xxh3_64()
-    for one in data:
-        state.update(one.numpy().data)
+    for tensor in data:
+        state.update(tensor.numpy().data)
     return state.intdigest()
 
 
@@ -113,9 +113,9 @@ def range_digest(data: Sequence[torch.Tensor], device: str) -> int:
         device: Device type of the original tensor, which selects the algorithm. ``data`` may be a copy on the host.
     """
     if device == "cpu":
-        return host_digest([one.cpu() for one in data])
+        return host_digest([tensor.cpu() for tensor in data])
     if device == "cuda" and torch.cuda.is_initialized():  # This algorithm is many times slower on a CPU.
-        data = [one if one.is_cuda else one.cuda(non_blocking=True) for one in data]
+        data = [tensor if tensor.is_cuda else tensor.cuda(non_blocking=True) for tensor in data]
     return unsigned(int(device_digest(data[0] if len(data) == 1 else torch.cat(list(data))).item()))
 
 

@@ -38,7 +38,7 @@ class ExtraStateSource(StateDictSource):
         )
         self.callables = ()
         self.scope.packages = frozenset[str]().union(
-            *(packages_of(type(one.module)) for one in holders.values())
+            *(packages_of(type(holder.module)) for holder in holders.values())
         )
         self._holders, self._wanted = holders, wanted
         self._active: set[str] = set()

@@ -233,7 +233,9 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
     if not all(isinstance(where, str) and len(where) <= 80 for where in moves.values()):
         raise StateError("the manifest has moves that are not described by short strings")
     match document.get("checksums", []):
-        case list(checksums) if len(checksums) <= len(entries) and all(type(one) is str for one in checksums):
+        case list(checksums) if len(checksums) <= len(entries) and all(
+            type(checksum) is str for checksum in checksums
+        ):
             pass
         case _:
             raise StateError("the manifest has checksums that are not strings, or more of them than tensors")
@@ -310,7 +312,7 @@ def _parse_tensor(entry: Any) -> TensorSpec:
     global_shape, placements = entry.get("global_shape"), entry.get("placements")
     if global_shape is None or placements is None:
         return spec
-    if not isinstance(placements, list) or not all(isinstance(one, str) for one in placements):
+    if not isinstance(placements, list) or not all(isinstance(placement, str) for placement in placements):
         raise StateError(f"tensor {name!r} of the manifest has placements that are not strings")
     return replace(spec, global_shape=_parse_shape(global_shape, name), placements=tuple(placements))
 

@@ -133,10 +133,10 @@ class _Derived(TorchFunctionMode):
         self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None
     ) -> Any:
         result = func(*args, **(kwargs or {}))
-        inputs = [one for one in tree_leaves((args, kwargs)) if isinstance(one, torch.Tensor)]
+        inputs = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
         # new_tensor and full_like take only the dtype and the device from their input.
         name = getattr(func, "__name__", "")
         if inputs and all(map(self.has, inputs)) and not (name.startswith("new") or name.endswith("_like")):
             outputs = cast("list[object]", tree_leaves(result))
-            self._known.update((id(one), one) for one in outputs if isinstance(one, torch.Tensor))
+            self._known.update((id(output), output) for output in outputs if isinstance(output, torch.Tensor))
         return result

@@ -225,7 +225,7 @@ class Movement:
         Returns:
             The entries that this call added to ``outside``.
         """
-        found = {one.name: EXTRA_STATE_CHANGES for one in self.copied if one.has_changed()}
+        found = {source.name: EXTRA_STATE_CHANGES for source in self.copied if source.has_changed()}
         if self._start is not None:
             now = self._settled = self._mark()
             if self._after is not None:
@@ -256,13 +256,13 @@ class Movement:
             self._constant = [index for index, (_, kind) in enumerate(names) if kind is Kind.CONSTANT]
             settled = None
         self._start = settled or self._mark()
-        for one in self.copied:
-            one.step_begins()
+        for source in self.copied:
+            source.step_begins()
 
     def before_step(self) -> dict[str, str]:
         """Check for changes before a wrapped optimizer steps or is recorded. Returns new findings, like ``boundary``."""
-        for one in self.copied:
-            one.step_ends()
+        for source in self.copied:
+            source.step_ends()
         found: dict[str, str] = {}
         if self._start is None:
             return found
@@ -302,8 +302,10 @@ class Movement:
                 self._suspects = True
             self.within_step.add(name)
 
-    def _find(self, one: _Mark, two: _Mark, kinds: Iterable[Kind], where: str, found: dict[str, str]) -> None:
-        for index in one.differs(two):
+    def _find(
+        self, first: _Mark, second: _Mark, kinds: Iterable[Kind], where: str, found: dict[str, str]
+    ) -> None:
+        for index in first.differs(second):
             name, kind = self._names[index]
             if kind in kinds:
                 found.setdefault(name, where)

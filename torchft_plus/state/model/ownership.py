@@ -16,7 +16,7 @@ def refers_to(call: Callable[..., object], owner: object) -> bool:
     cells = [cell.cell_contents for cell in getattr(call, "__closure__", None) or () if _is_filled(cell)]
     named = getattr(call, "__globals__", {})
     names = code.co_names if code is not None else ()
-    return any(_has(one, owner) for one in (*cells, *(named[name] for name in names if name in named)))
+    return any(_has(value, owner) for value in (*cells, *(named[name] for name in names if name in named)))
 
 
 def _is_filled(cell: CellType) -> bool:

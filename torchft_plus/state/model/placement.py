@@ -40,12 +40,12 @@ def as_dtensor(
         StateError: none has a mesh that fits, or a placement cannot be made.
     """
     like: DTensor | None = None
-    for one in known:
-        if isinstance(one, DTensor) and one.device_mesh.ndim == len(placements):
-            if placement_names(one) == placements and tuple(one.shape) == shape:
-                like = one
+    for tensor in known:
+        if isinstance(tensor, DTensor) and tensor.device_mesh.ndim == len(placements):
+            if placement_names(tensor) == placements and tuple(tensor.shape) == shape:
+                like = tensor
                 break
-            like = one if like is None else like
+            like = tensor if like is None else like
     if like is None:
         raise StateError(f"tensor {name!r} is a DTensor at the donor, and no parameter here has such a mesh")
     own = dict(zip(placement_names(like) or (), like.placements, strict=True))

@@ -147,10 +147,10 @@ class StateRegistry:
         holders = dict(find_extra_state(module))
         local: set[str] = set()
         if local_buffers:
-            local = {prefix + key for prefix, one in holders.items() for key in one.get()} & set(
+            local = {prefix + key for prefix, holder in holders.items() for key in holder.get()} & set(
                 local_buffers
             )
-        buffers = [one for one in local_buffers if one not in local]
+        buffers = [buffer for buffer in local_buffers if buffer not in local]
         sources: list[Source] = [
             ModuleSource(name, module, buffers, advanced_by_optimizer=advanced_by_optimizer)
         ]
@@ -404,7 +404,9 @@ class StateRegistry:
     def _own(self) -> Snapshot:
         """Return the state that a fetch may write to, without extra state, which is safe to read only between steps."""
         sources = self._sources.items()
-        return self._snapshot({name: one for name, one in sources if not isinstance(one, ExtraStateSource)})
+        return self._snapshot(
+            {name: source for name, source in sources if not isinstance(source, ExtraStateSource)}
+        )
 
     @staticmethod
     def _snapshot(sources: Mapping[str, Source]) -> Snapshot:
@@ -472,10 +474,10 @@ class StateRegistry:
             and (entry.local.data_ptr(), entry.local.shape) not in kept
         ]
         return any(
-            not torch.equal(now, before) and torch.equal(one.to(now.device), now)
+            not torch.equal(now, before) and torch.equal(tensor.to(now.device), now)
             for now, before in kept.values()
-            for one in saved
-            if (one.shape, one.dtype) == (now.shape, now.dtype)
+            for tensor in saved
+            if (tensor.shape, tensor.dtype) == (now.shape, now.dtype)
         )
 
     def digest(self) -> str:

@@ -93,7 +93,8 @@ def segments_of(specs: Sequence[TensorSpec]) -> tuple[Segment, ...]:
     starts: list[int] = []
     first = 0
     for kind, run in groupby(
-        _kind(one.name, one.size_bytes, one.dtype, one.device, one.shared, one.requires_grad) for one in specs
+        _kind(spec.name, spec.size_bytes, spec.dtype, spec.device, spec.shared, spec.requires_grad)
+        for spec in specs
     ):
         last = first + len(list(run))
         limit = -1 if kind is None or last - first < LEAST_TENSORS else BATCH_BYTES
@@ -115,8 +116,8 @@ def gather(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """
     if len(tensors) == 1:
         return plain(tensors[0])
-    if len({(one.dtype, one.get_device()) for one in tensors}) != 1:
-        return torch.cat([plain(one).to(tensors[0].device) for one in tensors])
+    if len({(tensor.dtype, tensor.get_device()) for tensor in tensors}) != 1:
+        return torch.cat([plain(tensor).to(tensors[0].device) for tensor in tensors])
     with torch.autocast("cpu", enabled=False):  # Its cat refuses the other 16-bit type.
         flat = (
             torch.cat(list(tensors)) if _are_flat(tensors) else _torch._utils._flatten_dense_tensors(tensors)
@@ -130,11 +131,11 @@ def scatter(data: torch.Tensor, targets: Sequence[torch.Tensor]) -> None:
     if len(targets) == 1:
         targets[0].copy_(values.view(targets[0].shape))
     elif _are_flat(targets):
-        _torch._foreach_copy_(targets, values.split_with_sizes([one.numel() for one in targets]))
+        _torch._foreach_copy_(targets, values.split_with_sizes([target.numel() for target in targets]))
     else:
         _torch._foreach_copy_(targets, _torch._utils._unflatten_dense_tensors(values, targets))
 
 
 def _are_flat(tensors: Sequence[torch.Tensor]) -> bool:
     """Return whether all tensors are 1-D. Reshaping a small tensor takes longer than copying it."""
-    return {one.ndim for one in tensors} == {1}
+    return {tensor.ndim for tensor in tensors} == {1}

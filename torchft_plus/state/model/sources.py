@@ -309,7 +309,7 @@ class OptimizerSource(Source):
         super().__init__(name)
         self.optimizer = optimizer
         self.scope.packages = frozenset[str]().union(
-            *(packages_of(type(one)) for one in self._all().values())
+            *(packages_of(type(part)) for part in self._all().values())
         )
 
     def _all(self) -> dict[str, Optimizer]:
@@ -324,7 +324,7 @@ class OptimizerSource(Source):
                     else [("", value)]
                 )
                 for index, inner in items:
-                    if isinstance(inner, Optimizer) and not any(inner is one for one in found.values()):
+                    if isinstance(inner, Optimizer) and not any(inner is known for known in found.values()):
                         found[name := f"{prefix}{key}{index}."] = inner
                         pending.append((name, inner))
         return found
@@ -345,7 +345,7 @@ class OptimizerSource(Source):
 
     def gradient_bytes(self) -> int:
         """Return the size in bytes of one gradient per trainable parameter, counting local shards for DTensors."""
-        locals_ = [local_of(one) for one in self.stepped() if one.requires_grad]
+        locals_ = [local_of(parameter) for parameter in self.stepped() if parameter.requires_grad]
         return sum(local.numel() * local.element_size() for local in locals_)
 
     def signature(self) -> dict[str, str]:
@@ -388,7 +388,11 @@ class OptimizerSource(Source):
         for prefix, optimizer in self._distinct().items():
             states = cast("dict[Any, Any]", optimizer.state)
             parameters = _stepped(optimizer)
-            found = [(index, states[one]) for index, one in enumerate(parameters) if one in states]
+            found = [
+                (index, states[parameter])
+                for index, parameter in enumerate(parameters)
+                if parameter in states
+            ]
             tree |= {f"{prefix}{index}": state for index, state in found if type(state) is not dict or state}
             if len(found) != len(states):
                 ids = set(map(id, parameters))
@@ -401,7 +405,9 @@ class OptimizerSource(Source):
     def _distinct(self) -> dict[str, Optimizer]:
         """Return the optimizers with distinct ``state``. A wrapper may expose its inner optimizer's state as its own."""
         by_state = {
-            id(one.state): (key, one) for key, one in reversed(self._all().items()) if hasattr(one, "state")
+            id(optimizer.state): (key, optimizer)
+            for key, optimizer in reversed(self._all().items())
+            if hasattr(optimizer, "state")
         }
         return dict(reversed(by_state.values()))
 
@@ -424,10 +430,12 @@ class OptimizerSource(Source):
 
     def _known_objects(self, custom: bool) -> dict[str, Any]:
         """Return the objects that also exist on a joiner, so that the state may refer to them."""
-        known: dict[str, Any] = {f"optimizer {prefix}": one for prefix, one in self._all().items()}
+        known: dict[str, Any] = {
+            f"optimizer {prefix}": optimizer for prefix, optimizer in self._all().items()
+        }
         known |= {f"group {index}": group for index, group in enumerate(self.optimizer.param_groups)}
         if custom:
-            known |= {f"parameter {index}": one for index, one in enumerate(self.stepped())}
+            known |= {f"parameter {index}": parameter for index, parameter in enumerate(self.stepped())}
         return known
 
     def find(self, name: str) -> torch.Tensor | None:

@@ -94,9 +94,9 @@ _CONSTANTS: dict[str, object] = {
     repr(value): value
     for value in (
         *(
-            one
-            for one in vars(torch).values()
-            if type(one) in (torch.dtype, torch.layout, torch.memory_format)
+            constant
+            for constant in vars(torch).values()
+            if type(constant) in (torch.dtype, torch.layout, torch.memory_format)
         ),
         *(bool, int, float, str, list, tuple, dict, set, deque, Counter, OrderedDict),
     )
@@ -150,7 +150,7 @@ def encode(
 class _Encoder:
     def __init__(self, encode_tensor: EncodeTensor, scope: Scope, objects: dict[str, Any] | None) -> None:
         self._encode_tensor, self._scope, self._objects = encode_tensor, scope, objects
-        self._paths = {id(one): path for path, one in (objects or {}).items()}
+        self._paths = {id(known): path for path, known in (objects or {}).items()}
 
     def encode(self, value: Any, path: str, depth: int) -> Json:
         kind: type = type(value)  # pyright: ignore[reportUnknownVariableType]
@@ -557,7 +557,9 @@ class _Decoder:
                 raise ValueError("its kind is unknown or not allowed")
 
     def _mapping(self, node: dict[str, Any], path: str, depth: int) -> Any:
-        kind: Any = {classes.class_name(one): one for one in _MAPPINGS}.get(node["class"])
+        kind: Any = {classes.class_name(mapping_type): mapping_type for mapping_type in _MAPPINGS}.get(
+            node["class"]
+        )
         if kind is None:
             kind = classes.find_class(node["class"], path)
             if not classes.is_trusted(kind, self._scope.packages):

@@ -66,7 +66,10 @@ class RegisteredTensors:
     def names(self) -> Sequence[tuple[str, Kind]]:
         """See ``Watchlist``."""
         optimizers = [source for source in self._sources.values() if isinstance(source, OptimizerSource)]
-        counts = [tuple(len(group["params"]) for group in one.optimizer.param_groups) for one in optimizers]
+        counts = [
+            tuple(len(group["params"]) for group in optimizer_source.optimizer.param_groups)
+            for optimizer_source in optimizers
+        ]
         named_for = (*self._sources, *counts)
         if named_for != self._named_for:
             self._list_all()
@@ -106,7 +109,8 @@ class RegisteredTensors:
                 self._others.append(source)
             if isinstance(source, OptimizerSource) and self.has_callables:
                 fixed |= {
-                    f"{source.name}/parameter {i}": _local(one) for i, one in enumerate(source.stepped())
+                    f"{source.name}/parameter {i}": _local(parameter)
+                    for i, parameter in enumerate(source.stepped())
                 }
             if isinstance(source, ModuleSource | TensorsSource) and source.advanced_by_optimizer:
                 declared.add(source.name)

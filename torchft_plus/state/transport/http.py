@@ -390,8 +390,8 @@ class Stream:
 
     def _receive_into(self, batch: list[memoryview]) -> int:
         # An SSLSocket accepts only one buffer at a time, and recvmsg is slower for a single buffer.
-        one = self._tls or len(batch) == 1
-        count = self.socket.recv_into(batch[0]) if one else self.socket.recvmsg_into(batch)[0]
+        single_buffer = self._tls or len(batch) == 1
+        count = self.socket.recv_into(batch[0]) if single_buffer else self.socket.recvmsg_into(batch)[0]
         self.expect(-count)
         return count
 

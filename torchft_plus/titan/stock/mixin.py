@@ -228,8 +228,8 @@ class _Port(StockPort):
         def moved(value: Any) -> Any:
             return value.to(self.device) if isinstance(value, torch.Tensor) else value
 
-        inputs = [{key: moved(value) for key, value in one.items()} for one, _ in batches]
-        labels, pipeline = [moved(one) for _, one in batches], self.layout.pp > 1
+        inputs = [{key: moved(value) for key, value in batch_inputs.items()} for batch_inputs, _ in batches]
+        labels, pipeline = [moved(batch_labels) for _, batch_labels in batches], self.layout.pp > 1
         return self._trainer.compute_micro_batch(
             input_dict=inputs if pipeline else inputs[0],
             labels=labels if pipeline else labels[0],

@@ -130,7 +130,7 @@ class StockPort(TrainerPort):
         return step_optimizers
 
     def register_state(self, manager: Manager) -> None:
-        for owner in {id(one): one for one in (self._trainer, self._engine)}.values():
+        for owner in {id(part): part for part in (self._trainer, self._engine)}.values():
             if hasattr(owner, "register_shared_state"):  # A user's subclass may have its own state.
                 owner.register_shared_state(manager.state)
 

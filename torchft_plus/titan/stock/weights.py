@@ -26,7 +26,7 @@ def are_stock(parts: Iterable[object]) -> bool:
     equal across groups only if all groups drew the same numbers before.
     """
     classes = {base for kind in set(map(type, parts)) for base in kind.__mro__}
-    return all(one.__module__.partition(".")[0] in _STOCK for one in classes)
+    return all(cls.__module__.partition(".")[0] in _STOCK for cls in classes)
 
 
 @contextmanager

@@ -67,11 +67,11 @@ class Disk:
                 ) from error
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
         # damaged checkpoint.
-        steps = ([one for one in steps if one] or steps) if step == -1 else [step]
+        steps = ([saved_step for saved_step in steps if saved_step] or steps) if step == -1 else [step]
         try:
             newest_usable(
                 steps,
-                lambda one: self._load(port, one),
+                lambda saved_step: self._load(port, saved_step),
                 self.warnings.append,
                 describe=port.path_of,
             )

@@ -24,9 +24,12 @@ def container_may_be_collective(container: Optimizers) -> bool:
     """
     hooks: list[Any] = []
     optimizers: list[Any] = [container, *container]
-    for one in optimizers:
-        hooks += [*one._optimizer_step_pre_hooks.values(), *one._optimizer_step_post_hooks.values()]
+    for optimizer in optimizers:
+        hooks += [
+            *optimizer._optimizer_step_pre_hooks.values(),
+            *optimizer._optimizer_step_post_hooks.values(),
+        ]
     known = all(
-        (getattr(one, "__module__", None) or "").startswith(_LOCAL) for one in (type(container), *hooks)
+        (getattr(owner, "__module__", None) or "").startswith(_LOCAL) for owner in (type(container), *hooks)
     )
     return dist.get_world_size() > 1 and not known

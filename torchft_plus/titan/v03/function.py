@@ -61,7 +61,7 @@ def with_trainer(made: Any, ours: type) -> Any:
     """Return a copy of the config ``made`` that builds a subclass of both ``ours`` and its original trainer class."""
     trainer = type(made._owner.__name__, (ours, made._owner), {})
     kind = type("Config", (type(made),), {"_owner": trainer})
-    return kind(**{one.name: getattr(made, one.name) for one in dataclasses.fields(made) if one.init})
+    return kind(**{field.name: getattr(made, field.name) for field in dataclasses.fields(made) if field.init})
 
 
 def _load(function: str) -> Any:
@@ -102,6 +102,6 @@ def _tables(made: Any) -> Tables:
     }
     for name in _SAME_NAMES:
         part = getattr(made, name)
-        tables[name] = {one.name: getattr(part, one.name) for one in dataclasses.fields(part)}
+        tables[name] = {field.name: getattr(part, field.name) for field in dataclasses.fields(part)}
     tables["training"] |= {key: getattr(made.dataloader, key, None) for key in ("dataset", "dataset_path")}
     return tables

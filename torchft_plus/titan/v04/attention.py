@@ -43,8 +43,11 @@ def _forward(
     lengths = [end - start for start, end in pairwise(bounds)]
     heads = q_THK.shape[1]
     q, k, v = (
-        one.float().repeat_interleave(heads // one.shape[1], dim=1).transpose(0, 1).split(lengths, dim=1)
-        for one in (q_THK, k_THK, v_THV)
+        tensor.float()
+        .repeat_interleave(heads // tensor.shape[1], dim=1)
+        .transpose(0, 1)
+        .split(lengths, dim=1)
+        for tensor in (q_THK, k_THK, v_THV)
     )
     factor: float = q_THK.shape[-1] ** -0.5 if scale is None else scale
     outputs: list[torch.Tensor] = []

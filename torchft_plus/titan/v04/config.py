@@ -135,8 +135,8 @@ def _convert(tables: Tables) -> Trainer.Config:
     if debug.take("moe_force_load_balance"):
         for _, router, parent, key in list(model.traverse(TokenChoiceTopKRouter.Config)):
             shared = {
-                one.name: getattr(router, one.name)
-                for one in dataclasses.fields(TokenChoiceTopKRouter.Config)
+                field.name: getattr(router, field.name)
+                for field in dataclasses.fields(TokenChoiceTopKRouter.Config)
             }
             setattr(parent, key, RoundRobinTokenChoiceTopKRouter.Config(**shared))
     assets = _table(tables, "model").rename(hf_assets_path="tokenizer_path")

@@ -79,13 +79,11 @@ def _find(function: str) -> tuple[Callable[..., Any], list[str]]:
         try:
             is_short = "." not in module and importlib.util.find_spec(module) is None
             stock = [f"{package}.{module}" for package in _STOCK_RECIPES if is_short]
-            modules = [one for one in stock if importlib.util.find_spec(one)] or [module]
-            for one in modules:
-                if callable(recipe := getattr(importlib.import_module(one), name, None)):
-                    warning = (
-                        f"{function} is {one}:{name} in torchtitan 0.4, and its values may differ from 0.3's"
-                    )
-                    return recipe, [] if one == module else [warning]
+            modules = [candidate for candidate in stock if importlib.util.find_spec(candidate)] or [module]
+            for candidate in modules:
+                if callable(recipe := getattr(importlib.import_module(candidate), name, None)):
+                    warning = f"{function} is {candidate}:{name} in torchtitan 0.4, and its values may differ from 0.3's"
+                    return recipe, [] if candidate == module else [warning]
         except ImportError as error:
             raise ConfigError(f"{function} cannot be called: {error}{_version_hint(error)}") from error
     raise ConfigError(f"{function} cannot be called: function {name!r} not found in {' or '.join(modules)}.")
@@ -197,7 +195,9 @@ def _tables(made: Any) -> Tables:
             "local_batch_size": training.num_tokens_per_microbatch_per_dp_rank * micro_batches,
             "global_batch_size": training.num_tokens_per_train_step,
         },
-        "parallelism": {one.name: getattr(parallelism, one.name) for one in dataclasses.fields(parallelism)},
+        "parallelism": {
+            field.name: getattr(parallelism, field.name) for field in dataclasses.fields(parallelism)
+        },
         "comm": {key: getattr(made.comm, key) for key in ("init_timeout_seconds", "train_timeout_seconds")},
         "checkpoint": {"enable": True, "folder": made.checkpointer.folder} if made.checkpointer else {},
         "validation": {"enable": True, "steps": getattr(made.validator, "steps", 1)}

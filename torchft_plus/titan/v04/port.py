@@ -120,7 +120,7 @@ class Port(StockPort):
             loss._reset_accumulators()
             loss.instance_acc.copy_(logged)
         # The SDC replayer can check only a backward that starts without gradients.
-        first = all(one.grad is None for part in self.model_parts for one in part.parameters())
+        first = all(parameter.grad is None for part in self.model_parts for parameter in part.parameters())
         with (
             replaced(self._optim, zero_grad=lambda **_: None),
             replaced(self._engine, sdc_replayer=self._engine.sdc_replayer if first else None),

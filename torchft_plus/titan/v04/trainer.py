@@ -155,7 +155,9 @@ def _configs_in(model: Any) -> list[object]:
 
 
 def _copy_as(kind: type, config: Any) -> Any:
-    return kind(**{one.name: getattr(config, one.name) for one in dataclasses.fields(config) if one.init})
+    return kind(
+        **{field.name: getattr(config, field.name) for field in dataclasses.fields(config) if field.init}
+    )
 
 
 def _sharded(config: Any, session: Session) -> Any:

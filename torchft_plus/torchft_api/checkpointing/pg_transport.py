@@ -55,7 +55,7 @@ class PGTransport(CheckpointTransport[T]):
         """
         tensors: dict[str, torch.Tensor] = {}
         tree = _encode(state_dict, tensors)
-        specs = [[name, dtype_name(one.dtype), list(one.shape)] for name, one in tensors.items()]
+        specs = [[name, dtype_name(value.dtype), list(value.shape)] for name, value in tensors.items()]
         header = bytearray(json.dumps({"step": step, "tree": tree, "tensors": specs}).encode())
         lines = torch.frombuffer(header, dtype=torch.uint8).to(self._device)
         size = torch.tensor([len(header)], dtype=torch.int64, device=self._device)
