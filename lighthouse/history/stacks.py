@@ -197,17 +197,20 @@ def by_suspicion(stacks: Iterable[Stack], suspects: Collection[str] = ()) -> lis
 def stacks_in(value: object) -> list[Stack]:
     """Read the ``stacks`` field of an event. Malformed entries are left out."""
     stacks: list[Stack] = []
-    for entry in cast("list[Any]", value) if isinstance(value, list) else []:
-        try:
-            ranks = tuple(RankName(printable(a), int(b), printable(c)) for a, b, c in entry["ranks"])
-            frames, threads = (
-                tuple(Frame(printable(a), int(b), printable(c), printable(d)) for a, b, c, d in entry[name])
-                for name in ("frames", "threads")
-            )
-            state, note = printable(entry["state"]), printable(entry["note"])
-        except (ArithmeticError, LookupError, TypeError, ValueError):
-            continue
-        stacks += [Stack(ranks, frames, state, note, threads)] if ranks else []
+    if isinstance(value, list):
+        for entry in cast("list[Any]", value):
+            try:
+                ranks = tuple(RankName(printable(a), int(b), printable(c)) for a, b, c in entry["ranks"])
+                frames, threads = (
+                    tuple(
+                        Frame(printable(a), int(b), printable(c), printable(d)) for a, b, c, d in entry[name]
+                    )
+                    for name in ("frames", "threads")
+                )
+                state, note = printable(entry["state"]), printable(entry["note"])
+            except (ArithmeticError, LookupError, TypeError, ValueError):
+                continue
+            stacks += [Stack(ranks, frames, state, note, threads)] if ranks else []
     return stacks
 
 

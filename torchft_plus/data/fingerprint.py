@@ -60,11 +60,12 @@ def fingerprint(gradients: Sequence[torch.Tensor], sketch: bool) -> pb.Fingerpri
     present = [gradient for gradient in gradients if gradient.any()]
     digest = combine([range_digest([plain(gradient)], gradient.device.type) for gradient in present])
     bins, norms = torch.zeros(SKETCH_BINS, dtype=torch.float64), list[float]()
-    for index, gradient in enumerate(gradients if sketch else ()):
-        values = nn.functional.pad(gradient.flatten().float(), (0, -gradient.numel() % SKETCH_BINS))
-        # Seed each tensor separately, so that a tensor missing in one group does not shift the signs of the others.
-        generator = torch.Generator(values.device).manual_seed((torch.initial_seed() + index) % 2**63)
-        signed = torch.empty_like(values).random_(2, generator=generator).mul_(2).sub_(1).mul_(values)
-        bins += signed.view(-1, SKETCH_BINS).sum(0).cpu()
-        norms.append(float(values.norm()))
+    if sketch:
+        for index, gradient in enumerate(gradients):
+            values = nn.functional.pad(gradient.flatten().float(), (0, -gradient.numel() % SKETCH_BINS))
+            # Seed each tensor separately, so that a tensor missing in one group does not shift the signs of the others.
+            generator = torch.Generator(values.device).manual_seed((torch.initial_seed() + index) % 2**63)
+            signed = torch.empty_like(values).random_(2, generator=generator).mul_(2).sub_(1).mul_(values)
+            bins += signed.view(-1, SKETCH_BINS).sum(0).cpu()
+            norms.append(float(values.norm()))
     return pb.Fingerprint(digest=digest, norm=math.hypot(*norms), sketch=bins.tolist() if sketch else [])

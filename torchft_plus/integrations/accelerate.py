@@ -343,8 +343,9 @@ class Accelerator(_Accelerator):
         # This option makes FSDP2 reduce each batch within the group, so that the gradients stay sharded.
         each_batch = self.gradient_state.plugin_kwargs.get("sync_each_batch", False)
         with ExitStack() as stack:
-            for model in () if self.sync_gradients else self._job.models:
-                stack.enter_context(model.no_sync() if each_batch else self.no_sync(model))
+            if not self.sync_gradients:
+                for model in self._job.models:
+                    stack.enter_context(model.no_sync() if each_batch else self.no_sync(model))
             yield
 
     @contextmanager

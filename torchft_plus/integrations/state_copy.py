@@ -32,8 +32,9 @@ def restore_state(state: StateRegistry, copy: dict[str, Any]) -> None:
     parts = [(state.sources[name], *plain) for name, plain in json.loads(copy["plain"]).items()]
     for source, values, _ in parts:
         source.apply_values(values)
-        for name, entry in () if source.has_tree else source.capture().entries.items():
-            entry.tensor.copy_(tensors[name])
+        if not source.has_tree:
+            for name, entry in source.capture().entries.items():
+                entry.tensor.copy_(tensors[name])
     for source, _, tree in parts:  # The code that loads a tree may read parameters and buffers.
         source.apply_tree(tree, own)
     state.watchlist.refresh()

@@ -182,8 +182,9 @@ class RemoteFleet:
         now_s = time.monotonic()
         if self._leave_by_s is None:
             self._leave_by_s = now_s + (0 if keep_ranks else _LEAVE_S)
-            for host in () if keep_ranks else self._agents:
-                self.send(host, pb.HostOrder(leave="the run is over"))
+            if not keep_ranks:
+                for host in self._agents:
+                    self.send(host, pb.HostOrder(leave="the run is over"))
         silent = self.silences(now_s)
         is_leaving = any(
             agent.stream is not None and host not in silent for host, agent in self._agents.items()

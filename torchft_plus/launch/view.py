@@ -130,9 +130,10 @@ def _worker_message(event: Event) -> str | None:
 
 def _member_names(members: object) -> str:
     names: list[str] = []
-    for member in cast(list[object], members) if isinstance(members, list) else []:
-        name = cast(dict[str, Any], member).get("replica_id") if isinstance(member, dict) else member
-        names.append(str(name).partition("/")[0])
+    if isinstance(members, list):
+        for member in cast(list[object], members):
+            name = cast(dict[str, Any], member).get("replica_id") if isinstance(member, dict) else member
+            names.append(str(name).partition("/")[0])
     return f"{len(names)} groups" if len(names) > 2 * _MOST_NAMES else ", ".join(names) or "no members"
 
 

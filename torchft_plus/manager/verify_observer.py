@@ -162,11 +162,12 @@ class _Observer(StepObserver):
         """Die in a planned save: before its first rename, which would commit it, or else before it is reported."""
         if kind in ("saved", "not_saved"):
             self._die_in_save()
-        for number, kill in enumerate(self._orders.kills if kind == "saving" else ()):
-            is_planned = not kill.group and (kill.step, kill.last) == (fields["commit"], fields["last"])
-            if is_planned and not self._marks.has(f"killed-{number}") and self._may_die():
-                self._in_save = number
-                sys.addaudithook(lambda event, _: self._die_in_save() if event == "os.rename" else None)
+        if kind == "saving":
+            for number, kill in enumerate(self._orders.kills):
+                is_planned = not kill.group and (kill.step, kill.last) == (fields["commit"], fields["last"])
+                if is_planned and not self._marks.has(f"killed-{number}") and self._may_die():
+                    self._in_save = number
+                    sys.addaudithook(lambda event, _: self._die_in_save() if event == "os.rename" else None)
 
     def _die_in_save(self) -> None:
         number, self._in_save = self._in_save, None

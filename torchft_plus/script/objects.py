@@ -134,10 +134,11 @@ class ScriptState(StepObserver):
         A second call registers only what has been added since. ``scalers`` is the result of ``enabled_scalers``.
         """
         state = self._manager.state
-        for name, optimizer in () if self._manager.windowed else self.optimizers.items():
-            if name not in self._registered_optimizers:
-                state.register_optimizer(name, optimizer)
-                self._registered_optimizers.add(name)
+        if not self._manager.windowed:
+            for name, optimizer in self.optimizers.items():
+                if name not in self._registered_optimizers:
+                    state.register_optimizer(name, optimizer)
+                    self._registered_optimizers.add(name)
         for key, (load, save) in self.callables.items():
             if key in self._registered_callables:
                 continue

@@ -236,8 +236,9 @@ class DiLoCo:
             self._unscheduled.remove(schedule)
             if not schedule.schedulers:
                 self._follow_schedulers(schedule)
-        for schedule in () if self._loop.inner_steps else self._schedules:
-            schedule.window_begins()
+        if not self._loop.inner_steps:
+            for schedule in self._schedules:
+                schedule.window_begins()
 
     def _after_inner_step(self, *arguments: Any) -> None:
         del arguments

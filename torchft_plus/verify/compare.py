@@ -146,13 +146,16 @@ def _compare_curves(
         yield Difference(file, key, "points", text, tolerance=math.inf if max(missing) <= last_kill else 0.0)
     pairs: list[tuple[float, float, float]] = []
     for step, values in logged.items():
-        for place, value in enumerate(values if step in expected else ()):
-            # A point may be logged again, or be the only one left of several at its step.
-            is_aligned = len(values) == len(expected[step])
-            reference = (
-                expected[step][place] if is_aligned else min(expected[step], key=lambda x: abs(x - value))
-            )
-            pairs.append((step, reference, reference if _differ_in_last_digit(reference, value) else value))
+        if step in expected:
+            for place, value in enumerate(values):
+                # A point may be logged again, or be the only one left of several at its step.
+                is_aligned = len(values) == len(expected[step])
+                reference = (
+                    expected[step][place] if is_aligned else min(expected[step], key=lambda x: abs(x - value))
+                )
+                pairs.append(
+                    (step, reference, reference if _differ_in_last_digit(reference, value) else value)
+                )
     if size := distance([reference for _, reference, _ in pairs], [other for _, _, other in pairs]):
         step, reference, other = max(
             pairs, key=lambda pair: _norms(*torch.tensor(pair[1:], dtype=torch.float64))[0]

@@ -168,12 +168,16 @@ def join(manifests: Sequence[Manifest]) -> dict[str, Whole]:
 
 def _is_grid(shards: Sequence[Shard], shape: Sequence[int]) -> bool:
     """Return whether blocks with distinct starts cover a tensor exactly once."""
-    for dimension, size in enumerate(shape if shards else ()):
-        spans = sorted(
-            {(shard.start[dimension], shard.start[dimension] + shard.sizes[dimension]) for shard in shards}
-        )
-        if [0, *(end for _, end in spans)] != [*(start for start, _ in spans), size]:
-            return False
+    if shards:
+        for dimension, size in enumerate(shape):
+            spans = sorted(
+                {
+                    (shard.start[dimension], shard.start[dimension] + shard.sizes[dimension])
+                    for shard in shards
+                }
+            )
+            if [0, *(end for _, end in spans)] != [*(start for start, _ in spans), size]:
+                return False
     return sum(math.prod(shard.sizes) for shard in shards) == math.prod(shape)
 
 

@@ -91,10 +91,11 @@ def _sharded_parameters(root: nn.Module) -> dict[int, torch.Tensor]:
     for module in cast("Iterator[Any]", root.modules()):
         if fsdp is not None and isinstance(module, fsdp.FSDPModule):
             for group in module._get_fsdp_state()._fsdp_param_groups:
-                for parameter in () if group.is_sharded else group.fsdp_params:
-                    found[id(getattr(parameter._module_info.module, parameter._module_info.param_name))] = (
-                        parameter.sharded_param
-                    )
+                if not group.is_sharded:
+                    for parameter in group.fsdp_params:
+                        found[
+                            id(getattr(parameter._module_info.module, parameter._module_info.param_name))
+                        ] = parameter.sharded_param
     return found
 
 

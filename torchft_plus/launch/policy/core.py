@@ -609,8 +609,9 @@ class RestartPolicy:
         self._kill_standby(group)
         if group.phase in ACTIVE:
             group.suspect = host
-            for budget in () if injected else (host.budget, self._budget):
-                budget.charge(self._now_ms)
+            if not injected:
+                for budget in (host.budget, self._budget):
+                    budget.charge(self._now_ms)
             self._kill(group)
         self._place_waiting()
 

@@ -19,9 +19,10 @@ class Succession:
         self.is_successor = rank in self.successors
         self._other: int | None = None
         """The replica rank of this member's successor or predecessor."""
-        for at, member in enumerate(members if self.successors else ()):
-            if at != rank and member.process.replica_id == members[rank].process.replica_id:
-                self._other = at
+        if self.successors:
+            for at, member in enumerate(members):
+                if at != rank and member.process.replica_id == members[rank].process.replica_id:
+                    self._other = at
 
     def committed(self, blocks: Sequence[pb.ControlBlock], attendance: Attendance) -> None:
         """Let a predecessor leave after two commits in a row with a successor that is ready. The first announces that."""

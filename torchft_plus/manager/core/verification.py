@@ -48,15 +48,16 @@ def verify(blocks: Sequence[pb.ControlBlock]) -> Verification:
 def differing_items(reports: Sequence[pb.RankPosted], blocks: Sequence[pb.ControlBlock]) -> list[str]:
     """Return the names of the parts in this group's ``reports`` whose digest no holder has."""
     holders, items = _holders(blocks), dict[str, None]()
-    for rank, report in enumerate(reports if holders else ()):
-        known = {
-            digest
-            for holder in holders
-            for state in holder.state[rank : rank + 1]
-            for digest in state.digests
-        }
-        pairs = zip(report.state_names, report.state.digests, strict=False)
-        items.update((name, None) for name, digest in pairs if digest not in known)
+    if holders:
+        for rank, report in enumerate(reports):
+            known = {
+                digest
+                for holder in holders
+                for state in holder.state[rank : rank + 1]
+                for digest in state.digests
+            }
+            pairs = zip(report.state_names, report.state.digests, strict=False)
+            items.update((name, None) for name, digest in pairs if digest not in known)
     return list(items)
 
 

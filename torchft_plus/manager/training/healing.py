@@ -106,10 +106,11 @@ class Healing:
         if not moves:
             return
         self._find_obstacles()
-        for message in () if self._loop.core.batch.wait else describe_moves(moves):
-            logger.warning(
-                "all groups will wait while a restarted group downloads the state, because %s", message
-            )
+        if not self._loop.core.batch.wait:
+            for message in describe_moves(moves):
+                logger.warning(
+                    "all groups will wait while a restarted group downloads the state, because %s", message
+                )
 
     def _find_obstacles(self) -> None:
         self._obstacles = self._state.obstacles_to_catch_up()

@@ -96,8 +96,9 @@ class StepData:
         for data_phase in self._phases:
             if data_phase.steps is not None and not outcome.top_up:
                 data_phase.steps += 1
-        for data in () if outcome.top_up else self._all:
-            data.step_ended()
+        if not outcome.top_up:
+            for data in self._all:
+                data.step_ended()
         return outcome
 
     def commit(self, outcome: StepOutcome) -> None:

@@ -129,9 +129,10 @@ class _Replicated:
 
     def _update(self, batch: TensorDictBase | None) -> TensorDictBase | None:
         losses, outcome = self.learner.update(batch), self._manager.last_outcome
-        for scheduler, every in () if outcome is None or outcome.refused else self._schedules:
-            if self._manager.current_step() % every == 0:
-                scheduler.step()
+        if outcome is not None and not outcome.refused:
+            for scheduler, every in self._schedules:
+                if self._manager.current_step() % every == 0:
+                    scheduler.step()
         return losses
 
     def _next_batch(self, batch: TensorDictBase) -> TensorDictBase:
