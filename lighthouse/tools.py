@@ -90,7 +90,7 @@ def _status_parser() -> Parser:
     parser.add_argument(
         "--decisions",
         "--story",
-        dest="story",
+        dest="decisions",
         action="store_true",
         help="also print the Lighthouse's recent decisions",
     )
@@ -118,8 +118,8 @@ def _status(options: argparse.Namespace) -> int:
             )
             print(json.dumps(plain), flush=True)
         else:
-            story = [line for job in reply.jobs for line in job.story] if options.story else []
-            print("\n".join([describe(reply), *story]), flush=True)
+            decisions = [line for job in reply.jobs for line in job.story] if options.decisions else []
+            print("\n".join([describe(reply), *decisions]), flush=True)
         if not options.watch:
             return GOOD
         time.sleep(options.watch)

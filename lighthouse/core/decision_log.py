@@ -11,7 +11,7 @@ from lighthouse.core.clock import NEVER_MS
 from lighthouse.core.interface import Emit
 from lighthouse.core.roster import Roster
 
-STORY_LINES = 200
+DECISION_LOG_LINES = 200
 
 
 class DecisionLog:
@@ -19,18 +19,18 @@ class DecisionLog:
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
-        self._story: deque[str] = deque(maxlen=STORY_LINES)
+        self._lines: deque[str] = deque(maxlen=DECISION_LOG_LINES)
         self._announce_at_ms = NEVER_MS
         self.waiting = ""
         """What the round is waiting for; empty if it is not waiting."""
 
-    def story(self) -> list[str]:
+    def lines(self) -> list[str]:
         """Return the most recent decisions, one line each."""
-        return list(self._story)
+        return list(self._lines)
 
     def log(self, text: str, kind: str = "", fields: Mapping[str, Any] | None = None) -> None:
         """Add ``text`` to the recent decisions and the log, and to the event log if ``kind`` is given."""
-        self._story.append(f"{self._roster.timer.now_ms} ms: {text}")
+        self._lines.append(f"{self._roster.timer.now_ms} ms: {text}")
         self._roster.effects.append(Emit(text, kind, dict(fields or {})))
 
     def announce(self, text: str, **fields: Any) -> None:
@@ -49,7 +49,7 @@ class DecisionLog:
                 self._announce_at_ms = (
                     self._roster.timer.now_ms + self._roster.config.timeouts.heartbeat_timeout_ms
                 )
-                self._story.append(f"{self._roster.timer.now_ms} ms: waiting {text}")
+                self._lines.append(f"{self._roster.timer.now_ms} ms: waiting {text}")
 
     def announce_wait(self) -> None:
         """After one heartbeat timeout, announce what the round is waiting for."""

@@ -142,16 +142,16 @@ class QuorumCore:
         """Return the latest time at which to call ``tick``, or None if nothing is due before the next event."""
         return self._timer.next_ms if self._timer.next_ms < NEVER_MS else None
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """Return the most recent decisions, one line each."""
-        return self._decisions.story()
+        return self._decisions.lines()
 
     def view(self, now_ms: int) -> JobView:
         """Return a snapshot of the job for status displays and tools."""
         reason, awaited = (self._round.reason, self._round.awaited) if self._round else ("", ())
         waiting = forming.awaited_text(self._roster, awaited) if awaited else self._decisions.waiting
-        peers, story = _peer_views(self._roster, self._blame, now_ms), tuple(self.story())
-        return JobView(self.epoch, self.q_last, reason, waiting, peers, story)
+        peers, decisions = _peer_views(self._roster, self._blame, now_ms), tuple(self.decision_log())
+        return JobView(self.epoch, self.q_last, reason, waiting, peers, decisions)
 
     def version_conflict(self, process: Process, hello: Hello) -> str | None:
         """Why ``process`` would be refused for its protocol version (rule L7), or None."""

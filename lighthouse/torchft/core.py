@@ -174,9 +174,9 @@ class TorchftCore:
         effects, self._effects = self._effects, []
         return effects
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """See QuorumCore."""
-        return self._core.story()
+        return self._core.decision_log()
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""

@@ -439,7 +439,7 @@ class World:
             for n in self.nodes
             if n.alive
         ]
-        story = [str(self.core.view(self.now_ms).peers), *self.core.story()[-20:]]
+        story = [str(self.core.view(self.now_ms).peers), *self.core.decision_log()[-20:]]
         raise AssertionError("no liveness:\n" + "\n".join([*alive, *story]))
 
     def exchange_all(self) -> None:

@@ -420,7 +420,7 @@ def test_the_status_and_the_decision_log_explain_an_open_round() -> None:
         "a": ("member", True),
         "b": ("member", False),
     }
-    assert any("formed" in line for line in driver.core.story())
+    assert any("formed" in line for line in driver.core.decision_log())
 
 
 def test_a_new_incarnation_replaces_the_stored_member_instead_of_duplicating_it() -> None:

@@ -78,7 +78,7 @@ def test_an_abandoned_connection_attempt_causes_no_eviction(greeting: str) -> No
         driver.ask_fenced("b c")
     driver.wait(60_000, beats="a b c")
     assert driver.members == "a b c"
-    assert not [line for line in driver.core.story() if "b is lost" in line]
+    assert not [line for line in driver.core.decision_log() if "b is lost" in line]
 
 
 def test_a_member_that_does_not_return_after_an_abandoned_connection_is_evicted() -> None:

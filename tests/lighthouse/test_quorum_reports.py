@@ -38,13 +38,13 @@ def test_the_event_log_has_connections_quorums_losses_revocations_and_announceme
 
 def test_the_decision_log_records_a_round_that_becomes_urgent() -> None:
     driver = trio()
-    before = len(driver.core.story())
+    before = len(driver.core.decision_log())
     driver.form("d")
     driver.fault("a", "b")
     driver.fault("b")
     driver.ask_fenced("a b c")
     why = "a reported a fault with b: broken"
-    assert driver.core.story()[before:] == [
+    assert driver.core.decision_log()[before:] == [
         "0 ms: quorum 1 ends at the next step boundary: d wants to join",
         "0 ms: waiting for a, b, c to acknowledge the quorum change",
         f"0 ms: quorum 1 ends now: {why}",
@@ -60,7 +60,7 @@ def test_the_decision_log_is_bounded_and_not_every_line_is_an_event() -> None:
         driver.resume()
     driver.exit_seen("a")
     driver.connect("a")
-    assert len(driver.core.story()) == 200 and driver.logged("a/1 was rejected")
+    assert len(driver.core.decision_log()) == 200 and driver.logged("a/1 was rejected")
     assert {line.kind for line in driver.log} == {""}
     assert (driver.core.deadline_ms(), driver.waiting) == (None, "")
 

@@ -423,7 +423,7 @@ def test_the_status_follows_a_replica_from_its_first_heartbeat() -> None:
     assert driver.core.knows(Process("a", "-")), "stores hold this incarnation"
     driver.ask("a", 3)
     assert status() == ("http://a:9", Position(0, Head(3), in_sync=True, progress=ANY))
-    assert driver.core.story() == list(driver.core.view(0).story) != []
+    assert driver.core.decision_log() == list(driver.core.view(0).story) != []
 
 
 def test_a_call_from_a_known_or_retired_replica_logs_nothing() -> None:

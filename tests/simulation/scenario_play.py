@@ -95,9 +95,9 @@ class Play:
             self._driver = Driver(None, CLOCK_SECONDS, **self.settings)
         return self._driver
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """Return the core's decision log."""
-        return self.driver.core.story()
+        return self.driver.core.decision_log()
 
     # --- processes and their streams --------------------------------------------------------------------------
 

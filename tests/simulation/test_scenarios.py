@@ -25,7 +25,7 @@ def play(path: Path) -> None:
     except ScenarioError as error:
         raise ScenarioError(f"{where}\n{error}") from error
     except AssertionError as error:
-        story = "\n  ".join(["", *stage.story()])
+        story = "\n  ".join(["", *stage.decision_log()])
         raise AssertionError(f"{where}\n{error}\nstory of the quorum core:{story}") from error
 
 

@@ -55,7 +55,7 @@ class FrozenWeights:
         Raises:
             UnsupportedLoopError: they are the first, and no copy was kept.
         """
-        self.look()
+        self.check_sample()
         if not self._changes:
             return
         if self._copies is None:
@@ -67,7 +67,7 @@ class FrozenWeights:
             local_part(parameter).copy_(kept)
 
     @torch.no_grad()
-    def look(self) -> None:
+    def check_sample(self) -> None:
         """Note whether the sample has changed since the step began. This waits for the device."""
         self._changes = self._changes or not all(map(torch.equal, self._sample, self._probe()))
 

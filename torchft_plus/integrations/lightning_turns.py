@@ -85,7 +85,7 @@ class Turns:
         if has_ended:
             self._logs.step_ended(step)
             assert self._frozen is not None
-            self._frozen.look()
+            self._frozen.check_sample()
         return loss
 
     @contextmanager

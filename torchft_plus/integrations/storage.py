@@ -102,10 +102,10 @@ class Storage:
         """
         services = self._services
 
-        def look() -> tuple[list[str], bool]:
+        def list_checkpoints() -> tuple[list[str], bool]:
             return [str(path) for path in find()], folder is not None and bool(leftovers(folder))
 
-        candidates, interrupted = services.from_leader(look)
+        candidates, interrupted = services.from_leader(list_checkpoints)
         with self.within_group():
             chosen = services.newest_usable(candidates, load)
         self.from_peers = bool(candidates) and chosen is None

@@ -161,10 +161,10 @@ class LocalFleet:
         elif order.HasField("start_worker"):
             self._host_of[order.start_worker.incarnation] = host
         if order.inject.action != "kill_host":
-            self._agent.obey(order)
+            self._agent.execute(order)
             return
         for name in [name for name, its_host in self._host_of.items() if its_host == host]:
-            self._agent.obey(pb.HostOrder(signal=pb.SignalIncarnation(incarnation=name, signal="SIGKILL")))
+            self._agent.execute(pb.HostOrder(signal=pb.SignalIncarnation(incarnation=name, signal="SIGKILL")))
 
     def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
         if is_wildcard(lighthouse):

@@ -103,7 +103,7 @@ class Observer(Protocol):
         """Show a message."""
         ...
 
-    def see(self, event: Event) -> None:
+    def show_event(self, event: Event) -> None:
         """Receive an event from any log. Events arrive in time order, as far as that is known."""
         ...
 
@@ -457,7 +457,7 @@ class Supervisor:
         self._start_watch.feed(event, now_s)
         self._slow_watch.feed(event)
         self._stacks.feed(event, now_s)
-        self._observer.see(event)
+        self._observer.show_event(event)
         if self._updater is not None:
             self._updater.feed(event)
         if incarnation and event.kind in ("fatal", "crashed"):
@@ -474,7 +474,7 @@ class Supervisor:
             if replica.furthest_step > furthest_step:
                 self._decide(Progressed(event.replica_id), now_s)
             elif event.kind == "ordered":
-                self._obey(incarnation, event.text("order"), now_s)
+                self._handle_order(incarnation, event.text("order"), now_s)
             elif event.kind == "busy":
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
 
@@ -482,7 +482,7 @@ class Supervisor:
         self._log.emit("update", **fields, text=text)
         self._observer.say(text)
 
-    def _obey(self, incarnation: Incarnation, order: str, now_s: float) -> None:
+    def _handle_order(self, incarnation: Incarnation, order: str, now_s: float) -> None:
         """Handle an operator's order. Every group logs a stop, so request it only once: a second request would kill them."""
         incarnation.made_to_leave = True
         if order == "drain":

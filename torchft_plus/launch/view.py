@@ -202,7 +202,7 @@ class View:
         """Print a message with the time since the start."""
         self._print(time.time(), text)
 
-    def see(self, event: Event) -> None:
+    def show_event(self, event: Event) -> None:
         """Print an event's message, if it has one."""
         text = message_of(event, "sync" if self._steps_per_commit > 1 else "step")
         text = self._slowdown.add(event) or self._programs.add(event) or text

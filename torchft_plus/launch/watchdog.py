@@ -121,7 +121,7 @@ class Watchdog:
             now_s - watched.signed_s >= self._quiet_s for watched in self._watched.values()
         )
         is_over = self._policy.is_ending or any(map(self._finish.is_at_end, running.values()))
-        overruns = self._clocks.look(vitals, is_over, int(1000 * now_s))
+        overruns = self._clocks.advance(vitals, is_over, int(1000 * now_s))
         self._watch_standstill(now_s)
         self._watch_starts(running, now_s)
         return [self._condemn(running[overrun.incarnation], overrun) for overrun in overruns]

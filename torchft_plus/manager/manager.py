@@ -860,7 +860,7 @@ class Manager:
 
     def story(self) -> list[str]:
         """Return the recent decisions of this group's leader, one message each. Empty on other ranks."""
-        return self._agent.story() if isinstance(self._agent, LeaderAgent) else []
+        return self._agent.decision_log() if isinstance(self._agent, LeaderAgent) else []
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave the quorum gracefully, and stop everything that this Manager started.

@@ -93,14 +93,16 @@ class Simulation:
     def stories(self) -> list[str]:
         """Return the recent decision logs of the latest processes' cores."""
         lighthouse = self.launcher.lighthouse.view
-        lines = [] if lighthouse is None else ["--- lighthouse", *lighthouse.core.story()[-40:]]
+        lines = [] if lighthouse is None else ["--- lighthouse", *lighthouse.core.decision_log()[-40:]]
         for group in self.cluster.quorums.groups[-2 * self.world.settings.groups :]:
             if group.core is not None:
                 lines += [
                     f"--- {group.process} ({group.ended or 'alive'}) {group.core.position()}",
-                    *group.core.story()[-25:],
+                    *group.core.decision_log()[-25:],
                 ]
                 lines += [
-                    f"{rank.name} {line}" for rank in group.ranks.values() for line in rank.core.story()[-3:]
+                    f"{rank.name} {line}"
+                    for rank in group.ranks.values()
+                    for line in rank.core.decision_log()[-3:]
                 ]
         return lines

@@ -11,7 +11,7 @@ from torchft_plus.simulator.world import World
 
 EVICTED_TIMEOUTS = 2
 ALL_HUNG_TIMEOUTS = 3
-LOOKS_PER_TIMEOUT = 4
+CHECKS_PER_TIMEOUT = 4
 
 
 class Watchdog:
@@ -23,7 +23,7 @@ class Watchdog:
         """Since when each process has been evicted, or has left."""
         self._left: set[Process] = set()
         self._overdue_ms: dict[Process, int] = {}
-        self._look()
+        self._check_groups()
 
     def read(self, writer: str, process: Process, kind: str, fields: Mapping[str, Any]) -> None:
         """Handle an event about ``process`` in the log of ``writer``: "lighthouse" or "group"."""
@@ -39,9 +39,9 @@ class Watchdog:
         elif kind == "resumed":
             self._overdue_ms.pop(process, None)
 
-    def _look(self) -> None:
+    def _check_groups(self) -> None:
         now_ms, timeout_ms = self._world.now_ms, self._world.settings.timeouts.timeout_ms
-        self._world.scheduler.after(timeout_ms // LOOKS_PER_TIMEOUT, self._look)
+        self._world.scheduler.after(timeout_ms // CHECKS_PER_TIMEOUT, self._check_groups)
         living = [group for group in self._groups() if any(life.alive for life in group.lives)]
         last_ms = max((self._overdue_ms.get(group.process, now_ms) for group in living), default=now_ms)
         for group in living:

@@ -38,7 +38,7 @@ class Watch:
             self._fail(f"{event.replica_id} failed: {event.text('reason')}")
         if event.kind != "exit" or (group := event.subject) not in self._groups or self.finished:
             return
-        self._look()
+        self._report_marks()
         marks = {number: self._marks.get(f"killed-{number}") for number in range(len(self._kills))}
         kills = [number for number, mark in marks.items() if mark and mark["group"] == group]
         self._failures[group] += bool(event.fields.get("first"))
@@ -56,7 +56,7 @@ class Watch:
         """See ``Schedule``."""
         if now_s >= self._look_at_s:
             self._look_at_s = now_s + _LOOK_EVERY_S
-            self._look()
+            self._report_marks()
         if self._progress_at_s is None or now_s >= self._progress_at_s:
             if self._progress_at_s is not None:
                 self._say(f"at step {self._step}" if self._step else "waiting for the first step")
@@ -68,7 +68,7 @@ class Watch:
         self._marks.put("failure", self.finished)
         self._marks.put("give-up")
 
-    def _look(self) -> None:
+    def _report_marks(self) -> None:
         for number, kill in enumerate(self._kills):
             if (mark := self._marks.get(f"killed-{number}")) is None:
                 continue

@@ -52,7 +52,7 @@ def test_a_dead_rank_restarts_only_its_own_group() -> None:
     assert policy.tick(6_000) == [], "not before the last rank is gone"
     assert policy.at(7_000, gone(B)) == []
     assert policy.next_at(7_000) == [start(B)]
-    assert policy.story()[3:] == [
+    assert policy.decision_log()[3:] == [
         "5000 ms: b is killed",
         "7000 ms: b is waiting to start",
         "7000 ms: b is running",
@@ -100,7 +100,7 @@ def test_injected_faults_do_not_count_and_the_decision_log_is_bounded(status: in
     for now_ms in range(0, 10_000, 100):
         policy.die(B, now_ms, status, injected=True)
         assert policy.next_at(now_ms) == [start(B)]
-    assert len(policy.story()) == 200
+    assert len(policy.decision_log()) == 200
 
 
 def test_a_wrong_configuration_is_not_tried_again() -> None:
@@ -154,7 +154,7 @@ def test_a_group_that_waits_for_its_restart_is_not_started_after_the_work_is_don
     policy = Policy((A, B), trained="ab")
     policy.die(B, 1)
     assert policy.finish(A, 2) == [End(True, "all groups have ended")]
-    assert policy.story()[-2:] == ["2 ms: a is finished", "2 ms: b is stopped with the run"]
+    assert policy.decision_log()[-2:] == ["2 ms: a is finished", "2 ms: b is stopped with the run"]
 
 
 def test_a_stop_before_the_first_tick_is_announced_and_starts_nothing() -> None:

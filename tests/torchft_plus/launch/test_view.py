@@ -116,7 +116,7 @@ def test_syncs_are_shown_as_the_steps_between_them() -> None:
     output = io.StringIO()
     with View(Console(file=output, width=160), steps=400, steps_per_commit=20) as view:
         view.refresh(progress())
-        view.see(Event("replica_1", 0, 1.0, "in_sync", fields={"step": 7}))
+        view.show_event(Event("replica_1", 0, 1.0, "in_sync", fields={"step": 7}))
     assert "step 140/400, loss" in output.getvalue()
     assert "replica_1 is in sync again at sync 7" in output.getvalue()
 
@@ -132,10 +132,10 @@ def test_markup_in_a_message_is_shown_literally() -> None:
 def test_quorums_formed_as_groups_leave_after_the_last_step_are_not_shown(done: bool) -> None:
     output = io.StringIO()
     with View(Console(file=output, width=120), steps=None) as view:
-        view.see(event("replica_0.0", "end", step=9, done=done))
-        view.see(event("lighthouse", "formed", quorum_id=2, members=["replica_1"]))
-        view.see(event("replica_1.0", "commit", step=10))
-        view.see(event("lighthouse", "formed", quorum_id=3, members=["replica_1"]))
+        view.show_event(event("replica_0.0", "end", step=9, done=done))
+        view.show_event(event("lighthouse", "formed", quorum_id=2, members=["replica_1"]))
+        view.show_event(event("replica_1.0", "commit", step=10))
+        view.show_event(event("lighthouse", "formed", quorum_id=3, members=["replica_1"]))
     assert ("quorum 2" in output.getvalue()) != done and "quorum 3" in output.getvalue()
 
 
@@ -154,12 +154,12 @@ def slowdown_messages(*stages: tuple[int, int, float], **fields: Any) -> list[st
     view = View(Console(file=output), None)
     for quorum_id, groups, seconds in stages:
         if not quorum_id:
-            view.see(event("launcher", "scale"))
+            view.show_event(event("launcher", "scale"))
         for number in range(5):
             now, step = now + seconds + 9 * (number == 0), step + 1
             for group in range(groups):  # The clocks of the hosts differ.
                 own = {"step": step, "quorum_id": quorum_id, "contributors": groups} | fields
-                view.see(Event(f"replica_{group}", 0, now + 50 * group, "commit", fields=own))
+                view.show_event(Event(f"replica_{group}", 0, now + 50 * group, "commit", fields=own))
     return output.getvalue().splitlines()
 
 

@@ -36,7 +36,7 @@ def killed_after_s(
     clocks = HangClocks(limits)
     for second in range(8_000):
         both = {"a": replace(vitals, signs=min(second, moves_until_s)), "b": other}
-        if any(one.incarnation == "a" for one in clocks.look(both, False, 1000 * second)):
+        if any(one.incarnation == "a" for one in clocks.advance(both, False, 1000 * second)):
             return second
     return None
 
@@ -79,7 +79,7 @@ def test_progress_restarts_the_time_and_0_turns_a_limit_off() -> None:
 
 def test_a_pause_of_the_launcher_is_not_counted() -> None:
     clocks = HangClocks(LIMITS)
-    assert [clocks.look({"a": EVICTED, "b": HEALTHY}, False, now_ms) for now_ms in (0, 10**8)] == [[], []]
+    assert [clocks.advance({"a": EVICTED, "b": HEALTHY}, False, now_ms) for now_ms in (0, 10**8)] == [[], []]
 
 
 @pytest.mark.parametrize("has_left", [False, True])

@@ -83,7 +83,7 @@ class Driver:
         return [rank for rank in range(len(self.core.adopted.members)) if rank != self.core.replica_rank]
 
     def tells(self, text: str) -> bool:
-        return any(text in sentence for sentence in self.core.story())
+        return any(text in sentence for sentence in self.core.decision_log())
 
     def adopt(
         self, number: int, members: str = "ab", base: Head | None = None, reload: bool = False

@@ -71,7 +71,7 @@ def test_each_attempt_is_posted_once_until_the_commit() -> None:
     assert (core.head, core.digest_slices, core.phase) == (Head(1, 8), 3, RankPhase.BETWEEN_STEPS)
     core.begin(1.0, True)
     assert core.communicator_ready() == [Post()] and post(core).attempt == pb.Attempt(quorum_id=8, step=2)
-    assert core.story()[-1] == "received 'commit' after step 0"
+    assert core.decision_log()[-1] == "received 'commit' after step 0"
 
 
 @pytest.mark.parametrize("why", ["script", "script, not finite", "gradients", "other rank"])

@@ -65,7 +65,7 @@ def test_a_neighbour_gets_the_votes_of_this_side_when_they_are_complete() -> Non
     assert relay.send(pb.PeerFrame(vote={"step": 1}), 0) == []
     assert written(relay.received(3, progress(yes=[3]), 0)) == {} and relay.deadline_ms() == 100
     assert written(relay.received(4, progress(yes=[4]), 0)) == {0: progress(yes=[1, 3, 4])}
-    assert relay.story() == ["step 1 round 0: tallies of [], 3 yes votes"]
+    assert relay.decision_log() == ["step 1 round 0: tallies of [], 3 yes votes"]
     assert list(written(relay.received(0, progress(yes=[0, 2]), 0))) == [3, 4]
     assert relay.deadline_ms() is None and len(relay.send(pb.PeerFrame(fenced={}), 0)) == 1
 

@@ -141,7 +141,7 @@ def test_neither_a_pause_nor_a_second_signal_shortens_a_leavers_delay() -> None:
 def test_a_group_that_has_finished_waits_for_the_lighthouse() -> None:
     a = Driver()
     assert a.leave_wanted(idle=True) == FENCE and a.core.deadline_ms() is None
-    assert a.core.story()[-1] == "fenced at 7: leaving"
+    assert a.core.decision_log()[-1] == "fenced at 7: leaving"
 
 
 @pytest.mark.parametrize(("members", "leaves"), [("ab", True), ("a", True), ("aB", False)])

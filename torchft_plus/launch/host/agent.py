@@ -111,7 +111,7 @@ class HostAgent:
         self._stacks.open()
         self.poll(now_s)
 
-    def obey(self, order: pb.HostOrder) -> None:
+    def execute(self, order: pb.HostOrder) -> None:
         """Carry out an order. A repeated order, or one about a forgotten incarnation, does nothing."""
         target = self._incarnations.get(order.signal.incarnation or order.discard)
         if target is not None and self._stacks.is_reading(target.children()):
@@ -159,7 +159,7 @@ class HostAgent:
         )
         held, self._held = self._held, []
         for order in held:
-            self.obey(order)
+            self.execute(order)
         updates: list[pb.IncarnationState] = []
         for name, incarnation in list(self._incarnations.items()):
             if (state := incarnation.poll()) is None:
@@ -178,7 +178,7 @@ class HostAgent:
         zygote_gone = False not in [zygote.close() for zygote in self._zygotes]
         self._stacks.close()
         for name in self._incarnations:
-            self.obey(pb.HostOrder(discard=name))
+            self.execute(pb.HostOrder(discard=name))
         self.poll(0.0)
         if not self.checker.close() or self._incarnations or not zygote_gone:
             return False

@@ -156,7 +156,7 @@ class _Service:
         """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
         self._end_by_s = min(self._end_by_s, time.monotonic() + leave_grace_s(self._run))
         for state in self._agent.poll(time.monotonic(), everything=True):
-            self._agent.obey(
+            self._agent.execute(
                 pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))
             )
 
@@ -230,7 +230,7 @@ class _Service:
             elif not (
                 order.WhichOneof("body") in ("start", "start_worker") and self._end_by_s < float("inf")
             ):
-                self._agent.obey(order)
+                self._agent.execute(order)
         return self._sent_lines is not None and not was_open
 
     def _take_state(self, state: pb.LauncherState) -> None:

@@ -90,7 +90,7 @@ GROUP_WIDE = (
 """Exit statuses that concern the whole group, so that replacing one rank would not help."""
 KILL_DEADLINE_MS = 30_000
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
-STORY_LINES = 200
+DECISION_LOG_LINES = 200
 
 
 class RestartPolicy:
@@ -134,7 +134,7 @@ class RestartPolicy:
         self._status = 0
         self._stop_reason = ""
         self._effects: list[PolicyEffect] = []
-        self._story: deque[str] = deque(maxlen=STORY_LINES)
+        self._decision_log: deque[str] = deque(maxlen=DECISION_LOG_LINES)
         self._migrations = Migrations(self._placement, limits, lambda effect: self._effects.append(effect))
 
     def handle(self, event: PolicyEvent, now_ms: int) -> list[PolicyEffect]:
@@ -284,9 +284,9 @@ class RestartPolicy:
                 group.until_ms = max(group.until_ms, now_ms + KILL_DEADLINE_MS)
         self._migrations.resume()
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """Return the most recent decisions, one line each."""
-        return list(self._story)
+        return list(self._decision_log)
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
@@ -825,7 +825,7 @@ class RestartPolicy:
 
     def _enter(self, group: SupervisedGroup, phase: Phase, for_ms: int | None = None) -> None:
         group.phase, group.until_ms = phase, None if for_ms is None else self._now_ms + for_ms
-        self._story.append(f"{self._now_ms} ms: {group.replica_id} is {phase.value}")
+        self._decision_log.append(f"{self._now_ms} ms: {group.replica_id} is {phase.value}")
         if phase in ENDED:
             self._kill_standby(group)
 

@@ -75,7 +75,7 @@ class HangClocks:
         self.standstill_ms = 0
         """How long all groups that hold the state have made no progress."""
 
-    def look(self, vitals: Mapping[str, Vitals], is_over: bool, now_ms: int) -> list[Overrun]:
+    def advance(self, vitals: Mapping[str, Vitals], is_over: bool, now_ms: int) -> list[Overrun]:
         """Advance the clocks, and return the suspects that have reached their limit.
 
         Args:

@@ -60,9 +60,9 @@ class _Watch:
 
     def _schedule(self, now_s: float) -> None:
         interval_s = max(50, self._limit_ms // 5) / 1000
-        self._timer = self._loop.call_later(interval_s, self._look, now_s + interval_s)
+        self._timer = self._loop.call_later(interval_s, self._on_timer, now_s + interval_s)
 
-    def _look(self, due_s: float) -> None:
+    def _on_timer(self, due_s: float) -> None:
         now_s = self._loop.time()
         self._connection.send(self._heartbeat())
         if (limit_ms := silence_limit_ms(self._timeouts.current)) != self._limit_ms:

@@ -174,9 +174,9 @@ class LeaderAgent(Agent):
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
             logger.info("could not report this process's exit to the Lighthouse: %s", error)
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """The last decisions of the step core."""
-        return self.core.story() if self.core is not None else []
+        return self.core.decision_log() if self.core is not None else []
 
     def _with_core(self, event: Callable[[StepCore], list[Effect]]) -> None:
         if self.core is not None:

@@ -11,7 +11,7 @@ from lighthouse.common.messages import Fault, Quorum, QuorumRequest
 from torchft_plus.manager.core.topology import Topology
 from torchft_plus.pb import peer_pb2 as pb
 
-STORY_LINES = 200
+DECISION_LOG_LINES = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Outbox:
 
     def __init__(self) -> None:
         self._effects: list[Effect] = []
-        self.story: deque[str] = deque(maxlen=STORY_LINES)
+        self.decision_log: deque[str] = deque(maxlen=DECISION_LOG_LINES)
 
     def add(self, effect: Effect) -> None:
         """Append an effect."""
@@ -90,7 +90,7 @@ class Outbox:
 
     def note(self, message: str) -> None:
         """Add a line to the log of recent decisions."""
-        self.story.append(message)
+        self.decision_log.append(message)
 
     def take(self) -> list[Effect]:
         """Remove and return the effects so far."""

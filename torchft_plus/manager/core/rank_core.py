@@ -15,7 +15,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.manager.core.control_blocks import to_head
 from torchft_plus.pb import peer_pb2 as pb
 
-STORY_LINES = 50
+DECISION_LOG_LINES = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class RankCore:
         self._visits = 0
         self._reported_fetch: tuple[bool, bool] | None = None
         self._was_busy = False
-        self._story: deque[tuple[str, int]] = deque(maxlen=STORY_LINES)
+        self._decision_log: deque[tuple[str, int]] = deque(maxlen=DECISION_LOG_LINES)
 
     @property
     def abstention(self) -> str | None:
@@ -150,9 +150,9 @@ class RankCore:
         """Return when to call ``waits`` again, or None."""
         return self._step.look_ms if self.phase is RankPhase.COMPUTING else None
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """Return the most recent commands, one line each."""
-        return [f"received '{body}' after step {step}" for body, step in self._story]
+        return [f"received '{body}' after step {step}" for body, step in self._decision_log]
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
@@ -165,7 +165,7 @@ class RankCore:
     def command(self, command: pb.Command) -> list[RankEffect]:
         """Apply the leader's next command, and return the effects."""
         body = str(command.WhichOneof("body"))
-        self._story.append((body, self.head.step))
+        self._decision_log.append((body, self.head.step))
         if body == "commit":
             self.head, self._round = to_head(command.commit.head), 0
             self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices

@@ -143,7 +143,7 @@ class Relay:
         times = [state.due_ms for state in self._rounds.values() if state.due_ms is not None]
         return min(times) if times else None
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """Describe each retained round in one line. A relay makes no decisions, so it keeps no history."""
         return [
             f"step {step} round {round_}: tallies of {sorted(state.tallies)}, {state.yes.bit_count()} yes votes"

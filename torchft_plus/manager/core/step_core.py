@@ -172,9 +172,9 @@ class StepCore:
         """True while the mesh or the communicators of the quorum in force are being built."""
         return self._member.standing is Standing.CONFIGURING
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """Return the most recent decisions, one line each."""
-        return list(self._out.story)
+        return list(self._out.decision_log)
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
