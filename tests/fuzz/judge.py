@@ -131,7 +131,7 @@ def _lost_to_a_refusal(events: dict[int, list[Line]], commits: list[tuple[int, L
 def committed_steps(
     loop: Loop, events: dict[int, list[Line]], records: dict[int, list[Line]]
 ) -> tuple[dict[int, Step], list[str]]:
-    """From the event logs: who contributed to each committed step."""
+    """Read the contributors of each committed step from the event logs."""
     used = {
         (member // loop.ranks, line["step"]): line["used"]
         for member, lines in records.items()

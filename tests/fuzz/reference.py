@@ -1,4 +1,4 @@
-"""Plain torch in one process: every rank's loop in turn, averages over those who contributed."""
+"""Plain torch in one process: every rank's loop in turn, averages over the contributing groups."""
 
 from __future__ import annotations
 

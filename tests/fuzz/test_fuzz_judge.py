@@ -95,12 +95,12 @@ def test_beside_tells_what_is_not_a_number() -> None:
     assert beside([1.0], [1.0, 2.0], 1e-3, 1e-6) == "has 2 numbers instead of 1"
 
 
-def test_only_known_sentences_excuse_an_end() -> None:
+def test_an_unknown_error_message_is_not_accepted() -> None:
     assert explanation("RuntimeError: something went wrong", LOOP) is None
     assert all(known.why and known.line for known in TABLE)
 
 
-def test_a_known_sentence_excuses_only_who_deserves_it() -> None:
+def test_a_known_error_is_accepted_only_for_loops_it_applies_to() -> None:
     said = (
         "torchft_plus.manager.training.outcome.ManagerError: a second backward in one step would add local gradients to "
         "averaged ones: run all but the last backward of a step within no_sync()"

@@ -27,7 +27,7 @@ PR_SET_PDEATHSIG = 1
 
 
 def imports() -> None:
-    """What scripts and judges need."""
+    """Import the modules that generated scripts and the judge need."""
     import torch
     import torch._dynamo
     import torch._functorch.aot_autograd

@@ -51,7 +51,7 @@ def test_elastic_readmits_a_group_at_no_cost_during_a_restart() -> None:
 @pytest.mark.parametrize(
     ("at_s", "changes", "kept", "stall_s"),
     [
-        (425.0, {}, 32, 100 + 80),  # A save each 8 steps. That of step 40 is uploaded at 480.
+        (425.0, {}, 32, 100 + 80),  # Saves are 8 steps apart. The save of step 40 is uploaded at 480.
         (75.0, {}, 0, 100 + 80),
         (85.0, {}, 0, 100 + 80),
         (424.0, {"cloud_gbps": 40.0}, 41, 100 + 5),  # A save each step, which is uploaded 5 s later.

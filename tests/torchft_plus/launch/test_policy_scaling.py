@@ -131,7 +131,7 @@ def test_a_group_that_is_being_drained_is_removed_first():
 
 
 @pytest.mark.parametrize("out_of_sync", ["", "ab"], ids=["not noticed yet", "both are overdue"])
-def test_a_removed_group_keeps_training_until_the_hung_one_that_stays_is_back(out_of_sync):
+def test_a_removed_group_keeps_training_until_the_remaining_group_recovers_from_a_hang(out_of_sync):
     run = Run()
     effects = run.do(Scale("", 1, out_of_sync=frozenset(out_of_sync)), Progressed("b"), Hung("a", "it hangs"))
     assert not only(Terminate, effects + run.leave("a", -9) + run.do(Progressed("b")))

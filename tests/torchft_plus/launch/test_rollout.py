@@ -79,7 +79,7 @@ def test_a_restart_at_any_moment_does_not_stop_the_update(ticks: int, name: str)
     assert run.finish() == {2} and run.canaries
 
 
-def test_no_group_leaves_while_one_that_must_stay_takes_no_step() -> None:
+def test_no_group_leaves_while_a_required_group_is_stalled() -> None:
     run = Run()
     while run.rollout.stage:
         run.tick(stuck="a")

@@ -53,7 +53,7 @@ def test_a_joiner_waits_for_a_busy_group_for_half_of_its_deadline() -> None:
     assert a.heartbeat(Progress(), 5_999) == [] and "log away" in a.heartbeat(Progress(), 6_000)
 
 
-def test_a_tree_is_asked_who_has_posted_only_once_and_only_when_connected() -> None:
+def test_a_tree_is_queried_for_posts_only_once_and_only_when_connected() -> None:
     a = Driver("", tree=CHAIN)
     a.adopt(7)
     assert a.busy() == ["log busy"]
