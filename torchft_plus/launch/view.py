@@ -130,9 +130,10 @@ def _worker_message(event: Event) -> str | None:
 
 def _member_names(members: object) -> str:
     names: list[str] = []
-    for member in cast(list[object], members) if isinstance(members, list) else []:
-        name = cast(dict[str, Any], member).get("replica_id") if isinstance(member, dict) else member
-        names.append(str(name).partition("/")[0])
+    if isinstance(members, list):
+        for member in cast(list[object], members):
+            name = cast(dict[str, Any], member).get("replica_id") if isinstance(member, dict) else member
+            names.append(str(name).partition("/")[0])
     return f"{len(names)} groups" if len(names) > 2 * _MOST_NAMES else ", ".join(names) or "no members"
 
 
@@ -201,7 +202,7 @@ class View:
         """Print a message with the time since the start."""
         self._print(time.time(), text)
 
-    def see(self, event: Event) -> None:
+    def show_event(self, event: Event) -> None:
         """Print an event's message, if it has one."""
         text = message_of(event, "sync" if self._steps_per_commit > 1 else "step")
         text = self._slowdown.add(event) or self._programs.add(event) or text
@@ -233,11 +234,11 @@ class View:
     def _status(self, history: RunHistory) -> list[Text]:
         """Return one line for the run, and one for each state in which groups differ from it."""
         progress = history.progress
-        training = [one for one in progress.replicas.values() if not self._difference(one, progress)]
+        training = [group for group in progress.replicas.values() if not self._difference(group, progress)]
         parts = [
             f"step {progress.step * self._steps_per_commit}" + (f"/{self._steps}" if self._steps else "")
         ]
-        if losses := [one.loss for one in training if one.loss is not None]:
+        if losses := [group.loss for group in training if group.loss is not None]:
             parts.append(f"loss {sum(losses) / len(losses):.4f}")
         parts.append(f"{len(training)} of {len(progress.included)} groups training")
         others: dict[tuple[Activity, str], list[str]] = {}

@@ -53,7 +53,7 @@ def test_a_joiner_waits_for_a_busy_group_for_half_of_its_deadline() -> None:
     assert a.heartbeat(Progress(), 5_999) == [] and "log away" in a.heartbeat(Progress(), 6_000)
 
 
-def test_a_tree_is_asked_who_has_posted_only_once_and_only_when_connected() -> None:
+def test_a_tree_is_queried_for_posts_only_once_and_only_when_connected() -> None:
     a = Driver("", tree=CHAIN)
     a.adopt(7)
     assert a.busy() == ["log busy"]
@@ -141,7 +141,7 @@ def test_neither_a_pause_nor_a_second_signal_shortens_a_leavers_delay() -> None:
 def test_a_group_that_has_finished_waits_for_the_lighthouse() -> None:
     a = Driver()
     assert a.leave_wanted(idle=True) == FENCE and a.core.deadline_ms() is None
-    assert a.core.story()[-1] == "fenced at 7: leaving"
+    assert a.core.decision_log()[-1] == "fenced at 7: leaving"
 
 
 @pytest.mark.parametrize(("members", "leaves"), [("ab", True), ("a", True), ("aB", False)])

@@ -174,9 +174,9 @@ class LeaderAgent(Agent):
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
             logger.info("could not report this process's exit to the Lighthouse: %s", error)
 
-    def story(self) -> list[str]:
+    def decision_log(self) -> list[str]:
         """The last decisions of the step core."""
-        return self.core.story() if self.core is not None else []
+        return self.core.decision_log() if self.core is not None else []
 
     def _with_core(self, event: Callable[[StepCore], list[Effect]]) -> None:
         if self.core is not None:
@@ -310,7 +310,10 @@ class LeaderAgent(Agent):
             if settings.build_ahead
             else 0
         )
-        return [replace(one, build_ahead_ms=build_ms) if isinstance(one, Hello) else one for one in messages]
+        return [
+            replace(message, build_ahead_ms=build_ms) if isinstance(message, Hello) else message
+            for message in messages
+        ]
 
     def _heartbeat(self) -> Progress:
         if self.core is None:

@@ -129,9 +129,10 @@ class _Replicated:
 
     def _update(self, batch: TensorDictBase | None) -> TensorDictBase | None:
         losses, outcome = self.learner.update(batch), self._manager.last_outcome
-        for scheduler, every in () if outcome is None or outcome.refused else self._schedules:
-            if self._manager.current_step() % every == 0:
-                scheduler.step()
+        if outcome is not None and not outcome.refused:
+            for scheduler, every in self._schedules:
+                if self._manager.current_step() % every == 0:
+                    scheduler.step()
         return losses
 
     def _next_batch(self, batch: TensorDictBase) -> TensorDictBase:
@@ -163,10 +164,10 @@ def _refuse_unsupported(trainer: Any) -> None:
         "offline pretraining": isinstance(trainer, OfflineToOnlineTrainer),
         "a trainer that overrides compute_loss": type(trainer).compute_loss is not stock.Trainer.compute_loss,
         "EarlyStopping, which would stop one group": any(
-            isinstance(one, stock.EarlyStopping) for one in hooks
+            isinstance(registered, stock.EarlyStopping) for registered in hooks
         ),
         "RewardNormalizer, whose statistics would differ between the groups": any(
-            isinstance(one, stock.RewardNormalizer) for one in hooks
+            isinstance(registered, stock.RewardNormalizer) for registered in hooks
         ),
         "a second call of replicate": isinstance(collector, _Replicated),
         f"a {type(stepper).__name__}": type(stepper) not in (*known, _Replicated),
@@ -176,7 +177,7 @@ def _refuse_unsupported(trainer: Any) -> None:
         "the trainer's own checkpoints (use manager.save_checkpoint)": trainer._has_checkpoint_destination(),
         "process_loss hooks": trainer._process_loss_ops,
         "optimizer hooks other than one OptimizerHook": stepper is None
-        and [type(one.__wrapped__) for one, _ in trainer._optimizer_ops] != [stock.OptimizerHook],
+        and [type(operation.__wrapped__) for operation, _ in trainer._optimizer_ops] != [stock.OptimizerHook],
     }
     if used := [name for name, value in unsupported.items() if value]:
         raise SettingsError(
