@@ -237,10 +237,10 @@ def test_a_checkpoint_of_the_last_release_keeps_its_order(tmp_path, framework):
 @long
 @pytest.mark.feature("`warm_up` before a group joins", *FRAMEWORKS)
 @pytest.mark.parametrize(
-    "layout", [{"ranks": 1}, {"ranks": 2}, {"ranks": 2, "fsdp": 1}], ids=["1", "2", "fsdp"]
+    "options", [{"ranks": 1}, {"ranks": 2}, {"ranks": 2, "fsdp": 1}], ids=["1", "2", "fsdp"]
 )
 @each_framework
-def test_a_warm_up_does_not_change_the_result(tmp_path, stock, framework, layout):
-    run = launch(tmp_path, framework, groups=2, faults=TWO_KILLS[:1], warm_up=1, **layout)
+def test_a_warm_up_does_not_change_the_result(tmp_path, stock, framework, options):
+    run = launch(tmp_path, framework, groups=2, faults=TWO_KILLS[:1], warm_up=1, **options)
     assert_equals(run, stock)
     run.assert_recovered()
