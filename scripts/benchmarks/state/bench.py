@@ -41,7 +41,7 @@ def failures(result: Result) -> list[str]:
 
 NOTES = [
     "transfer: between two processes over loopback, until the state is complete in the receiver's preallocated, warm "
-    "tensors. torchft's HTTPTransport cannot receive in place, and the time to copy into those tensors is not counted.",
+    "tensors. An HTTPTransport cannot receive in place, and the time to copy into those tensors is not counted.",
     "Our transfer computes checksums on both sides (xxh3). torchft and the raw copy have none.",
     "Memory that a transport allocates is new to the process, as it is in a joining process.",
     "CPU s/GB: the total of donor and receiver. On a shared machine it is more reliable than GB/s.",

@@ -1,6 +1,6 @@
 """One process of ``bench state``, part *transfer*: a donor or a receiver of a state that is held in memory.
 
-A command names the transport ("ours", "raw", "memcpy", "http", "pg"), and the step, which is new each time. The donor
+A command names the transport (see ``transfer.MODES``), and the step, which is new each time. The donor
 answers when it is ready to serve; the receiver answers with the seconds that it took until the state was complete.
 """
 
@@ -53,14 +53,18 @@ class Donor:
 
     def __init__(self, options: dict[str, Any]) -> None:
         self._state = make_state(options["size_bytes"], filled=True)
+        self._http = http_transport(options["system"])
         self._offers: dict[str, Callable[[int], str]] = {}
         if options["system"] == "torchft_plus":
             self._server = plus_server(self._state)
             self._raw = socket.create_server(("127.0.0.1", 0))
-            self._offers = {"ours": self._offer_ours, "raw": self._offer_raw, "memcpy": lambda _: ""}
+            self._offers = {
+                "ours": self._offer_ours,
+                "ours_http": self._offer_http,
+                "raw": self._offer_raw,
+                "memcpy": lambda _: "",
+            }
         else:
-            checkpointing = importlib.import_module("torchft.checkpointing")
-            self._http = checkpointing.HTTPTransport(timeout=DEADLINE, num_chunks=0)
             self._pg = torchft_transport(0, options["store"], self._state)
             self._offers = {"http": self._offer_http, "pg": lambda _: ""}
 
@@ -81,7 +85,7 @@ class Donor:
 
     def end(self, mode: str) -> None:
         """After the transfer."""
-        if mode == "http":
+        if mode in ("http", "ours_http"):
             self._http.disallow_checkpoint()
 
     def _offer_ours(self, step: int) -> str:
@@ -105,15 +109,15 @@ class Receiver:
 
     def __init__(self, options: dict[str, Any]) -> None:
         self._state = make_state(options["size_bytes"], filled=False)
+        self._http = http_transport(options["system"])
         if options["system"] == "torchft_plus":
             self._registry = plus_registry(self._state)
             self._source = list(make_state(options["size_bytes"], filled=True).values())
         else:
-            checkpointing = importlib.import_module("torchft.checkpointing")
-            self._http = checkpointing.HTTPTransport(timeout=DEADLINE, num_chunks=0)
             self._pg = torchft_transport(1, options["store"], self._state)
         self._modes: dict[str, Callable[[int, str], Any]] = {
             "ours": self._ours,
+            "ours_http": self._receive_http,
             "raw": self._receive_raw,
             "memcpy": self._memcpy,
             "http": self._receive_http,
@@ -171,6 +175,11 @@ def plus_registry(state: dict[str, torch.Tensor]) -> Any:
 def plus_server(state: dict[str, torch.Tensor]) -> Any:
     """Our state server."""
     return importlib.import_module("torchft_plus.state").StateServer(plus_registry(state))
+
+
+def http_transport(system: str) -> Any:
+    """The system's implementation of torchft's ``HTTPTransport``."""
+    return importlib.import_module(f"{system}.checkpointing").HTTPTransport(timeout=DEADLINE, num_chunks=0)
 
 
 def torchft_transport(rank: int, store: str, state: dict[str, torch.Tensor]) -> Any:
