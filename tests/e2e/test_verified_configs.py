@@ -29,10 +29,25 @@ def verify(config: str, folder: Path, *options: str) -> tuple[int, str]:
 
 
 @pytest.mark.titan
-def test_torchtitan_is_safe_with_a_constant_batch(assets, tmp_path):  # noqa: F811
+@pytest.mark.parametrize(
+    ("config", "options", "status", "text"),
+    [
+        pytest.param("llama3_debug_cpu.toml", CONSTANT, 0, "Safe", id="constant"),
+        pytest.param("llama3_debug_cpu_fsdp.toml", CONSTANT, 0, "Safe", id="fsdp"),
+        pytest.param("llama3_debug_cpu.toml", "", 4, 'batch="elastic"', id="elastic"),
+        pytest.param(
+            "llama3_debug_cpu_diloco.toml",
+            "--fault_tolerance.sync_steps 2 --training.steps 48 --checkpoint.interval 24",
+            4,
+            "DiLoCo",
+            id="diloco",
+        ),
+    ],
+)
+def test_torchtitan_is_safe_only_with_a_constant_batch(config, options, status, text, assets, tmp_path):  # noqa: F811
     data = [f"--model.hf_assets_path={assets / 'tokenizer'}", f"--training.dataset_path={assets / 'text'}"]
-    status, verdict = verify("llama3_debug_cpu.toml", tmp_path, *data, *SAVING.split(), *CONSTANT.split())
-    assert (status, verdict.partition(":")[0]) == (0, "Safe")
+    found, verdict = verify(config, tmp_path, *data, *SAVING.split(), *options.split())
+    assert (found, text in verdict) == (status, True)
 
 
 def test_a_worker_that_saves_nothing_is_not_called_safe(tmp_path):
