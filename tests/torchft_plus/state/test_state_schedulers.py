@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import pytest
 import torch
+from rank_processes import run_ranks
 from torch import nn
 from torch.optim import Optimizer, swa_utils
 from torch.optim import lr_scheduler as lrs
@@ -102,15 +103,16 @@ def test_schedulers_of_other_optimizers_are_not_registered() -> None:
     assert schedulers_of([stranger, optimizer]) == [other, schedule]
 
 
-def test_a_scheduler_hidden_by_gc_freeze_is_found() -> None:
+def _search_a_frozen_heap(_rank: object) -> tuple[bool, bool]:
     optimizer, schedule = make("cosine")
     gc.collect()
     gc.freeze()
-    try:
-        assert schedulers_of([optimizer]) == [schedule]
-        assert gc.get_freeze_count() > 0
-    finally:
-        gc.unfreeze()
+    return schedulers_of([optimizer]) == [schedule], gc.get_freeze_count() > 0
+
+
+def test_a_scheduler_hidden_by_gc_freeze_is_found() -> None:
+    """In a child process, because every later Manager in this one would have to search the whole heap."""
+    assert run_ranks(_search_a_frozen_heap, 1) == [(True, True)]
 
 
 class Holder:
