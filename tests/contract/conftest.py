@@ -14,7 +14,6 @@ TITAN_IN_CI = (
     "test_the_manager_has_the_documented_members",
     "test_a_failed_last_save_gives_status_8",
     "test_another_group_takes_over_if_the_writer_dies_in_the_final_save",
-    "test_a_writer_that_dies_in_the_scripts_own_code_is_reported",
 )
 """A TorchTitan run takes several times as long as the others, so its other promises are ``long``."""
 

@@ -70,7 +70,7 @@ def assert_as_without_failures(cluster: Cluster, ranks: int = 1) -> None:
 @pytest.mark.parametrize(
     ("groups", "ranks", "kills"),
     [
-        ("abcd", 1, 4),
+        pytest.param("abcd", 1, 4, marks=pytest.mark.long),
         ("ab", 2, 1),
         pytest.param("abcd", 1, 200, marks=LONG),
         pytest.param("abcdefghij", 1, 6, marks=LONG),

@@ -16,9 +16,9 @@ WAITED_FOR = "all groups will wait"
 @pytest.mark.parametrize(
     ("habit", "waits"),
     [
-        ("schedules", False),
+        pytest.param("schedules", False, marks=pytest.mark.long),
         ("average by hook", False),
-        ("average by hand", True),
+        pytest.param("average by hand", True, marks=pytest.mark.long),
         ("average by data", True),
         ("clipping", True),
         ("sam", False),

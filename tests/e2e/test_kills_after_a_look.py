@@ -39,7 +39,7 @@ def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> int:
 @pytest.mark.parametrize(
     ("look", "ranks", "kills"),
     [
-        ("whole", 1, 3),
+        pytest.param("whole", 1, 3, marks=pytest.mark.long),
         pytest.param("parts", 1, 3, marks=pytest.mark.long),
         pytest.param("futures", 1, 2, marks=pytest.mark.long),
         ("early", 1, 2),

@@ -88,7 +88,7 @@ def cluster(tmp_path):
 @pytest.mark.parametrize(
     ("release", "security"),
     [
-        ("5e2441e", Security()),
+        pytest.param("5e2441e", Security(), marks=pytest.mark.long),
         ("bf1a26e", TOKEN),
         ("0.2.0", TOKEN),
         pytest.param("bf1a26e", Security(), marks=pytest.mark.long),

@@ -28,6 +28,7 @@ def check(folder: Path, first: int, count: int) -> None:
 
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_plain_loops_are_torchs_ddp(tmp_path: Path) -> None:
     check(tmp_path, first=0, count=5)
 

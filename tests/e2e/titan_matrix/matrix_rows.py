@@ -123,7 +123,7 @@ ROWS = [
         ranks=2,
         model="deepseek_v3",
         shows=" ep=2",
-        short=(V03, V04),
+        short=(V03,),
     ),
     Row(
         "nan",
@@ -180,7 +180,7 @@ ROWS = [
         f"{CONSTANT} {PIPELINE} 1F1B",
         ranks=2,
         lacking=(V02,),
-        short=(V03, V04),
+        short=(V03,),
     ),
     Row(
         "constant_fsdp",

@@ -78,6 +78,7 @@ def test_experts_of_one_replica_alone_are_balanced_as_by_the_stock_trainer(runs:
 
 
 @pytest.mark.e2e
+@pytest.mark.long
 def test_a_killed_group_heals_to_the_same_bits_and_resumes_its_data_position(runs: Runs) -> None:
     steps = 90
     runs.start_lighthouse(expected=2)
