@@ -125,10 +125,10 @@ class Disturbance:
     def _fail_first_fetch(self):
         start = Fetcher.start
 
-        def start_without_donors(fetcher, head, addresses):
+        def start_without_donors(fetcher, head, addresses, *siblings):
             Fetcher.start = start
             (self._recipe.folder / "failed-fetch").touch()
-            start(fetcher, head, [])
+            start(fetcher, head, [], *siblings)
 
         Fetcher.start = start_without_donors
 
