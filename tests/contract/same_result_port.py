@@ -105,7 +105,7 @@ class Disturbance:
             if action.startswith("scale") and (self._recipe.folder / f"fault-{number}").exists():
                 expected = int(action.split()[1])
         if outcome.contributors == expected:
-            self._pause_s = 0.05
+            self._pause_s = self._options.get("pause_s", 0.05)
         elif outcome.contributed and "slow" not in self._options:
             self._pause_s = min(3.0, self._pause_s * 1.6)
             time.sleep(self._pause_s)

@@ -100,7 +100,8 @@ def test_wait_ends_the_run_when_a_group_is_given_up(tmp_path):
 
 def test_a_death_in_a_top_up_and_in_the_last_step_of_an_epoch(tmp_path, stock):
     faults = [("kill", 0, 3, 1), ("kill", 1, 3, 3), ("kill", 2, 26, 1)]
-    run = Run(tmp_path, prepare=CONSTANT, faults=faults, data="running")
+    # The last group has only ten steps in which to return, so the pauses start longer.
+    run = Run(tmp_path, prepare=CONSTANT, faults=faults, data="running", pause_s=0.3)
     run.assert_equals(stock)
     run.assert_recovered()
 

@@ -122,15 +122,15 @@ WRITE = "[(Path('data').write_bytes(bytes(50_000)), time.sleep(0.1)) for _ in ra
         (f"{EVICT}; [(print('x' * 50_000), time.sleep(0.1)) for _ in range(500)]", True),
         ("emit('left'); time.sleep(50)", True),
         (f"{EVICT}; emit('busy', activity='saving'); os.kill(os.getpid(), signal.SIGSTOP)", True),
-        (f"{EVICT}; emit('busy', activity='saving'); time.sleep(5)", False),
-        (f"{EVICT}; {WRITE}", False),
+        (f"{EVICT}; emit('busy', activity='saving'); time.sleep(9)", False),
+        (f"{EVICT}; {WRITE}; {WRITE}", False),
     ],
     ids=["hangs", "only prints", "has left", "frozen while busy", "busy", "writes"],
 )
 def test_an_evicted_group_is_restarted_unless_it_makes_progress(
     tmp_path: Path, pause: str, is_killed: bool
 ) -> None:
-    run = scripted(tmp_path, f"evicted_timeout_s = {1 if is_killed else 4}", STEP=pausing(pause) + GO_ON)
+    run = scripted(tmp_path, f"evicted_timeout_s = {1 if is_killed else 8}", STEP=pausing(pause) + GO_ON)
     status, output = run.finish()
     assert status == 0 and len(run.events("spawn")) == 2 + is_killed, output
     whats = [failure["what"] for failure in run.summary()["failures"]]

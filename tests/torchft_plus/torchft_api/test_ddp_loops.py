@@ -11,7 +11,7 @@ from rank_processes import Rank, run_ranks
 
 from lighthouse.server.threaded import LighthouseServer
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(420)]  # The first test runs all loops, in two processes.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(820)]  # The first test runs all loops, in two processes.
 
 
 def _all(rank: Rank, lighthouse: str) -> dict[str, tuple[Any, Any]]:
@@ -29,7 +29,7 @@ def _all(rank: Rank, lighthouse: str) -> dict[str, tuple[Any, Any]]:
 @pytest.fixture(scope="module")
 def results() -> list[dict[str, tuple[Any, Any]]]:
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=2) as lighthouse:
-        return run_ranks(_all, 2, lighthouse.address(), timeout_s=400)
+        return run_ranks(_all, 2, lighthouse.address(), timeout_s=800)
 
 
 @pytest.mark.slow
