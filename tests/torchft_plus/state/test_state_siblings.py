@@ -16,6 +16,7 @@ from lighthouse.common.messages import Head, Process
 from torchft_plus.manager.core.group_info import GroupInfo
 from torchft_plus.state import StateError, StateRegistry, StateServer, fetch_state
 from torchft_plus.state.joiner import shares, siblings
+from torchft_plus.state.joiner.fetch import _Fetch
 from torchft_plus.state.model.manifest import PIECE_BYTES
 from torchft_plus.state.transport.pieces import HttpChannel
 
@@ -113,6 +114,17 @@ def test_tensors_that_a_rank_already_holds_are_passed_on(stack):
 def test_a_rank_downloads_alone_if_its_sibling_is_not_fetching(stack, monkeypatch):
     monkeypatch.setattr(siblings, "MEETING_S", 0.05)
     assert Group(stack, (1, 1)).fetch(0).sibling_bytes == 0
+
+
+def test_ranks_that_have_met_different_siblings_do_not_wait_for_each_other(stack, monkeypatch):
+    group, meet = Group(stack, (1, 1, 1)), _Fetch._meet_sibling
+    first, _, last = sorted(server.address for _, server in group.ranks)
+
+    def miss_one(fetch, address, *rest):
+        return None if (fetch._host_ranks[0], address) == (first, last) else meet(fetch, address, *rest)
+
+    monkeypatch.setattr(_Fetch, "_meet_sibling", miss_one)
+    assert not any(report.notes for report in group.fetch_all())
 
 
 def test_damaged_pieces_from_a_sibling_are_fetched_from_the_donors(stack, monkeypatch):

@@ -451,13 +451,13 @@ class _Fetch:
         self._relay.publish(offer)
         if offer.stripes.size_bytes - offer.stripes.present_bytes < siblings.LEAST_BYTES:
             return
-        own, *others = self._host_ranks
+        others = self._host_ranks[1:]
         deadline = time.monotonic() + min(siblings.MEETING_S, self.stall_s / 2)
         met = {
             address: found for address in others if (found := self._meet_sibling(address, offer, deadline))
         }
         for address, blocks in siblings.take_blocks(
-            offer.plan.manifest, offer.stripes, own, list(met)
+            offer.plan.manifest, offer.stripes, self._host_ranks, list(met)
         ).items():
             self._start(partial(self._fetch_from_sibling, met[address], offer, blocks), address)
 

@@ -3,7 +3,7 @@
 Siblings whose manifests describe the same bytes divide the data into blocks. Each fetches its own blocks from the donors,
 and the others from the siblings (``donor.relay``). Nothing depends on a declared layout: ranks with different shards have
 different keys, and download alone. A block that a sibling does not deliver is fetched from the donors, which keep it
-until this rank has verified it.
+until this rank has verified it or their pin expires. A sibling that is merely slow is waited for, as the group must anyway.
 """
 
 from __future__ import annotations
@@ -41,22 +41,27 @@ def _shared_spans(manifest: Manifest) -> list[tuple[int, int]]:
 
 
 def take_blocks(
-    manifest: Manifest, stripes: Stripes, own: str, others: Sequence[str]
+    manifest: Manifest, stripes: Stripes, ranks: Sequence[str], met: Sequence[str]
 ) -> dict[str, deque[Block]]:
-    """Take the blocks of the siblings ``others`` out of ``stripes``, before any connection has taken a piece.
+    """Take the blocks of the siblings ``met`` out of ``stripes``, before any connection has taken a piece.
 
-    A block's owner follows from its offset alone, so the siblings agree even if they already hold different tensors.
-    A piece with bytes that are not shared always comes from this rank's donors.
+    ``ranks`` are all ranks of the host, beginning with this one. A block's offset puts them in an order, and its owner is
+    the first that this rank has met or is. So no two ranks wait for each other, even if they have met different siblings or
+    already hold different tensors. A piece with bytes that are not shared always comes from this rank's donors.
     """
-    shared, team = RangeSet(), sorted([own, *others])
+    shared, own, ring = RangeSet(), ranks[0], sorted(ranks)
+    owners = [
+        next(rank for rank in ring[first:] + ring[:first] if rank == own or rank in met)
+        for first in range(len(ring))
+    ]
     for span in _shared_spans(manifest):
         shared.add(*span)
 
     def owner_of(piece: int) -> str:
         start, end = stripes.span(piece, piece + 1)
-        return team[start // (BLOCK_PIECES * PIECE_BYTES) % len(team)] if shared.covers(start, end) else own
+        return owners[start // (BLOCK_PIECES * PIECE_BYTES) % len(ring)] if shared.covers(start, end) else own
 
-    blocks = {address: deque[Block]() for address in others}
+    blocks = {address: deque[Block]() for address in met}
     for owner, run in groupby(range(stripes.pieces), owner_of):
         pieces = list(run)
         while owner != own and (block := stripes.take(1, wait=False, within=[(pieces[0], pieces[-1] + 1)])):
