@@ -108,7 +108,9 @@ def test_a_faulty_hosts_own_batches_are_recomputed(tmp_path, tmp_path_factory, r
         if "framework" in options
         else ("same_result_port.py", "same_result_stock.py")
     )
-    run = Run(tmp_path, 2, ranks, SKIP + CONSTANT, port, faults=[("spike", 1, AFTER, 1)], **options)
+    # On a busy machine, balancing could leave the faulty group without a batch.
+    keys = f"{SKIP}{CONSTANT}\nfault_tolerance.balance = false"
+    run = Run(tmp_path, 2, ranks, keys, port, faults=[("spike", 1, AFTER, 1)], **options)
     assert run.status == 0 and run.results and spikes(run) == [("replica_1", AFTER + 1, "recomputed")], run
     expected = stock_results(tmp_path_factory, stock, options.__contains__)(run.world_size, options)
     for own in run.results:
