@@ -20,6 +20,7 @@ from torchft_plus.state.donor.prefaulted import DataLayout, PrefaultedMemory
 from torchft_plus.state.donor.version import Version
 from torchft_plus.state.donor.version_store import NotServed, VersionStore
 from torchft_plus.state.model.manifest import TensorSpec
+from torchft_plus.state.model.pages import _madvise
 
 COUNT, SIZE = 6, 100
 STORE = "torchft_plus.state.donor.version_store"
@@ -32,14 +33,14 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Touching:
-    """Replaces ``_touch``. After the first ``free`` parts, the helper blocks before each part until released."""
+    """Replaces ``populate``. After the first ``free`` parts, the helper blocks before each part until released."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, free: int = COUNT) -> None:
         self.parts: list[tuple[int, int]] = []
         self.works = True
         self._words = threading.Semaphore(free)
         self.waits = threading.Event()
-        monkeypatch.setattr(prefaulted, "_touch", self)
+        monkeypatch.setattr(prefaulted, "populate", self)
 
     def __call__(self, block: torch.Tensor, start: int, end: int) -> bool:
         if not self._words.acquire(blocking=False):
@@ -300,12 +301,12 @@ def test_prefaulting_makes_pages_resident_and_keeps_their_content() -> None:
     size_bytes = 64 << 20
     made = PrefaultedMemory(DataLayout(size_bytes, ((0, 32 << 20), (40 << 20, size_bytes))))
     made.block[:5] = torch.arange(5, dtype=torch.uint8)
-    if not prefaulted._touch(made.block, 0, 1):
+    if not prefaulted.populate(made.block, 0, 1):
         pytest.skip("this kernel has no MADV_POPULATE_WRITE")
     between = made.block[34 << 20 : 38 << 20]  # A huge page reaches up to 2 MiB beyond what is touched.
     before = _resident_pages(between)
     for start, end in ((1, 32 << 20), ((40 << 20) + 1, size_bytes)):
-        assert prefaulted._touch(made.block, start, end)
+        assert prefaulted.populate(made.block, start, end)
         assert _resident_pages(made.block[start:end]) >= (end - start) // mmap.PAGESIZE - 1
     assert _resident_pages(between) == before
     assert made.block[:5].tolist() == [0, 1, 2, 3, 4]
@@ -322,10 +323,10 @@ def _resident_pages(memory: torch.Tensor) -> int:
 
 
 def test_prefaulting_is_skipped_on_other_platforms(monkeypatch: pytest.MonkeyPatch) -> None:
-    prefaulted._madvise.cache_clear()
+    _madvise.cache_clear()
     monkeypatch.setattr("sys.platform", "darwin")
-    assert not prefaulted._touch(torch.empty(1, dtype=torch.uint8), 0, 1)
-    prefaulted._madvise.cache_clear()
+    assert not prefaulted.populate(torch.empty(1, dtype=torch.uint8), 0, 1)
+    _madvise.cache_clear()
 
 
 def test_only_host_tensors_are_prefaulted() -> None:

@@ -6,20 +6,15 @@ that early, because it knows that it will have to copy as soon as readers are an
 
 from __future__ import annotations
 
-import ctypes
-import functools
-import mmap
-import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
 
 from torchft_plus.state.model.manifest import TensorSpec
+from torchft_plus.state.model.pages import populate
 
-_MADV_POPULATE_WRITE = 23
-"""Available since Linux 5.14. Python has no constant for it."""
 _PART_BYTES = 1 << 20
 """Bytes per ``madvise`` call. A thread that maps memory is blocked during the call, for less than a millisecond."""
 LEAST_BYTES = 8 << 20
@@ -73,7 +68,7 @@ class PrefaultedMemory:
     def make(self) -> None:
         """Fault the pages in, back to front like the copies, until done or stopped. Run on a separate thread."""
         for start, end in self._parts:
-            if self._stopped.is_set() or not _touch(self.block, start, end):
+            if self._stopped.is_set() or not populate(self.block, start, end):
                 return  # old kernel or out of memory: the copies will fault the pages in
 
 
@@ -83,22 +78,3 @@ def _parts(layout: DataLayout) -> Iterator[tuple[int, int]]:
             first = max(start, end - _PART_BYTES)
             yield first, end
             end = first
-
-
-def _touch(block: torch.Tensor, start: int, end: int) -> bool:
-    """Fault in ``block[start:end]`` without changing it or holding the GIL. Returns False on failure."""
-    madvise = _madvise()
-    if madvise is None:
-        return False
-    address = block.data_ptr()
-    first = (address + start) // mmap.PAGESIZE * mmap.PAGESIZE
-    return madvise(first, address + end - first, _MADV_POPULATE_WRITE) == 0
-
-
-@functools.cache
-def _madvise() -> Callable[[int, int, int], int] | None:
-    if sys.platform != "linux":  # the constant has another meaning on other systems
-        return None
-    madvise = ctypes.CDLL(None).madvise
-    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
-    return madvise

@@ -14,6 +14,7 @@ from torchft_plus.state.model.composite import local_of, parts_of
 from torchft_plus.state.model.digest import plain
 from torchft_plus.state.model.manifest import TensorSpec
 from torchft_plus.state.model.memory import dtype_by_name
+from torchft_plus.state.model.pages import with_huge_pages
 from torchft_plus.state.model.placement import as_dtensor, placement_names
 from torchft_plus.state.model.strides import span, unusual_strides, with_strides
 
@@ -37,7 +38,7 @@ def allocate(spec: TensorSpec, known: Iterable[torch.Tensor]) -> torch.Tensor:
     dtype = dtype_by_name(spec.dtype)
     on_host = spec.device == "cpu" and spec.placements is None
     if on_host and spec.strides is None:
-        return torch.empty(spec.shape, dtype=dtype, device="cpu")
+        return with_huge_pages(torch.empty(spec.shape, dtype=dtype, device="cpu"))
     known, again = itertools.tee(known)
     like = next(
         (
