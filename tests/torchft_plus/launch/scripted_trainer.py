@@ -52,6 +52,8 @@ def die() -> None:
 exec(os.environ.get("BEFORE", ""))
 emit("start", pid=os.getpid(), incarnation=os.environ["TORCHFT_PLUS_INCARNATION"], group_rank=RANK)
 LIFE = len(seen(f"replica_{GROUP}.{RANK}", "start"))
+# In place of the wait for a first quorum. A fork could otherwise finish before the launcher has logged its start.
+wait(lambda: seen("launcher", "spawn", incarnation=os.environ["TORCHFT_PLUS_INCARNATION"]))
 for step in range(1, STEPS + 1):
     if RANK == 0:
         emit("commit", step=step, quorum_id=1, contributors=2, contributed=True, retries=0, scalars={})
