@@ -10,5 +10,8 @@ __version__ = "0.3.0"
 # Read when grpc is imported. Processes forked by a trainer (data loaders) never use its channels; without this grpc
 # tries to stop its threads around every fork, and complains when it cannot.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
+# gRPC's default resolver calls getenv on its own thread for each new channel. Before glibc 2.41, that can crash a script
+# that sets a variable at the same moment. The system's resolver also finds the same hosts as our other connections do.
+os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 MOVED.install()

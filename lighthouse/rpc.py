@@ -32,10 +32,13 @@ _SIZES = [
     # Bandwidth probing would add a ping to nearly every heartbeat, which is a third of their cost.
     ("grpc.http2.bdp_probe", 0),
 ]
-CHANNEL_OPTIONS: list[tuple[str, int]] = [
+CHANNEL_OPTIONS: list[tuple[str, int | str]] = [
     *_SIZES,
     # The Lighthouse is inside the cluster, so ignore HTTP proxy settings.
     ("grpc.enable_http_proxy", 0),
+    # A proxy that applies to no address. Without it gRPC calls getenv for each connection (see ``lighthouse/__init__.py``).
+    ("grpc.address_http_proxy", "127.0.0.1:0"),
+    ("grpc.address_http_proxy_enabled_addresses", ""),
     # A new channel means a new connection at once, not one that shares another channel's backoff.
     ("grpc.use_local_subchannel_pool", 1),
 ]

@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import multiprocessing
 import os
+import sys
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -29,6 +30,16 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 # A test process has one fork server, whose imports save each of its hundreds of children four seconds.
 multiprocessing.set_forkserver_preload(["tests.fork_server_imports"])
+
+
+@pytest.fixture(autouse=True)
+def close_board_links():
+    """A framework's finished job reports to the board until its process exits, and would keep dialling a closed port."""
+    yield
+    if board := sys.modules.get("torchft_plus.manager.job.board"):
+        for ending in list(board.process_end._living):
+            if isinstance(ending, board.BoardLink):
+                ending.close()
 
 
 def pytest_configure(config):
