@@ -319,7 +319,8 @@ class LighthouseDaemon:
             settling = job.unsettled
             note()
             if job.unsettled and not settling:
-                asyncio.get_running_loop().call_later(SETTLE_PAUSE * job.settle_cpu_s, self._settle, job)
+                pause_s = job.settled_s + SETTLE_PAUSE * job.settle_cpu_s - self._loop.time()
+                self._loop.call_later(max(0.0, pause_s), self._settle, job)
         except (Superseded, StorageError) as error:
             self._stopping.set_exception(error)
 
@@ -333,6 +334,7 @@ class LighthouseDaemon:
         except (Superseded, StorageError) as error:
             self._stopping.set_exception(error)
         job.settle_cpu_s = self._cpu_s() - before_s
+        job.settled_s = self._loop.time()
         deadline_ms = job.core.deadline_ms()
         if deadline_ms is not None and deadline_ms < self._wake_at_ms:
             self._wake.set()

@@ -113,6 +113,8 @@ class Job:
         """True if the core has received events but not decided on them yet, so ``settle`` is due."""
         self.settle_cpu_s = 0.0
         """CPU time of the last ``settle``."""
+        self.settled_s = 0.0
+        """The event loop's time at the end of the last ``settle``."""
 
     def start(self) -> None:
         """Claim the epoch; raises Superseded, StorageError."""

@@ -109,6 +109,20 @@ async def test_exits_are_stored_under_one_epoch_and_open_no_unknown_job(stage: S
 
 
 @staged
+async def test_the_pause_between_decisions_starts_at_the_end_of_the_last_one(stage: Stage) -> None:
+    job = stage.daemon._job("job")
+    for name, idle_s, is_delayed in (("b", 1_000, False), ("c", 0, True)):
+        job.settle_cpu_s = 100
+        job.settled_s -= idle_s
+        stage.daemon._handle(job, ExitSeen(process(name)))
+        assert job.unsettled
+        await asyncio.sleep(0.01)
+        assert job.unsettled == is_delayed
+    stage.daemon.stop()
+    await stage.serving
+
+
+@staged
 async def test_a_job_that_cannot_be_claimed_stops_the_daemon(stage: Stage) -> None:
     stage.storage.full = True
     with pytest.raises(grpc.RpcError):
