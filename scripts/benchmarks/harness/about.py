@@ -14,6 +14,7 @@ from typing import Any
 
 from benchmarks.harness.children import ROOT
 from benchmarks.harness.machine import OtherLoad
+from lighthouse import __version__
 
 _PRIVATE = ("--out", "--torchft-python")
 """Options that name local paths and do not affect the measurement."""
@@ -45,6 +46,7 @@ class About:
             "machine": platform.machine(),
             "python": platform.python_version(),
             "torch": importlib.metadata.version("torch"),
+            "version": __version__,
             "commit": _commit(),
         }
         if torchft_python is not None:

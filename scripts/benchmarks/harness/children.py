@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from lighthouse import __version__
+
 ROOT = Path(__file__).resolve().parents[3]
 EXEC_CHILD = ROOT / "torchft_plus" / "launch" / "host" / "exec_child.py"
 DEADLINE_S, END_DEADLINE_S = 120.0, 10.0
@@ -162,8 +164,8 @@ def run_worker(checkout: Path, bench: str, *arguments: object, prefix: Sequence[
 
 
 def commits(options: Namespace) -> dict[str, Path]:
-    """Checkouts by name: this one, and a fresh one of ``options.before`` if given."""
-    checkouts = {"this commit": ROOT}
+    """Checkouts by name: this one under its version, and a fresh one of ``options.before`` if given."""
+    checkouts = {__version__: ROOT}
     if options.before:
         checkouts[options.before] = folder = Path(options.scratch) / "before"
         subprocess.run(["git", "clone", "-q", ROOT, folder], check=True)

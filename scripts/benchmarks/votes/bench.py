@@ -27,7 +27,9 @@ def measure(options: Namespace) -> Result:
     for groups in counted(options.groups, "size"):
         turns = [(name, 0) for name in checkouts]
         turns += (
-            [("this commit", options.evict_mb)] if options.evict_mb and groups == min(options.groups) else []
+            [(next(iter(checkouts)), options.evict_mb)]
+            if options.evict_mb and groups == min(options.groups)
+            else []
         )
         runs: dict[tuple[str, int], list[list[float]]] = {turn: [] for turn in turns}
         for number, (name, evict_mb) in enumerate(turns * (3 if groups <= 128 else 1)):
@@ -51,7 +53,7 @@ def tables(result: Result) -> list[Table]:
         lines.append(
             {
                 "groups": f"{row['groups']}{', cold caches' if row['cold'] else ''}",
-                "commit": row["commit"],
+                "version": row["commit"],
                 "CPU, mean": mean,
                 "CPU, busiest leader": busiest,
                 "ratio to the fewest groups": f"{median(ratios):.2f} [{min(ratios):.2f}..{max(ratios):.2f}]",
