@@ -23,6 +23,8 @@ import socket
 import sys
 from typing import Any
 
+from torchft_plus.process.pidfd import open_pidfd
+
 PR_SET_PDEATHSIG = 1
 
 
@@ -104,7 +106,7 @@ class Zygote:
             for descriptor in self._children:
                 os.close(descriptor)
             return order
-        self._children[os.pidfd_open(pid)] = (order["run"], pid)
+        self._children[open_pidfd(pid)] = (order["run"], pid)
         self._tell({"started": order["run"], "pid": pid})
         return None
 

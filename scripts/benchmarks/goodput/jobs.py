@@ -21,6 +21,7 @@ from benchmarks.harness.stage import Stage
 from benchmarks.systems.groups import GROUPS, Groups, Variant
 from benchmarks.systems.journal import Journal
 from benchmarks.systems.workload import Workload
+from torchft_plus.process.pidfd import open_pidfd
 
 MIN_REPLICAS = 1
 CHECKPOINT_EVERY = 5
@@ -263,7 +264,7 @@ class _Rank:
         """Its first commit."""
         self.killed = False
         try:
-            self._handle = os.pidfd_open(pid)
+            self._handle = open_pidfd(pid)
         except ProcessLookupError:
             self._handle = -1
 
@@ -275,7 +276,8 @@ class _Rank:
         """SIGKILL."""
         self.killed = True
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._handle, signal.SIGKILL)
+            if self.alive():
+                os.kill(self.pid, signal.SIGKILL)
 
     def close(self) -> None:
         """Release it."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.harness.children import Child, ChildFailed
+from torchft_plus.process.pidfd import open_pidfd
 
 PR_SET_CHILD_SUBREAPER = 36
 INTERRUPT_S = 30.0
@@ -45,7 +46,7 @@ def run(name: str, command: Sequence[str], env: Mapping[str, str], log: Path, de
     began = time.monotonic()
     log.unlink(missing_ok=True)
     child = Child(name, command, env, log)
-    exited = os.pidfd_open(child.process.pid)
+    exited = open_pidfd(child.process.pid)
     try:
         # Not Popen.wait: a signal handler that raises there can leave its lock held, and the next wait then never ends.
         select.select([exited], [], [], deadline_s)

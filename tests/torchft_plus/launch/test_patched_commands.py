@@ -13,6 +13,7 @@ import pytest
 from launching import ROOT, eventually
 
 from torchft_plus.cli import main
+from torchft_plus.process.pidfd import open_pidfd
 
 WRAPPER = "import subprocess, sys\nsubprocess.run([sys.executable, *sys.argv[1:]], check=True)\n"
 TORCHRUN = ["wrapper.py", "-m", "torch.distributed.run", "--nproc-per-node"]
@@ -96,7 +97,7 @@ def test_the_training_process_dies_with_the_launcher(start, tmp_path):
     )
     launcher = start("wrapper.py", "child.py")
     eventually((tmp_path / "pid").is_symlink)
-    child = os.pidfd_open(int(os.readlink(tmp_path / "pid")))
+    child = open_pidfd(int(os.readlink(tmp_path / "pid")))
     launcher.kill()
     assert select.select([child], [], [], 100)[0]
     os.close(child)
