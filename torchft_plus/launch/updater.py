@@ -12,6 +12,7 @@ from pathlib import Path
 from lighthouse.common import exit_status
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
+from torchft_plus.config import ConfigError
 from torchft_plus.launch import versions
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.policy.budgets import HostState
@@ -51,6 +52,7 @@ class Updater:
         self._rollout = Rollout(**self._saved)
         self._lines: list[str] = []
         self._look_s = 0.0
+        self._has_warned = False
         incarnations.version_for = self._rollout.version_for
         self._apply([])
 
@@ -130,7 +132,15 @@ class Updater:
         return found
 
     def _take_request(self, now_ms: int) -> None:
-        if (request := versions.read(self._folder / versions.REQUEST)) is None:
+        try:
+            request = versions.read(self._folder / versions.REQUEST)
+        except ConfigError as error:  # The run continues, and the command withdraws its request.
+            if not self._has_warned:
+                logger.warning("The launcher refuses an update: %s", error)
+            self._has_warned = True
+            return
+        self._has_warned = False
+        if request is None:
             return
         try:
             (self._folder / versions.REQUEST).unlink()

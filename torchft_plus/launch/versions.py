@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.launch.host.rank_environment import preload_of
@@ -21,6 +22,7 @@ from torchft_plus.process import version
 FOLDER = "versions"
 PROGRAM, RUN_FILE, STATUS = "program.json", "run.toml", "status.json"
 REQUEST, STATE = "request.json", "state.json"
+FORMAT = 1
 
 
 def create(versions: Path, number: int, run: RunFile) -> None:
@@ -97,17 +99,25 @@ def described_by(versions: Path, number: int) -> RunFile:
 
 
 def read(path: Path) -> dict[str, Any] | None:
-    """Return what ``write`` has stored, or None."""
+    """Return what ``write`` has stored, or None if the file is missing or damaged.
+
+    Raises:
+        ConfigError: a later release wrote the file.
+    """
     try:
-        return json.loads(path.read_bytes())
-    except (OSError, ValueError):
+        values: dict[str, Any] = {**json.loads(path.read_bytes())}
+        check_format(str(path), values.pop("format", None), FORMAT)
+        return values
+    except FormatError as error:
+        raise ConfigError(f"{error}.") from error
+    except (OSError, ValueError, TypeError):
         return None
 
 
 def write(path: Path, values: dict[str, Any]) -> None:
     """Replace the file atomically. Raises OSError."""
     partial = path.with_suffix(f".{os.getpid()}.partial")
-    partial.write_text(json.dumps(values, indent=1), encoding="utf-8")
+    partial.write_text(json.dumps({"format": FORMAT, **values}, indent=1), encoding="utf-8")
     partial.replace(path)
 
 

@@ -23,6 +23,7 @@ import torch
 from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
+from lighthouse.common.formats import check_format
 from lighthouse.common.versions import PROTOCOL
 from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -33,6 +34,7 @@ from torchft_plus.state.model.registry import StateRegistry
 
 logger = logging.getLogger(__name__)
 
+FORMAT = 1
 _LAYOUT = "layout"
 _NAMED, _MOST_CHARS = 4, 80
 _as_built: weakref.WeakKeyDictionary[object, dict[str, str]] = weakref.WeakKeyDictionary()
@@ -54,7 +56,7 @@ def check(settings: Settings, state: StateRegistry, ready: pb.RankReady) -> None
     """In version 1, record this rank's settings. In a later version, compare them with that record.
 
     Raises:
-        SettingsError: a setting differs, or there is no record.
+        SettingsError: a setting differs, or the record is missing or has a newer format.
     """
     path = Path(os.environ.get(version.FOLDER_VARIABLE, ""), f"settings.{settings.group_rank}.json")
     own = settings_of(state, ready)
@@ -63,6 +65,7 @@ def check(settings: Settings, state: StateRegistry, ready: pb.RankReady) -> None
         return
     try:
         recorded = json.loads(path.read_bytes())
+        check_format(str(path), recorded.pop("format", None), FORMAT)
     except (OSError, ValueError) as error:
         raise SettingsError(f"the settings of the running program cannot be read: {error}") from error
     if changes := differences(recorded, own):
@@ -112,7 +115,7 @@ def _record(path: Path, own: Mapping[str, str]) -> None:
     partial = path.with_suffix(f".{uuid.uuid4().hex}")
     try:
         if not path.exists():
-            partial.write_text(json.dumps(own, indent=1), encoding="utf-8")
+            partial.write_text(json.dumps({"format": FORMAT, **own}, indent=1), encoding="utf-8")
             partial.replace(path)
     except OSError as error:
         logger.warning("this run cannot be updated, because %s cannot be written: %s", path, error.strerror)
