@@ -12,8 +12,13 @@ ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".releases"
 RELEASES = ("5e2441e", "bf1a26e")
 """The commits of earlier releases."""
-STORED_RELEASES = (*RELEASES, "0.2.0")
+STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0")
 """The releases with a snapshot and fixtures in tests/compat. Those are written before the release has a commit."""
+
+
+def stored_since(release: str) -> tuple[str, ...]:
+    """Return ``release`` and the later ones, for a fixture that earlier releases lack."""
+    return STORED_RELEASES[STORED_RELEASES.index(release) :]
 
 
 def checkout(commit: str) -> Path:

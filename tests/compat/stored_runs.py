@@ -5,9 +5,13 @@
 The summary.json and report.json that the release computed are the oracles for its run folders.
 """
 
+import contextlib
 import gzip
 import json
+import re
 import shutil
+import socket
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -70,6 +74,13 @@ RUNS = {
 }
 
 
+def anonymous(text, scratch):
+    """Return ``text`` without this machine's paths and name."""
+    for local in (scratch, sys.prefix, Path(__file__).resolve().parents[2], sys.base_prefix):
+        text = text.replace(str(local), ".")
+    return re.sub(rf"\b{re.escape(socket.gethostname())}\b", "localhost", text)
+
+
 def write_run(run_file, target):
     with tempfile.TemporaryDirectory() as scratch:
         Path(scratch, "train.py").write_text(TRAINER)
@@ -81,12 +92,9 @@ def write_run(run_file, target):
             subprocess.run([*command, "report", "run", "--json"], cwd=scratch, stdout=report, timeout=60)
         shutil.rmtree(target, ignore_errors=True)
         for path in [*folder.glob("events/*.jsonl"), folder / "summary.json", folder / "report.json"]:
-            text = path.read_text()
-            for local in (scratch, sys.prefix, str(Path(__file__).resolve().parents[2])):
-                text = text.replace(local, ".")
             copy = target / path.relative_to(folder)
             copy.parent.mkdir(parents=True, exist_ok=True)
-            copy.write_text(text)
+            copy.write_text(anonymous(path.read_text(), scratch))
 
 
 # --- Lighthouse stores -------------------------------------------------------------------------------------------------
@@ -118,10 +126,12 @@ def write_stores(target):
         store = SqliteStorage(path := Path(scratch, "store"))
         assert store.store("job", None, record_of(QUORUM_ID))
         store.close()
+        with contextlib.closing(sqlite3.connect(path)) as database:
+            database.execute("VACUUM")  # The free pages hold a MiB of random bytes, which reserve disk space.
         (target / "lighthouse.sqlite.gz").write_bytes(gzip.compress(path.read_bytes(), mtime=0))
     register = OneRegister("")
     assert SharedStorage(register, "etcd").store("job", None, record_of(QUORUM_ID))
-    (target / "lighthouse-etcd-record.json").write_text(register.value)
+    (target / "lighthouse-etcd-record.json").write_text(anonymous(register.value, scratch))
 
 
 # --- data readers ------------------------------------------------------------------------------------------------------

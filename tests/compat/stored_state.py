@@ -2,13 +2,16 @@
 
     PYTHONPATH=CHECKOUT python tests/compat/stored_state.py tests/compat/fixtures/RELEASE
 
-It uses only what every release offers. The tests call the same functions with today's code.
+It uses only what every release offers. The tests call the same functions with today's code. Run it once with
+torchtitan 0.3, and once with 0.4, where it writes only that version's checkpoints.
 """
 
 import contextlib
+import importlib.metadata
 import json
 import os
 import pickle
+import runpy
 import shutil
 import subprocess
 import sys
@@ -114,7 +117,7 @@ def write_loops():
     Path("expected.json").write_text(json.dumps(expected))
 
 
-# --- TorchTitan 0.3 ----------------------------------------------------------------------------------------------------
+# --- TorchTitan --------------------------------------------------------------------------------------------------------
 
 TITAN_RUN = """
 [job]
@@ -149,6 +152,11 @@ group_size = 2
 VOCABULARY = 258
 
 
+def has_titan(version):
+    installed = importlib.metadata.distributions(name="torchtitan")
+    return any(one.version.startswith(f"{version}.") for one in installed)
+
+
 def tiny_llama(attn_backend, **_):
     """Return a llama3 of about a thousand parameters."""
     from torchtitan.models import llama3
@@ -169,18 +177,27 @@ def run_titan(folder):
     from torchft_plus.titan import cpu
     from torchft_plus.titan.__main__ import main
 
-    cpu.prepare((0, 3))
-    from torchtitan.models import llama3
-    from torchtitan.trainer import Trainer
+    has_engine = has_titan("0.4")
+    cpu.prepare((0, 4) if has_engine else (0, 3))
+    if has_engine:
+        from torchtitan.training_engine import TrainingEngine as Trainer
+
+        helpers = Path(__file__).parents[1] / "torchft_plus/titan/titan_process.py"
+        runpy.run_path(str(helpers))["add_tiny_flavor"]()
+    else:
+        from torchtitan.models import llama3
+        from torchtitan.trainer import Trainer
+
+        llama3.llama3_configs["tiny"] = tiny_llama
 
     os.chdir(folder)
-    llama3.llama3_configs["tiny"] = tiny_llama
-    close, forward_backward, losses = Trainer.close, Trainer.forward_backward_step, []
+    method = "forward_backward" if has_engine else "forward_backward_step"
+    close, forward_backward, losses = Trainer.close, getattr(Trainer, method), []
 
     def record_loss(trainer, **arguments):
-        loss = forward_backward(trainer, **arguments)
-        losses.append(loss.item())
-        return loss
+        result = forward_backward(trainer, **arguments)
+        losses.append((result.loss if has_engine else result).item())
+        return result
 
     def record_end(trainer):
         local = [getattr(one, "_local_tensor", one) for one in trainer.model_parts[0].layers.parameters()]
@@ -189,7 +206,8 @@ def run_titan(folder):
         Path("observed.json").write_text(json.dumps(observed))
         close(trainer)
 
-    Trainer.close, Trainer.forward_backward_step = record_end, record_loss
+    Trainer.close = record_end
+    setattr(Trainer, method, record_loss)
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1", REPLICA_ID="replica_0")
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", TORCHFT_LIGHTHOUSE=lighthouse.address())
@@ -225,9 +243,8 @@ def pack(archive, write, *arguments):
 
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         write(*arguments)
-        for path in Path().rglob(
-            ".metadata"
-        ):  # torch notes where it wrote. A path of equal length keeps the pickle valid.
+        # torch and our metrics note the folder. A path of equal length keeps the pickles valid, and torch checks no CRC.
+        for path in (*Path().rglob(".metadata"), *Path().rglob("*.distcp")):
             path.write_bytes(path.read_bytes().replace(scratch.encode(), b".".ljust(len(scratch), b"/")))
         with tarfile.open(archive, "w:xz") as tar:
             tar.add(".", filter=anonymous)
@@ -246,6 +263,8 @@ if __name__ == "__main__":
         sys.exit(run_titan(sys.argv[2]))
     target = Path(sys.argv[1]).resolve()
     target.mkdir(parents=True, exist_ok=True)
-    pack(target / "loops.tar.xz", write_loops)
+    prefix = "titan04" if has_titan("0.4") else "titan"
+    if prefix == "titan":
+        pack(target / "loops.tar.xz", write_loops)
     for titan_mode in TITAN_MODES:
-        pack(target / f"titan_{titan_mode}.tar.xz", write_titan, titan_mode)
+        pack(target / f"{prefix}_{titan_mode}.tar.xz", write_titan, titan_mode)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from forks import Forked
+from releases import stored_since
 from stored_checkpoints import SAVED_STEP, run_job
 from stored_state import unpack
 
@@ -12,11 +13,14 @@ FIXTURES = Path(__file__).with_name("fixtures")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_job_continues_as_in_the_release(tmp_path, ranks):
+@pytest.mark.parametrize(
+    "release", ["0.2.0", *(pytest.param(one, marks=pytest.mark.long) for one in stored_since("0.3.0"))]
+)
+def test_a_job_continues_as_in_the_release(tmp_path, release, ranks):
     def start(command, env):
         return Forked(command[1:], env, tmp_path / "log")
 
-    expected = unpack(FIXTURES / "0.2.0" / "checkpoints.tar.xz", tmp_path)[f"ranks_{ranks}"]
+    expected = unpack(FIXTURES / release / "checkpoints.tar.xz", tmp_path)[f"ranks_{ranks}"]
     assert [one["first_step"] for one in expected] == [SAVED_STEP] * ranks
     assert run_job(tmp_path / f"ranks_{ranks}", ranks, start) == [
         {name: pytest.approx(value, abs=1e-6) for name, value in one.items()} for one in expected

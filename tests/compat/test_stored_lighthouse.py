@@ -7,18 +7,19 @@ import sys
 from pathlib import Path
 
 import pytest
-from releases import checkout
+from releases import checkout, stored_since
 from stored_runs import QUORUM_ID, OneRegister, record_of
 
 from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
 from lighthouse.server.storage import SqliteStorage, StorageError
 
 FIXTURES = Path(__file__).with_name("fixtures")
+WITH_FIXED_ID = [(release, QUORUM_ID) for release in stored_since("0.2.0")]
 
 
 @pytest.mark.parametrize(
     ("release", "quorum_id"),
-    [("5e2441e", 7723537655635378177), ("bf1a26e", 7723537661138305025), ("0.2.0", QUORUM_ID)],
+    [("5e2441e", 7723537655635378177), ("bf1a26e", 7723537661138305025), *WITH_FIXED_ID],
 )
 def test_the_sqlite_store_of_a_release_loads_completely(tmp_path, release, quorum_id):
     path = tmp_path / "store"
@@ -29,7 +30,7 @@ def test_the_sqlite_store_of_a_release_loads_completely(tmp_path, release, quoru
     store.close()
 
 
-@pytest.mark.parametrize(("release", "quorum_id"), [("bf1a26e", 7723537669875040257), ("0.2.0", QUORUM_ID)])
+@pytest.mark.parametrize(("release", "quorum_id"), [("bf1a26e", 7723537669875040257), *WITH_FIXED_ID])
 def test_the_etcd_record_of_a_release_loads_completely(release, quorum_id):
     stored = (FIXTURES / release / "lighthouse-etcd-record.json").read_text()
     assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_of(quorum_id)

@@ -8,6 +8,7 @@ import json
 from pathlib import Path
 
 import pytest
+from releases import stored_since
 from stored_runs import Numbers, stream, titan_reader
 
 from lighthouse.common.formats import FormatError
@@ -23,8 +24,11 @@ def stored_by(release):
     [
         ("bf1a26e", "state_dict", 34),
         ("bf1a26e", "reader_states", 20),
-        ("0.2.0", "state_dict", 0),
-        ("0.2.0", "reader_states", 0),
+        *(
+            (release, kept, 0)
+            for release in stored_since("0.2.0")
+            for kept in ("state_dict", "reader_states")
+        ),
     ],
 )
 def test_a_stream_continues_from_the_stored_state(release, kept, first_read):
@@ -42,7 +46,10 @@ def test_a_stream_continues_from_the_stored_state(release, kept, first_read):
     assert data.state_dict()["format"] == FORMAT
 
 
-@pytest.mark.parametrize(("release", "position", "first_read"), [("bf1a26e", 24, 40), ("0.2.0", 49, 32)])
+@pytest.mark.parametrize(
+    ("release", "position", "first_read"),
+    [("bf1a26e", 24, 40), *((release, 49, 32) for release in stored_since("0.2.0"))],
+)
 def test_a_torchtitan_reader_continues_from_the_stored_state(release, position, first_read):
     layout, states = from_stored(stored_by(release)["reader_states_of_rank_0"])
     assert layout == [1, 1, 1, 1, 1, 1, 0]

@@ -1,9 +1,9 @@
 """Checkpoints that the releases wrote load completely: training continues from them as it did in that release."""
 
-import importlib.metadata
 import json
 import os
 import pickle
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -11,11 +11,12 @@ import stored_state
 import torch
 import torch.distributed.checkpoint as dcp
 from forks import TITAN, Forked
-from releases import STORED_RELEASES
-from stored_state import LOOPS, resume, train, unpack
+from releases import STORED_RELEASES, stored_since
+from stored_state import LOOPS, has_titan, resume, train, unpack
 
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Head
+from torchft_plus.titan.metrics.ledger import Ledger
 from torchft_plus.titan.training.checkpoint import SavedHead
 
 FIXTURES = Path(__file__).with_name("fixtures")
@@ -60,6 +61,16 @@ def test_versioned_state_dicts_go_through_a_distributed_checkpoint(tmp_path):
     assert resume("local_sgd", tmp_path) == train("local_sgd", 6)[2] | {"first_step": 3}
 
 
+@pytest.mark.parametrize("release", stored_since("0.3.0"))
+def test_the_metrics_ledger_in_a_titan_checkpoint_loads_completely(tmp_path, release):
+    """A run reads it only in the folder that it was written to, so the continuations below do not."""
+    unpack(FIXTURES / release / "titan04_plain.tar.xz", tmp_path)
+    state = {"train_state.torchft_plus": ""}
+    dcp.load(state, checkpoint_id=tmp_path / "dump/checkpoint/step-4", no_dist=True)
+    stored = json.loads(state["train_state.torchft_plus"])["metrics"]["ledger"]
+    assert stored and stored.items() <= asdict(Ledger(**stored)).items()
+
+
 def test_a_titan_checkpoint_has_a_version():
     assert json.loads(SavedHead(4, 1).to_text())["format_version"] == 1
 
@@ -70,10 +81,6 @@ def test_a_version_that_is_not_a_positive_integer_is_refused(found):
         check_format("the store", found, 3)
 
 
-def has_titan_0_3():
-    return any(one.version.startswith("0.3.") for one in importlib.metadata.distributions(name="torchtitan"))
-
-
 def continue_titan(folder):
     process = Forked([stored_state.__file__, "--titan", str(folder)], os.environ, folder / "log", TITAN)
     try:
@@ -82,7 +89,27 @@ def continue_titan(folder):
         process.kill()
 
 
-if has_titan_0_3():  # It wrote the fixtures, and torchtitan's own entries differ between its versions.
+def assert_titan_continues(archive, folder):
+    expected = unpack(archive, folder)
+    assert len(expected["losses"]) == 4
+    assert continue_titan(folder) == 0, (folder / "log").read_text()
+    assert_same(json.loads((folder / "observed.json").read_text()), expected, 1e-3)
+
+
+if has_titan("0.4"):
+
+    @pytest.mark.titan
+    @pytest.mark.long
+    @pytest.mark.timeout(300)
+    @pytest.mark.parametrize("release", stored_since("0.3.0"))
+    @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
+    def test_titan_0_4_continues_as_in_the_release(tmp_path, release, mode):
+        assert_titan_continues(FIXTURES / release / f"titan04_{mode}.tar.xz", tmp_path)
+
+
+TITAN_IN_CI = {("5e2441e", "diloco"), ("bf1a26e", "plain"), ("0.2.0", "diloco")}
+
+if has_titan("0.3"):  # It wrote the fixtures, and torchtitan's own entries differ between its versions.
 
     @pytest.mark.titan
     @pytest.mark.e2e
@@ -90,16 +117,13 @@ if has_titan_0_3():  # It wrote the fixtures, and torchtitan's own entries diffe
     @pytest.mark.parametrize(
         ("release", "mode"),
         [
-            pytest.param(release, mode, marks=[] if (index + number) % 2 else [pytest.mark.long])
-            for index, release in enumerate(STORED_RELEASES)
-            for number, mode in enumerate(stored_state.TITAN_MODES)
+            pytest.param(release, mode, marks=[] if (release, mode) in TITAN_IN_CI else [pytest.mark.long])
+            for release in STORED_RELEASES
+            for mode in stored_state.TITAN_MODES
         ],
     )
     def test_titan_continues_as_in_the_release(tmp_path, release, mode):
-        expected = unpack(FIXTURES / release / f"titan_{mode}.tar.xz", tmp_path)
-        assert len(expected["losses"]) == 4
-        assert continue_titan(tmp_path) == 0, (tmp_path / "log").read_text()
-        assert_same(json.loads((tmp_path / "observed.json").read_text()), expected, 1e-3)
+        assert_titan_continues(FIXTURES / release / f"titan_{mode}.tar.xz", tmp_path)
 
     @pytest.mark.titan
     @pytest.mark.e2e

@@ -1,0 +1,31 @@
+"""The fixtures are small, and do not name the folders of the machine that wrote them."""
+
+import gzip
+import re
+import sys
+import tarfile
+
+import pytest
+from releases import ROOT, stored_since
+
+LOCAL = ("/tmp/", "/home/", "/root/", "/Users/", "site-packages", f"{ROOT}/", f"{sys.prefix}/")
+
+
+def contents(path):
+    """Yield the name and the bytes of a file, or of each file in an archive. ``torch.save`` does not compress."""
+    if path.suffix == ".xz":
+        with tarfile.open(path) as tar:
+            yield from (
+                (f"{path.name}/{one.name}", tar.extractfile(one).read()) for one in tar if not one.isdir()
+            )
+    else:
+        yield path.name, gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+
+
+@pytest.mark.parametrize("release", stored_since("0.3.0"))
+def test_fixtures_are_small_and_have_no_local_paths(release):
+    files = [path for path in (ROOT / "tests/compat/fixtures" / release).rglob("*") if path.is_file()]
+    local = re.compile("|".join(map(re.escape, LOCAL)).encode())
+    assert files
+    assert [path.name for path in files if path.stat().st_size > 50_000] == []
+    assert [name for path in files for name, data in contents(path) if local.search(data)] == []
