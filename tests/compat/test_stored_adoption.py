@@ -1,0 +1,109 @@
+"""``launcher.json``, ``versions/`` and the program's fingerprint, in a run that a release left during an update."""
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from releases import stored_since
+from stored_adoption import FOLDER, VERSIONS, adopt, next_launcher
+from stored_state import unpack
+from test_stored_launcher import leaves
+
+from lighthouse.common.events import ENVIRONMENT_VARIABLE
+from torchft_plus import SettingsError
+from torchft_plus.cli import main
+from torchft_plus.commands import updating
+from torchft_plus.config import ConfigError
+from torchft_plus.launch import versions
+from torchft_plus.manager import fixed_settings, same_program
+from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.process import loaded_program, version
+from torchft_plus.state import StateRegistry
+
+FIXTURES = Path(__file__).with_name("fixtures")
+
+
+@pytest.fixture(autouse=True, params=stored_since("0.3.0"))
+def expected(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return unpack(FIXTURES / request.param / "adoption.tar.xz", tmp_path)
+
+
+def set_format(path, number):
+    """Replace the file's format version, or remove it if ``number`` is None."""
+    values = json.loads(path.read_text())
+    del values["format"]
+    path.write_text(json.dumps(values | ({"format": number} if number else {})))
+
+
+@pytest.mark.parametrize("has_formats", [True, False])
+def test_the_next_launcher_knows_all_that_the_release_did(expected, has_formats):
+    for path in () if has_formats else VERSIONS.rglob("*.json"):
+        set_format(path, None)
+    assert expected["rollout"]["stage"] == "rolling"
+    then, now = leaves(expected), leaves(adopt())
+    assert {name: now.get(name, "missing") for name in then} == then
+
+
+def test_an_update_is_made_from_the_stored_version():
+    assert updating._add_version(VERSIONS.resolve(), 2, []) == 4
+    made = json.loads((VERSIONS / "4/program.json").read_text())
+    assert (made["format"], made["command"][-1]) == (versions.FORMAT, "verbose")
+
+
+@pytest.mark.parametrize(
+    "name", ["launcher.json", "versions/state.json", "versions/2/program.json", "versions/2/status.json"]
+)
+def test_a_newer_file_is_refused_by_name(name):
+    set_format(FOLDER / name, 99)
+    with pytest.raises(ConfigError, match=f"{name} has format version 99"):
+        adopt()
+
+
+def test_update_refuses_a_newer_run_with_status_2(capsys):
+    (FOLDER / updating.ADDRESS_FILE).touch()
+    set_format(VERSIONS / "state.json", 99)
+    assert main(["update", str(FOLDER)]) == 2
+    assert "state.json has format version 99" in capsys.readouterr().err
+
+
+def test_a_newer_request_gives_one_warning_and_does_not_end_the_launcher(caplog):
+    set_format(VERSIONS / "request.json", 99)
+    updater = next_launcher()._updater
+    for _ in range(2):
+        updater._take_request(0)
+    assert caplog.text.count("request.json has format version 99") == 1
+    assert (VERSIONS / "request.json").exists()
+
+
+@pytest.mark.parametrize("number", [1, None, 99])
+def test_an_update_is_compared_with_the_stored_settings(monkeypatch, number):
+    monkeypatch.setenv(version.FOLDER_VARIABLE, str(VERSIONS))
+    monkeypatch.setattr(fixed_settings, "_NAMED", 100)  # torch and the protocol may differ too.
+    state, ready = StateRegistry(), pb.RankReady()
+    state.register_optimizer("optimizer", torch.optim.SGD(torch.nn.Linear(4, 4).parameters(), 0.5))
+    stored = json.loads((path := VERSIONS / "settings.0.json").read_text())
+    # A setting whose name has changed would no longer be compared.
+    assert stored.keys() - {"format"} <= fixed_settings.settings_of(state, ready).keys()
+    set_format(path, number)
+    message = (
+        "settings.0.json has format version 99" if number == 99 else r"lr of the optimizer \(0.01 to 0.5\)"
+    )
+    with pytest.raises(SettingsError, match=message):
+        fixed_settings.check(SimpleNamespace(version=2, group_rank=0), state, ready)
+
+
+def test_a_script_is_compared_with_the_stored_fingerprint(monkeypatch):
+    def fingerprint():
+        return {loaded_program._label("__main__", script): loaded_program._digest(script.read_bytes())}
+
+    script, settings = Path("train.py").resolve(), SimpleNamespace(on_program_change="refuse", version=1)
+    monkeypatch.setenv(ENVIRONMENT_VARIABLE, str(FOLDER / "events"))
+    monkeypatch.setattr(same_program, "fingerprint", fingerprint)
+    assert (FOLDER / "events/program.1.json").exists()
+    same_program.check(settings)
+    script.write_text("changed")
+    with pytest.raises(SettingsError, match=r"differs from the run's in train\.py"):
+        same_program.check(settings)
