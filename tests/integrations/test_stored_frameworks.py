@@ -7,7 +7,9 @@ from stored_frameworks import BATCH, FRAMEWORKS, SAVED_STEP, STEPS, train
 
 
 @pytest.mark.parametrize("release", stored_since("0.3.0"))
-@pytest.mark.parametrize("name", FRAMEWORKS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(one, marks=[pytest.mark.long] if one == "trainer" else []) for one in FRAMEWORKS]
+)
 def test_a_framework_continues_as_in_the_release(tmp_path, monkeypatch, release, name):
     expected = unpack(ROOT / "tests/compat/fixtures" / release / "frameworks.tar.xz", tmp_path)[name]
     assert len(expected["samples"]) == (STEPS - SAVED_STEP) * BATCH
