@@ -49,15 +49,24 @@ class Parser(argparse.ArgumentParser):
         return [flag for flag in self._option_string_actions if flag.startswith("--")]
 
     def read(self, words: Sequence[str]) -> argparse.Namespace:
-        """Parse ``words`` like ``parse_args``, and suggest the nearest flag for an unknown one."""
-        words = [self._with_dashes(word) for word in words]
+        """Parse ``words`` like ``parse_args``, and suggest the nearest flag for an unknown one.
+
+        The words after ``--`` are never flags. They go to the argument ``command``, if there is one.
+        """
+        end = words.index("--") if "--" in words else len(words)
+        words, rest = [self._with_dashes(word) for word in words[:end]], words[end:]
         for word in words:
             flag = word.partition("=")[0]
             if flag.startswith("--") and flag not in self.flags and " " not in word:
                 raise BadUse(
                     f"{flag!r} is not understood{hint(flag, self.flags) or f'; see {self.prog} --help'}"
                 )
-        return self.parse_args(words)
+        if not any(action.dest == "command" and action.nargs == "*" for action in self._actions):
+            return self.parse_args([*words, *rest])
+        # argparse would refuse these words after a flag, and drop a second "--".
+        options = self.parse_args(words)
+        options.command = [*options.command, *rest[1:]]
+        return options
 
     def error(self, message: str) -> NoReturn:
         raise BadUse(f"{message}; see {self.prog} --help")
