@@ -1,9 +1,11 @@
-"""An update on hosts with agents of their own, during which a group is killed and the launcher dies."""
+"""Updates and changed programs on hosts with agents of their own."""
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
@@ -37,3 +39,30 @@ def test_the_next_launcher_completes_an_update(make_run: Callable[..., ClusterRu
     run.await_all(time.time())
     assert [run.events(f"{name}.0", "commit")[-1]["version"] for name in run.names] == [2, 2, 2]
     run.finish()
+
+
+def test_a_changed_program_is_refused_on_a_host_that_has_run_nothing_yet(make_run):
+    address = f"127.0.0.1:{PortPicker().pick()}"
+    run = make_run(
+        2, f'backend = "agents"\nbind = "{address}"\nspare_hosts = 1', 'on_program_change = "refuse"'
+    )
+    original, script = Path(__file__).with_name("stand_in.py"), run.directory / "train.py"
+    script.write_text(original.read_text())
+    run_file = run.directory / "run.toml"
+    run_file.write_text(run_file.read_text().replace(json.dumps(str(original)), '"train.py"'))
+    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+    run.launch()
+    for host in ("host-0-0", "host-1-0", "host-2-0"):
+        run.start(
+            host, [*PROGRAM, "agent", "run.toml", "--launcher", address, "--folder", "run", "--host", host]
+        )
+    run.await_all()
+    used = {host for name in run.names for host in run.life(name)["hosts"]}
+    script.write_text(f"{original.read_text()}# edited\n")
+    run.tool("drain", "replica_1", "--address", "run")
+
+    def is_refused():
+        logs = (log for log in run.folder.glob("hosts/*/logs/*.log") if log.parents[1].name not in used)
+        return any("differs from the run's in train.py" in log.read_text() for log in logs)
+
+    run.until(is_refused, "the refusal on the spare host", 60)

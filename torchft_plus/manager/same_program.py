@@ -13,6 +13,7 @@ from lighthouse.common.events import ENVIRONMENT_VARIABLE, EventLog
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.process.loaded_program import fingerprint
+from torchft_plus.process.version import FINGERPRINTS_VARIABLE
 
 _EVENT_BYTES = 3_000
 """An event must fit into one write to a pipe, which is how it reaches the launcher when the disk is full."""
@@ -27,7 +28,7 @@ def check(settings: Settings) -> None:
     """
     if settings.on_program_change != "refuse":
         return
-    if not (folder := os.environ.get(ENVIRONMENT_VARIABLE)):
+    if not (folder := os.environ.get(FINGERPRINTS_VARIABLE) or os.environ.get(ENVIRONMENT_VARIABLE)):
         raise SettingsError(f"{_KEY} needs a folder that all groups share: set {ENVIRONMENT_VARIABLE}")
     own, path = fingerprint(), Path(folder, f"program.{settings.version}.json")
     try:

@@ -37,6 +37,7 @@ from torchft_plus.launch.host.agent import HostAgent
 from torchft_plus.launch.host.notices import NoticeWatch
 from torchft_plus.launch.host.uplink import Uplink
 from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.process import version
 
 logger = logging.getLogger(__name__)
 
@@ -76,6 +77,7 @@ def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Map
         if host in run.worker_layout.host_names:  # It never starts a rank.
             run = replace(run, launch=replace(run.launch, zygote=False))
         signal.signal(signal.SIGHUP, lambda *_: None)  # Outlive the connection that started the agent.
+        environment = {**environment, version.FINGERPRINTS_VARIABLE: str(folder.absolute() / "events")}
         return _Service(run, folder / "hosts" / host, host, launcher, environment).run()
 
 
