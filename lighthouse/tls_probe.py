@@ -50,8 +50,15 @@ def tls_mismatch(address: str, security: Security, timeout_s: float = 2.0) -> st
 
 def _answers(host: str, port: int, timeout_s: float) -> bool:
     with socket.create_connection((host, port), timeout_s) as connection:
+        return _replies(connection)
+
+
+def _replies(connection: socket.socket) -> bool:
+    try:
         connection.sendall(_PREFACE)
         return bool(connection.recv(16))
+    except (ConnectionError, ssl.SSLEOFError):  # Closing a socket that has unread data resets the connection.
+        return False
 
 
 def _wants_tls(host: str, port: int, timeout_s: float) -> str | None:
@@ -76,5 +83,4 @@ def _answers_tls(host: str, port: int, tls: Tls, timeout_s: float) -> bool:
         socket.create_connection((host, port), timeout_s) as connection,
         client_context(tls).wrap_socket(connection, server_hostname=tls.name) as wrapped,
     ):
-        wrapped.sendall(_PREFACE)
-        return bool(wrapped.recv(16))
+        return _replies(wrapped)

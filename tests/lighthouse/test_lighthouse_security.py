@@ -6,8 +6,12 @@ import asyncio
 import logging
 import os
 import socket
+import socketserver
+import ssl
+import struct
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -20,10 +24,11 @@ from run_security import OTHER_TOKEN, TOKEN, make_security, make_tls, mixed
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status, report_exit
 from lighthouse.client import LighthouseClient
 from lighthouse.common.messages import Hello, Position, Process, Progress
-from lighthouse.common.security import Security, without_security
+from lighthouse.common.security import Security, server_context, without_security
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.rpc import target_of
 from lighthouse.server.threaded import LighthouseServer
+from lighthouse.tls_probe import tls_mismatch
 
 LOOPBACK = "127.0.0.1:0"
 MEND = "TORCHFT_PLUS_TOKEN_FILE"
@@ -152,6 +157,25 @@ def test_every_tls_mismatch_is_fatal_and_names_the_setting(tmp_path: Path) -> No
             error = session_ends(server.address(), client_side)
             assert error is not None, words
             assert words in str(error)
+
+
+def test_a_server_that_resets_each_connection_after_the_handshake_refuses_the_certificate(
+    tmp_path, monkeypatch
+):
+    tls, closed, send = make_tls(tmp_path), threading.Semaphore(0), ssl.SSLSocket.sendall
+    monkeypatch.setattr(ssl.SSLSocket, "sendall", lambda *args: closed.acquire(timeout=30) and send(*args))
+
+    class Reset(socketserver.BaseRequestHandler):
+        def handle(self):
+            with server_context(tls).wrap_socket(self.request, server_side=True) as connection:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            closed.release()
+
+    with socketserver.TCPServer(("127.0.0.1", 0), Reset) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        reason = tls_mismatch(f"127.0.0.1:{server.server_address[1]}", Security(tls=tls), timeout_s=30)
+        server.shutdown()
+    assert "does not accept this process's certificate" in str(reason)
 
 
 def test_an_absent_lighthouse_is_reported_as_unreachable_not_as_a_tls_mismatch(tmp_path: Path) -> None:
