@@ -179,7 +179,7 @@ class Admission:
         quorum = new.hello.quorum
         if quorum is None or quorum.rank_of(new.process) is None:
             return False
-        known = (current.adopted, self._roster.q_last)
+        known = (current.adopted, current.listed_in, self._roster.q_last)
         return all(quorum.id > q.id for q in known if q and q.rank_of(current.process) is not None)
 
 

@@ -83,6 +83,8 @@ class Peer:
     session: int = -1
     adopted: Quorum | None = None
     """The adopted quorum that the peer reported in its hello."""
+    listed_in: Quorum | None = None
+    """The newest stored or reported quorum that lists this peer. Unlike ``adopted``, it needs no hello."""
     offered: Quorum | None = None
     """The last quorum sent to the peer."""
     revoked: Revoke | None = None

@@ -141,6 +141,8 @@ class Roster:
                 self.add(
                     Peer(process, member.address, now_ms, now_ms, had_quorum=True, predecessor=predecessor)
                 )
+            if peer := self.peer(process):
+                peer.listed_in = quorum
 
     def retire(
         self,
