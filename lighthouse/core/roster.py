@@ -131,12 +131,18 @@ class Roster:
         self.member_heard_ms = max((peer.heard_ms for peer in self.members()), default=self.timer.now_ms)
 
     def expect(self, quorum: Quorum) -> None:
-        """Add the members of ``quorum`` that have not connected yet, and give them time to do so."""
+        """Add the members of ``quorum`` that have not connected yet, and give them time to do so.
+
+        A member takes its name from an incarnation that it has replaced, as it would with its own hello.
+        """
         now_ms = self.timer.now_ms
         incarnations = {member.name: member.process.incarnation for member in quorum.members}
         for member in quorum.members:
             process = member.process
             predecessor = incarnations[process.replica_id] if member.successor else ""
+            current = self.peers.get(process.replica_id)
+            if current and process not in self.gone and _was_only_in_earlier(current, quorum):
+                self.retire(current.process, f"replaced by {process}")
             if process not in self.gone and self.fits(process, predecessor):
                 self.add(
                     Peer(process, member.address, now_ms, now_ms, had_quorum=True, predecessor=predecessor)
@@ -199,3 +205,9 @@ class Roster:
         fields = {"replica_id": self.name_of(process), "incarnation": process.incarnation, "reason": reason}
         text = f"{process} left the run ({reason})" if left else f"{process} was evicted: {reason}"
         self.effects.append(Emit(text, "lost", {**fields, "left": left, **more}))
+
+
+def _was_only_in_earlier(peer: Peer, quorum: Quorum) -> bool:
+    """Return True if ``peer`` is not in ``quorum``, and the last quorum that it is known to be in is older."""
+    ids = [q.id for q in (peer.adopted, peer.listed_in) if q and q.rank_of(peer.process) is not None]
+    return quorum.rank_of(peer.process) is None and bool(ids) and max(ids) < quorum.id
