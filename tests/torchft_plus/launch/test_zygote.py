@@ -91,12 +91,6 @@ def test_a_fork_sees_what_a_cold_start_sees(make: Make, arguments: str) -> None:
     assert forked and status == 0 and json.loads(seen) == json.loads(expected)
 
 
-@pytest.mark.parametrize("preload", ["", "import gc; gc.disable()", "import gc; gc.set_threshold(5, 6, 7)"])
-def test_a_fork_has_the_garbage_collector_settings_of_a_cold_start(make: Make, preload: str) -> None:
-    host = make("import early, gc; print(gc.isenabled(), gc.get_threshold())", preload=preload)
-    assert host.run() == (True, 0, host.run(cold=True)[2])
-
-
 @pytest.mark.parametrize(
     "end",
     ["pass", "raise SystemExit(3)", "1 / 0", "def (", "raise KeyboardInterrupt", "import os; os.kill(0, 9)"],

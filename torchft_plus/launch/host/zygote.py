@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-import gc
 import importlib
 import json
 import os
@@ -69,7 +68,8 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
     channel = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "rb") as empty:
         os.dup2(empty.fileno(), 0)
-    _import_all(preload)
+    for name in preload:
+        importlib.import_module(name)
     loaded_program.note_modules()
     if obstacle := _obstacle():
         print(obstacle, file=sys.stderr, flush=True)
@@ -87,16 +87,6 @@ def stand_in_for(arguments: list[str]) -> None:
     sys.argv = ["-m", *arguments[2:]] if is_module else list(arguments)
     if not sys.flags.safe_path:
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(arguments[0]))
-
-
-def _import_all(names: list[str]) -> None:
-    """Import without garbage collections, which find next to nothing and take a sixth of the time."""
-    threshold, never = gc.get_threshold()[0], 2**31 - 1
-    gc.set_threshold(never)
-    for name in names:
-        importlib.import_module(name)
-    if gc.get_threshold()[0] == never:  # Otherwise an import has chosen its own.
-        gc.set_threshold(threshold)
 
 
 def _obstacle() -> str | None:
