@@ -165,7 +165,7 @@ def run_worker(checkout: Path, bench: str, *arguments: object, prefix: Sequence[
 
 def commits(options: Namespace) -> dict[str, Path]:
     """Checkouts by name: this one under its version, and a fresh one of ``options.before`` if given."""
-    checkouts = {__version__: ROOT}
+    checkouts = {"working tree" if options.before == __version__ else __version__: ROOT}
     if options.before:
         checkouts[options.before] = folder = Path(options.scratch) / "before"
         subprocess.run(["git", "clone", "-q", ROOT, folder], check=True)
