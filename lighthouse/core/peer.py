@@ -84,7 +84,7 @@ class Peer:
     adopted: Quorum | None = None
     """The adopted quorum that the peer reported in its hello."""
     listed_in: Quorum | None = None
-    """The newest stored or reported quorum that lists this peer. Unlike ``adopted``, it needs no hello."""
+    """The last quorum with this peer that was passed to ``Roster.expect``. It may be set before the peer's hello."""
     offered: Quorum | None = None
     """The last quorum sent to the peer."""
     revoked: Revoke | None = None

@@ -340,9 +340,8 @@ class QuorumCore:
             if new.process not in roster.gone
         ]
         for peer, request in accepted:
-            if peer and peer.process in roster.gone:  # The quorum of an earlier one has replaced it.
-                continue
-            if peer is not None:
+            # Learning one peer's quorum can retire another peer in this list.
+            if peer is not None and peer.process not in roster.gone:
                 self._learn(peer, peer.adopted)
                 if request is not None:
                     self._on_request(peer, request)

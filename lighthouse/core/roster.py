@@ -133,7 +133,7 @@ class Roster:
     def expect(self, quorum: Quorum) -> None:
         """Add the members of ``quorum`` that have not connected yet, and give them time to do so.
 
-        A member takes its name from an incarnation that it has replaced, as it would with its own hello.
+        If a process from an older quorum still holds a member's name, retire that process.
         """
         now_ms = self.timer.now_ms
         incarnations = {member.name: member.process.incarnation for member in quorum.members}
