@@ -122,14 +122,23 @@ def tell_events_of(
     *,
     timeout_s: float,
     security: Security | None = None,
+    repeated: wire.Events | None = None,
 ) -> None:
-    """Send the events of a group whose stream has ended, or of a launcher if ``process`` is None."""
+    """Send the events of a group whose stream has ended, or of a launcher if ``process`` is None.
+
+    ``repeated`` is a batch of earlier lines that accompanies them. The Lighthouse takes those that the stream lost.
+    """
     sender, number = process and wire.process_out(process), events.first_line
     left = deque(line for line in events.lines if len(line[1]) <= wire.MAX_EVENT_BYTES)
+    earlier = repeated and wire.events_out(repeated)
     while batch := wire.take_batch(left):
         request = pb.TellRequest(
-            job_id=job_id, events=wire.events_out(wire.Events(number, batch)), process=sender
+            job_id=job_id,
+            events=wire.events_out(wire.Events(number, batch)),
+            process=sender,
+            repeated=earlier,
         )
+        earlier = None
         _call(address, TELL, request.SerializeToString(), timeout_s, security or Security(), wait=False)
         number += len(batch)
         for _ in batch:

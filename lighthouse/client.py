@@ -215,10 +215,11 @@ class LighthouseClient:
             self._stream.send(wire.encode_up(self._stamp(message)))
 
     def send_events(self, events: wire.Events) -> bool:
-        """Send events if the Lighthouse has answered the current stream. Returns whether it has."""
-        if self.connected and self._stream is not None:
-            self._stream.send(wire.encode_up(events))
-        return self.connected and self._stream is not None
+        """Send events if the Lighthouse has answered the current stream and is not ending it. Returns whether it did."""
+        if not self.connected or self._stream is None or self._closed:
+            return False
+        self._stream.send(wire.encode_up(events))
+        return True
 
     async def close(self) -> None:
         """End the stream and :meth:`run`; returns when both have ended."""

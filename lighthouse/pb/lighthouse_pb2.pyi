@@ -370,16 +370,18 @@ class ReportExitReply(_message.Message):
     def __init__(self, known: bool = ...) -> None: ...
 
 class TellRequest(_message.Message):
-    __slots__ = ("job_id", "events", "process", "takes_orders")
+    __slots__ = ("job_id", "events", "process", "takes_orders", "repeated")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     TAKES_ORDERS_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     events: Events
     process: Process
     takes_orders: bool
-    def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., takes_orders: bool = ...) -> None: ...
+    repeated: Events
+    def __init__(self, job_id: _Optional[str] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., takes_orders: bool = ..., repeated: _Optional[_Union[Events, _Mapping]] = ...) -> None: ...
 
 class ScaleOrder(_message.Message):
     __slots__ = ("id", "replicas", "stacks", "drain")

@@ -523,11 +523,14 @@ class LighthouseDaemon:
         request = await self._request(pb.TellRequest, data, context)
         try:
             job_id, events = wire.job_id_in(request.job_id), wire.events_in(request.events)
+            repeated = wire.events_in(request.repeated)
             is_group = request.HasField("process")
             process = wire.process_in(request.process, any_incarnation=True) if is_group else None
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         history = (await self._job_or_abort(job_id, context)).history
+        if process is not None:
+            history.received_again(process, repeated)
         history.received(process, events)
         orders = history.scale_orders.take() if request.takes_orders and process is None else ()
         return pb.TellReply(orders=orders).SerializeToString()

@@ -101,6 +101,13 @@ class JobHistory:
             elif process is None or self._newest.get(process.replica_id, process) == process:
                 self._hold(replace(event, time=sender.local_time(event)))
 
+    def received_again(self, process: Process, events: wire.Events) -> None:
+        """Add the lines of a repeated batch that are newer than all that ``process`` has delivered."""
+        sender = self._senders.get(process)
+        known = max(0, sender.next_line - events.first_line) if sender else 0
+        if lines := events.lines[known:]:
+            self.received(process, replace(events, first_line=events.first_line + known, lines=lines))
+
     def fold(self) -> bool:
         """Add a batch of the events that are due to the history. Return True if more may be due."""
         until_s = time.time() - HOLD_S

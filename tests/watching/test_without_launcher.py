@@ -1,5 +1,6 @@
 """Real trainers at a real Lighthouse, with no launcher: the Lighthouse's report and the folder's must agree."""
 
+import json
 import os
 import runpy
 import sys
@@ -10,10 +11,12 @@ import pytest
 from forks import Forked
 
 from lighthouse.calls import fetch_report, give_order
+from lighthouse.common import wire
 from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
 from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.report import report_of
+from lighthouse.server.histories import JobHistory
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.config import RunFile
 from torchft_plus.launch.event_folder import read_history
@@ -97,6 +100,36 @@ def test_both_reports_show_the_end_and_the_crash_after_a_graceful_leave(tmp_path
     for path in [*tmp_path.glob("*.jsonl"), tmp_path / "lighthouse.aside"]:
         for event in (parse_event(*source_of(path.stem), line) for line in path.read_bytes().splitlines()):
             assert violations(event.replica_id, event.kind, event.fields) == []
+
+
+def test_events_that_the_stream_lost_at_its_end_arrive_exactly_once(tmp_path, monkeypatch):
+    decode, hold, lost, arrived = wire.decode_up, JobHistory._hold, [], []
+
+    def lose_all_but_the_first_batch(data):
+        message = decode(data)
+        if isinstance(message, wire.Events) and message.first_line:
+            lost.extend(message.lines)
+            return wire.Events(0, (), message.sent_s)
+        return message
+
+    def record(history, event):
+        arrived.append(event)
+        hold(history, event)
+
+    monkeypatch.setattr(wire, "decode_up", lose_all_but_the_first_batch)
+    monkeypatch.setattr(JobHistory, "_hold", record)
+    server = LighthouseServer("127.0.0.1:0", expected_replicas=1)
+    variables = {"TORCHFT_LIGHTHOUSE": server.address(), "TORCHFT_PLUS_EVENTS": str(tmp_path)}
+    variables |= {"REPLICA_ID": "a", "STEPS": "40", "ENDING": "0"}
+    trainer = Forked([TRAINER], os.environ | variables, tmp_path / "a.log")
+    try:
+        assert trainer.wait(60) == 0
+        assert fetch_report(server.address())["unseen_event_count"] == 0
+    finally:
+        trainer.kill()
+        server.shutdown()
+    logged = [json.loads(line)["kind"] for line in (tmp_path / "a.0.jsonl").read_bytes().splitlines()]
+    assert lost and [event.kind for event in arrived if event.replica_id == "a"] == logged
 
 
 @pytest.mark.parametrize("has_launcher", [True, False])

@@ -48,11 +48,19 @@ class EventRelay:
     def __init__(self) -> None:
         self._lines: deque[tuple[int, bytes]] = deque(maxlen=KEPT_LINES)
         self._added = 0
+        self._sent: deque[tuple[int, bytes]] = deque(maxlen=KEPT_LINES)
+        """The latest lines that were put on a stream. They are consecutive, and end before line ``_sent_end``."""
+        self._sent_end = 0
 
     def add(self, group_rank: int, lines: Sequence[bytes]) -> None:
         """Queue lines from one rank's event log."""
         self._lines.extend((group_rank, line[: wire.MAX_EVENT_BYTES]) for line in lines)
         self._added += len(lines)
+
+    def last_sent(self) -> wire.Events:
+        """Return one batch of the lines that were sent last. A stream loses those that are in transit when it ends."""
+        batch = wire.take_batch(reversed(self._sent))[::-1]
+        return wire.Events(self._sent_end - len(batch), batch)
 
     def take_rest(self) -> wire.Events:
         """Remove and return the lines that were not sent."""
@@ -63,7 +71,10 @@ class EventRelay:
     def flush(self, client: LighthouseClient | None) -> None:
         """Send queued lines until none are left or the client accepts no more."""
         while client is not None and (batch := wire.take_batch(self._lines)):
-            if not client.send_events(wire.Events(self._added - len(self._lines), batch)):
+            first_line = self._added - len(self._lines)
+            if not client.send_events(wire.Events(first_line, batch)):
                 return
-            for _ in batch:
-                self._lines.popleft()
+            if first_line != self._sent_end:
+                self._sent.clear()
+            self._sent.extend(self._lines.popleft() for _ in batch)
+            self._sent_end = first_line + len(batch)

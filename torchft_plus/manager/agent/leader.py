@@ -145,15 +145,17 @@ class LeaderAgent(Agent):
         self._call(self._with_core, lambda core: core.leave_wanted(idle=True))
 
     def close(self, timeout_ms: int, *, gracefully: bool = True) -> None:
-        """End the thread, then send the events that came after the Lighthouse closed this group's stream."""
+        """End the thread, then send the events that this group's stream may not have delivered."""
         super().close(timeout_ms, gracefully=gracefully)
         if self.alive or self._client is None:
             return
         self._relay.add(0, self._unsent.take())
-        settings, rest = self._settings, self._relay.take_rest()
+        settings, sent, rest = self._settings, self._relay.last_sent(), self._relay.take_rest()
         place = (settings.lighthouse_address, settings.job_id)
         try:
-            tell_events_of(self.process, *place, rest, timeout_s=0.5, security=settings.security)
+            tell_events_of(
+                self.process, *place, rest, repeated=sent, timeout_s=0.5, security=settings.security
+            )
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
             logger.debug("the last events did not reach the Lighthouse: %s", error)
 
