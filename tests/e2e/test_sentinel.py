@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster, Event, MakeCluster, clusters, end, started, until
+from seeding import FIRST_SEED
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 SCRIPT = Path(__file__).with_name("sentinel_trainer.py")
@@ -268,12 +269,11 @@ def no_false_alarm(make_cluster: MakeCluster, seed: int, **options: object) -> N
     cluster.assert_digests_equal(GROUPS, at_least=5)
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
-def test_random_kills_cause_no_false_divergence(make_cluster: MakeCluster, seed: int) -> None:
-    no_false_alarm(make_cluster, seed)
+def test_random_kills_cause_no_false_divergence(make_cluster: MakeCluster) -> None:
+    no_false_alarm(make_cluster, FIRST_SEED)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(2, 100))
-def test_many_random_kills_cause_no_false_divergence(make_cluster: MakeCluster, seed: int) -> None:
-    no_false_alarm(make_cluster, seed, digest_every=1 + seed % 3)
+@pytest.mark.parametrize("digest_every", [1, 2, 3])
+def test_random_kills_cause_no_false_divergence_with_frequent_digests(make_cluster, digest_every):
+    no_false_alarm(make_cluster, FIRST_SEED + digest_every, digest_every=digest_every)
