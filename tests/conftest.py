@@ -44,7 +44,12 @@ def close_board_links():
 
 def pytest_configure(config):
     """Hide the warnings that torch and torchdata give about their own code."""
-    for start in ("'set_vital' is", "Sparse CSR tensor support", "Optimizer.load_state_dict currently casts"):
+    for start in (
+        "'set_vital' is",
+        "Sparse CSR tensor support",
+        "Optimizer.load_state_dict currently casts",
+        "torch.distributed is disabled",  # Given even if dcp.load() is called with no_dist=True.
+    ):
         config.addinivalue_line("filterwarnings", f"ignore:{start}")
 
 
