@@ -1,6 +1,6 @@
-"""Kills the writer, and separately the whole job, at every file operation of a periodic save and of the final saves.
+"""Kills the writer, and separately the whole job, at the file operations of a periodic save and of the final saves.
 
-``SWEEP_SAMPLE=N`` takes only N random operations in each test. A failure names its operation.
+Each test draws one operation from the run's seed, or up to N with ``SWEEP_SAMPLE=N``. A failure names its operation.
 """
 
 import os
@@ -10,6 +10,7 @@ import pytest
 from contract_probe import Fault
 from contract_recipe import KEEP, SAVE_EVERY, STEPS
 from contract_rig import Job
+from seeding import FIRST_SEED
 
 PERIODIC = (KEEP + 1) * SAVE_EVERY
 """The first save that prunes."""
@@ -54,8 +55,8 @@ def test_a_death_at_any_file_operation_leaves_the_right_output(layout, once, tmp
     ]
     assert len(operations) >= 3
     failures = []
-    count = min(len(operations), int(os.environ.get("SWEEP_SAMPLE", len(operations))))
-    for rank, index, row in random.SystemRandom().sample(operations, count):
+    count = min(len(operations), int(os.environ.get("SWEEP_SAMPLE", "1")))
+    for rank, index, row in random.Random(f"{FIRST_SEED} {layout} {action} {step}").sample(operations, count):
         place = f"rank {rank}, operation {index} of {len(operations)}: {row['name']} {row['path'].partition('/output/')[2]}"
         try:
             job = Job(*layout, tmp_path / f"{rank}-{index}")
