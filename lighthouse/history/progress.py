@@ -135,7 +135,8 @@ class RunProgress:
                     replica.logged_incarnation = event.text("incarnation")
                     replica.state = Activity.JOINING
                     replica.exited = replica.failed = self.stopped = False
-                    if not replica.lives:  # There is no launcher whose "spawn" resets these.
+                    # Otherwise the launcher's "spawn" has reset these.
+                    if not replica.lives or replica.logged_incarnation not in ("", replica.incarnation):
                         replica.done, replica.status = None, 0
             case "ordered":
                 self.stopped |= event.text("order") == "stop"
@@ -227,10 +228,12 @@ class RunProgress:
         if replica is None:
             return
         if event.kind == "spawn":
-            replica.state = Activity.STARTING
             replica.lives += 1
-            replica.incarnation = event.text("incarnation")
-            replica.committed, replica.done, replica.status = False, None, 0
+            replica.incarnation, replica.committed = event.text("incarnation"), False
+            # This event follows the host's report of the process, and a forked rank's own events can overtake it.
+            has_started = replica.incarnation and replica.incarnation == replica.logged_incarnation
+            if not (has_started and event.text("start") == "zygote"):
+                replica.state, replica.done, replica.status = Activity.STARTING, None, 0
         elif (event.kind == "exit" and event.fields.get("first")) or event.kind in ("host", "killing"):
             replica.state = Activity.RESTARTING
         elif (injected := injected_kind(event)) and injected.effect == "freezes":

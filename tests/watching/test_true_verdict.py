@@ -278,3 +278,24 @@ def test_a_spike_that_an_undisturbed_run_may_not_have_had_is_a_reservation(actio
     summary = summary_of(start(), steps(1, 30), [spike], finish())
     assert summary.reservations == expected
     assert [one.kind for one in summary.incidents] == ["spike"]
+
+
+@pytest.mark.parametrize("life", [1, 2])
+@pytest.mark.parametrize("spawn_s", [5, 6.5, 7.5, 9])
+def test_a_late_spawn_event_does_not_erase_the_outcome_of_its_process(life, spawn_s):
+    def spawn(at_s, number):
+        return event(
+            "launcher", at_s, "spawn", replica_id="a", life=number, incarnation=str(number), start="zygote"
+        )
+
+    earlier = [spawn(0, 1), event("a", 1, "start", incarnation="1"), event("a", 2, "fatal", status=75)]
+    events = [
+        event("launcher", 0, "run", groups=["a"]),
+        *(earlier if life == 2 else ()),
+        spawn(spawn_s, life),
+        event("a", 6, "start", incarnation=str(life)),
+        *step(["a"], 1, 7),
+        event("a", 8, "end", step=1, done=True),
+    ]
+    group = history_of(sorted(events, key=lambda one: one.time)).progress.replicas["a"]
+    assert (group.lives, group.done, group.status) == (life, True, 0)
