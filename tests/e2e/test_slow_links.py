@@ -69,8 +69,9 @@ def test_after_an_overflow_the_others_wait_for_a_download_of_three_timeouts(
     killed = cluster.kill(B)
     network.limit(B, 3_500_000)
     cluster.start(B)
-    until_slow_commit(cluster, contributors=2)
-    assert cluster.events(B, "in_sync")[-1]["time"] > killed
+    until_slow_commit(cluster, contributors=1)  # The joiner finishes its download, and replays this step too.
+    cluster.until_event(B, "in_sync", 60, after=killed)
+    assert sum(one["time"] > killed for one in cluster.events(B, "fetch_started")) == 1
     assert "This time, all groups will wait for the download" in cluster.logs()
     cluster.until_step(B, cluster.step(A) + 5)
     cluster.assert_digests_equal(GROUPS, at_least=5)
