@@ -101,7 +101,8 @@ class Charts:
         self._committed_at = 0.0
         self._trouble = ""
         """The cause to blame if the current step is slow; empty if none is known."""
-        self._waits_s: dict[str, float] = {}
+        self._commits: dict[str, Event] = {}
+        """Of the groups that contributed to ``_step``."""
         self._delays: deque[tuple[str, float]] = deque(maxlen=RECENT_STEPS)
 
     def forget(self, name: str) -> None:
@@ -222,7 +223,7 @@ class Charts:
             elif since is not None:
                 group.own_s.append(max(0.0, event.time - since - event.number("waited_s")))
             if step == self._step:
-                self._waits_s[event.replica_id] = event.number("waited_s")
+                self._commits[event.replica_id] = event
 
     def _next_step(self, event: Event) -> None:
         self._blame_slowest()
@@ -275,11 +276,15 @@ class Charts:
 
     def _blame_slowest(self) -> None:
         """Charge the step's delay to the group that waited least, since it arrived last. The delay is its gap to the
-        next.
+        next, less the time that its additional micro-batches would have taken that group.
         """
-        waits, self._waits_s = sorted((wait_s, name) for name, wait_s in self._waits_s.items()), {}
+        commits, self._commits = self._commits, {}
+        waits = sorted((commit.number("waited_s"), name) for name, commit in commits.items())
         if len(waits) > 1 and (group := self.groups.get(waits[0][1])) is not None:
-            delay_s = waits[1][0] - waits[0][0]
+            last, other = commits[waits[0][1]], commits[waits[1][1]]
+            delay_s, units = waits[1][0] - waits[0][0], other.integer("units")
+            if 0 < units < last.integer("units"):
+                delay_s = max(0.0, delay_s - other.number("own_s") * (last.integer("units") / units - 1))
             self._delays.append((waits[0][1], delay_s))
             if self.recent:
                 self.stragglers.add(self._step, self.recent[-1].seconds, waits[0][1], delay_s)

@@ -299,3 +299,12 @@ def test_a_late_spawn_event_does_not_erase_the_outcome_of_its_process(life, spaw
     ]
     group = history_of(sorted(events, key=lambda one: one.time)).progress.replicas["a"]
     assert (group.lives, group.done, group.status) == (life, True, 0)
+
+
+@pytest.mark.parametrize(("own_s", "stragglers"), [(0.4, {}), (0.9, {"a": pytest.approx(39 * 0.5)})])
+def test_a_group_is_not_slow_because_it_has_more_micro_batches(own_s, stragglers):
+    larger = steps(1, 41, ["a"], waits_s={"a": 0}, own_s=own_s, units=2, contributors=2)
+    smaller = steps(1, 41, ["b"], waits_s={"b": own_s - 0.2}, own_s=0.2, units=1, contributors=2)
+    history = history_of(start(), sorted(larger + smaller, key=lambda one: one.time))
+    assert history.summary().stragglers == stragglers
+    assert list(history.charts.slow()) == list(stragglers)
