@@ -145,7 +145,9 @@ class Absences:
         # A busy group may fall behind, but its exit is still a failure.
         present = absence is None or (absence.busy and kind == "end")
         healthy = self._contributed.get(group) and present and group not in self._ending
-        if kind == "spawn":
+        if kind == "spawn" and event.integer("life") == 1 and group in self._ending:
+            self._contributed.setdefault(group, False)  # A forked rank's events can overtake this one.
+        elif kind == "spawn":
             if group in self._planned:
                 self._planned.remove(group)
                 self._contributed[group] = False

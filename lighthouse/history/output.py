@@ -18,12 +18,20 @@ class Output:
         """The final writer. Empty until training is over, and if the output does not depend on one group."""
         self._certainty = 0
         """0 if another group named the writer, 1 if it named itself, and 2 if it took over."""
+        self.resumed_at_end = False
+        """A script has loaded a checkpoint and found no step left to take. Never true once ``_has_begun``."""
+        self._has_begun = False
+        """A step has begun, or may have under an earlier launcher."""
         self._step = 0
         self._gaps: dict[str, int] = {}
         """A caveat for each takeover that skipped some of the script's own code, with its step."""
 
     def add(self, event: Event) -> None:
         """Process one event."""
+        if event.kind in ("quorum", "commit") or (event.kind == "run" and event.fields.get("adopted")):
+            self._has_begun, self.resumed_at_end = True, False
+        elif event.kind == "end" and event.fields.get("done") and event.integer("step"):
+            self.resumed_at_end = not self._has_begun
         if event.kind == "commit" and event.integer("step") > self._step:
             self.writer, self._certainty, self._step = "", 0, event.integer("step")
         elif event.kind == "announce" and event.text("cause") == "total_loss":

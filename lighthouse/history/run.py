@@ -122,7 +122,7 @@ class RunHistory:
             self.record,
             end or self.end() or End(False, NO_END if self.record.has_launcher else NO_END_WITHOUT_LAUNCHER),
             steps_wanted=self.steps_wanted,
-            digests_expected=has_digests and not self._was_alone,
+            digests_expected=has_digests and not (self._was_alone or self.record.output.resumed_at_end),
             signal=signal,
             stragglers=self.charts.stragglers,
         )

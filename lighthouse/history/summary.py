@@ -205,7 +205,9 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")
     found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]
-    if absent := record.absences.absent:
+    if summary.finished and summary.steps and record.last_commit is None and not record.unseen_events:
+        found.append("it took no step, since it resumed from its last one")
+    elif absent := record.absences.absent:
         found.append(f"it ended without {', '.join(absent)}")
     if joiners := record.absences.not_yet_counted:
         found.append(f"{', '.join(joiners)} had not contributed since joining")

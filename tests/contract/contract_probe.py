@@ -325,6 +325,7 @@ def exit_quickly(status):
 if __name__ == "__main__":
     own = Probe(json.loads(Path(sys.argv[1]).read_text()))
     own.watch_files()
+    own.point("start")
     for _ in range(own.options.get("trainings", 1)):
         own.note("training")
         own.front_end.train(own)

@@ -93,7 +93,7 @@ def train(probe):
     if status := main([f"--{key}={value}" for key, value in flags.items()]):
         raise SystemExit(status)
     if trainers:
-        probe.own_code(probe.rank == 0 and probe.manager.participating_rank() == 0)
+        probe.own_code(probe.manager.is_writer())
 
 
 def checkpoints(output):

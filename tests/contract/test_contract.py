@@ -139,6 +139,18 @@ def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):
     assert not (run.folder / "exported").exists()
 
 
+@pytest.mark.long
+def test_a_job_that_resumes_from_its_last_step_writes_its_output(job, undisturbed_run):
+    """The writer starts late, and no step makes the other group wait for it."""
+    job.start_from(undisturbed_run[0])
+    for final in job.output.glob("final*"):
+        final.rename(job.folder / final.name)
+    run = job.launch(Fault("sleep", "start", group=0, seconds=8))
+    assert run.status == 0 and run.first_step() is None and not run.summary["failures"], run
+    assert "took no step" in run.verdict and (run.folder / "exported").exists(), run
+    job.assert_right_output()
+
+
 # --- resuming ---
 
 

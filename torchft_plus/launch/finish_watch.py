@@ -48,6 +48,9 @@ class FinishWatch:
             if name in replicas and replicas[name].logged_incarnation == running.id
         }
         is_over = is_reached or any(replica.done and replica.step >= last_step for replica in logged.values())
+        if is_over and self._history.record.output.resumed_at_end and self._writer in current:
+            # Nothing makes the other groups wait for the writer, which may not even have a Manager yet.
+            logged[current[self._writer].id] = replicas[self._writer]
         before, self._told = self._told, {}
         changes: list[Finishing] = []
         for incarnation, replica in logged.items():
@@ -77,7 +80,7 @@ class FinishWatch:
             self._notice_at_s = now_s + min(FIRST_NOTICE_S, self._limit_s / 2) if awaited else None
         if self._notice_at_s is None or now_s < self._notice_at_s:
             return ""
-        self._notice_at_s, writer = now_s + NOTICE_EVERY_S, self._history.record.output.writer
+        self._notice_at_s, writer = now_s + NOTICE_EVERY_S, self._writer
         writes = f" {writer} writes the job's output." * any(group.replica_id == writer for group in awaited)
         return (
             f"Waiting for the script of {names_of(awaited)} to end after its last step, for up to"
@@ -89,7 +92,7 @@ class FinishWatch:
 
         If the groups named no writer, any group will do.
         """
-        writer = groups.get(self._history.record.output.writer)
+        writer = groups.get(self._writer)
         needed = list(groups.values()) if writer is None else [writer]
         if not end.finished or any(group.phase is Phase.FINISHED for group in needed):
             return end
@@ -97,8 +100,14 @@ class FinishWatch:
         limit = f" within launch.finish_timeout_s = {self._limit_s:g}"
         return replace(end, lost_output=why + limit * any(group.incarnation.overran for group in needed))
 
+    @property
+    def _writer(self) -> str:
+        """The group that writes the job's output, if that is known. Without a step to elect one, it is the first."""
+        output = self._history.record.output
+        return next(iter(self._history.progress.replicas)) if output.resumed_at_end else output.writer
+
     def _holds_last_step(self, replica: ReplicaProgress, last_step: int) -> bool:
-        if replica.replica_id == self._history.record.output.writer:
+        if replica.replica_id == self._writer:
             return True
         # A group that resumed from the last step's checkpoint has nothing to commit.
         return (

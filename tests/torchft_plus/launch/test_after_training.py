@@ -165,3 +165,15 @@ if (GROUP, step) == (1, 2): wait_for_exit(0)"""
     run = scripted(tmp_path, f"replicas = {groups}", STEP=step)
     status, output = run.finish()
     assert status == 0 and len(run.events("spawn")) == groups + 1, output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("save", "expected"), [(SLOW_SAVE, 0), ("die()", 8)], ids=["saves", "dies"])
+def test_a_run_with_no_step_left_waits_for_a_writer_that_starts_late(tmp_path, save, expected):
+    script = (
+        f"if not GROUP: wait_for_exit(1); {save}\n"
+        "emit('start', incarnation=os.environ['TORCHFT_PLUS_INCARNATION']); step = 5; end(''); sys.exit()"
+    )
+    status, output = scripted(tmp_path, "stop_grace_s = 0.2", BEFORE=script).finish()
+    assert (status, (tmp_path / "model").exists()) == (expected, not expected), output
+    assert "ended without" not in output and "exited before training finished" not in output, output
