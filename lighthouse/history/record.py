@@ -273,9 +273,8 @@ class RunRecord:
             text = f"another event {event.kind!r}"
         step = event.integer("step", self.step)
         incident = self.incidents.setdefault(text, Incident(event.kind, text, step, step))
-        if not (
-            event.kind == "skip" and incident.count and incident.last_step == step
-        ):  # Every group logs the same skip.
+        # Every group logs the same skip, and one save may consist of several busy blocks.
+        if not (event.kind in ("skip", "busy") and incident.count and incident.last_step == step):
             incident.count, incident.last_step = incident.count + times, step
 
     def _commit(self, event: Event) -> None:

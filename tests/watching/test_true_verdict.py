@@ -308,3 +308,22 @@ def test_a_group_is_not_slow_because_it_has_more_micro_batches(own_s, stragglers
     history = history_of(start(), sorted(larger + smaller, key=lambda one: one.time))
     assert history.summary().stragglers == stragglers
     assert list(history.charts.slow()) == list(stragglers)
+
+
+def test_the_busy_blocks_of_one_step_count_as_one_save():
+    blocks = [event("a", 9, "busy", step=step, activity="saving") for step in (2, 4, 4, 4)]
+    (incident,) = summary_of(start(), steps(1, 4), blocks, finish()).incidents
+    assert (incident.text, incident.count) == ("a was saving", 2)
+
+
+def test_a_first_spawn_after_the_scripts_end_is_not_a_restart():
+    events = [
+        event("launcher", 0, "run", groups=["a"]),
+        event("a", 1, "start"),
+        event("a", 2, "end", step=9, done=True),
+        event("launcher", 3, "spawn", replica_id="a", life=1),
+    ]
+    summary = summary_of(events, finish())
+    assert (
+        not summary.failures and "it took no step, since it resumed from its last one" in summary.reservations
+    )
