@@ -108,8 +108,8 @@ class SameData(StepObserver):
             if notes[self._own] > 1:
                 self._warn(
                     f"{notes[self._own]:.0f} groups have identical gradients in step {outcome.head.step}, so they read "
-                    "the same data. RANK counts within a group: shard or seed the data by the group too, as "
-                    "CommittedDataLoader does"
+                    "the same data. RANK counts within a group: shard or seed the data by the group too, with "
+                    "manager.data_rank()"
                 )
 
     def _warn(self, text: str) -> None:

@@ -120,7 +120,7 @@ class Verdict:
 
 def judge_undisturbed(record: Record, files: int) -> Verdict | None:
     """Return a verdict if the undisturbed run leaves nothing to test."""
-    if not record.commit_times_s and "without a committed step" in record.failure:
+    if not record.commit_times_s and (not record.failure or "without a committed step" in record.failure):
         advice = (
             "If it has resumed from the end of an earlier run, hide that run's folder with --output PATH."
         )
@@ -379,7 +379,7 @@ def _not_covered(evidence: Evidence) -> list[str]:
         )
     if not any(not kill.group for kill in killed.planned):
         why = (
-            "no save came early enough"
+            "no save came early enough, so save earlier or train longer"
             if undisturbed.saves
             else "the script saved nothing through this package"
         )

@@ -172,3 +172,9 @@ def test_other_logged_values_alone_have_their_own_outcome():
     assert verdict([CURVE]).outcome is Outcome.LOGS_DIFFER
     assert "Log the job's value" in "".join(verdict([CURVE]).advice)
     assert verdict([CURVE, tensor(0.5)]).outcome is Outcome.UNSAFE
+
+
+@pytest.mark.parametrize("files", [0, 1])
+def test_a_run_that_resumes_from_its_end_is_told_to_hide_its_output(files):
+    result = judge_undisturbed(run(steps=0), files=files)
+    assert result.outcome is Outcome.INCONCLUSIVE and "--output" in result.advice[0]

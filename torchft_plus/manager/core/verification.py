@@ -84,7 +84,8 @@ def explain_trial(items: Sequence[str], step: int) -> str:
         f"this group received the exact state of step {step - 1}, and one step later it differs from the others in"
         f" {_listed(items)}. The update depends on something that a restarted process does not have, so this group ends"
         " and should not be restarted; the other groups continue. Take step numbers and random seeds from manager.current_step(),"
-        " and register other counters and generators with manager.state.register_values"
+        " and register other counters and generators with manager.state.register_values. An optimizer that is not wrapped"
+        " needs manager.state.register_optimizer"
     )
 
 

@@ -169,5 +169,6 @@ class Search:
 def _mismatch(name: str, error: StateError) -> CheckpointMismatch:
     return CheckpointMismatch(
         f"cannot load {name}: {str(error).replace('the donor', 'the checkpoint')}. Create the model, optimizers, "
-        "schedulers and loaders before load_checkpoint, as in the run that saved it, or use another folder"
+        "schedulers, loaders and any DiLoCo or LocalSGD before load_checkpoint, as in the run that saved it, "
+        "or use another folder"
     )
