@@ -441,9 +441,9 @@ def _examples(options: argparse.Namespace) -> int:
     }
     if taken := [str(target) for target in places.values() if target.exists()]:
         raise ConfigError(f"{taken[0]} already exists: choose another folder.")
+    needs_checkout = shutil.ignore_patterns("__pycache__", "Dockerfile", "mkdocs.yml", "pyright-*.json")
     for source, target in places.items():
-        # The Dockerfile copies the sources of a checkout, so it cannot be built here.
-        shutil.copytree(source, target, ignore=shutil.ignore_patterns("__pycache__", "Dockerfile"))
+        shutil.copytree(source, target, ignore=needs_checkout)
     print(f"Now, in {options.folder}: torchft-plus run configs/plain_pytorch.toml")
     return GOOD
 
