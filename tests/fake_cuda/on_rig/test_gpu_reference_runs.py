@@ -36,4 +36,10 @@ def test_a_reference_run_survives_its_communicator_failure(name: str, library: s
     assert ("RCCL 2." in logs) == (library == "rccl")
     events = map(json.loads, (tmp_path / "run/events/lighthouse.jsonl").read_text().splitlines())
     quorums = [one for one in events if one["kind"] == "formed" and len(one["members"]) == 2]
-    assert len(quorums) >= 2 and "injected communicator failure" in quorums[1]["reason"]
+    # The Lighthouse's reason is that of the first message, which may be the other group's request for a new quorum.
+    lines = [
+        line for log in tmp_path.glob("run/events/replica_*.0.jsonl") for line in log.read_text().splitlines()
+    ]
+    faults = [one for one in map(json.loads, lines) if one["kind"] == "fault"]
+    ended = {one["quorum_id"] for one in faults if "injected communicator failure" in one["reason"]}
+    assert len(quorums) >= 2 and ended == {quorums[0]["quorum_id"]}
