@@ -1,6 +1,7 @@
 """The sources of earlier releases, for tests that run them beside today's code."""
 
 import io
+import os
 import subprocess
 import tarfile
 import tempfile
@@ -19,6 +20,12 @@ STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0")
 def stored_since(release: str) -> tuple[str, ...]:
     """Return ``release`` and the later ones, for a fixture that earlier releases lack."""
     return STORED_RELEASES[STORED_RELEASES.index(release) :]
+
+
+def launcher_environment(commit: str) -> dict[str, str]:
+    """Return the environment in which ``python -m torchft_plus run`` is the launcher of ``commit``."""
+    paths = [checkout(commit), ROOT / "tests/compat/pidfd_shim"]
+    return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
 
 
 def checkout(commit: str) -> Path:

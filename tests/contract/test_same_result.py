@@ -1,7 +1,6 @@
 """Failures do not change the result of a plain loop: it equals that of the stock script under torchrun."""
 
 import json
-import os
 import subprocess
 import sys
 
@@ -9,7 +8,7 @@ import pytest
 import same_result_gan
 import torch
 from contract_rig import ENVIRONMENT
-from releases import checkout
+from releases import launcher_environment
 from same_result_rig import HERE, TWO_KILLS, Run, stock_results
 
 __test__ = ENVIRONMENT == "own"  # The folder runs in both environments.
@@ -186,7 +185,7 @@ def test_a_checkpoint_of_the_last_release_continues_at_the_same_sample(tmp_path)
     options = json.dumps({"folder": str(old), "groups": 3, "flat": 1, "save_at": 5})
     command = json.dumps(["python", str(HERE / "same_result_port.py"), options])
     (old / "run.toml").write_text(f'launch.replicas = 3\nlaunch.command = {command}\nlaunch.folder = "run"\n')
-    variables = os.environ | {"PYTHONPATH": str(checkout("a05e62d"))}
+    variables = launcher_environment("a05e62d")
     launcher = [sys.executable, "-m", "torchft_plus", "run", "run.toml"]
     subprocess.run(launcher, cwd=old, env=variables, check=True, timeout=300)
     for name, data in (("loader", {}), ("function", {"data": "map"})):

@@ -5,14 +5,13 @@ To add a framework, write ``same_result_NAME.py`` with ``train(probe)`` (see ``s
 """
 
 import json
-import os
 import subprocess
 import sys
 
 import pytest
 import torch
 from contract_rig import ENVIRONMENT
-from releases import checkout
+from releases import launcher_environment
 from same_result_rig import HERE, TWO_KILLS, Run, stock_results
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
@@ -223,7 +222,7 @@ def test_a_checkpoint_of_the_last_release_keeps_its_order(tmp_path, framework):
     options = {"framework": framework, "folder": str(old), "groups": 3, "save_at": 5, "release": 1}
     command = json.dumps(["python", str(HERE / "same_result_job.py"), json.dumps(options)])
     (old / "run.toml").write_text(f'launch.replicas = 3\nlaunch.command = {command}\nlaunch.folder = "run"\n')
-    variables = os.environ | {"PYTHONPATH": str(checkout("a05e62d"))}
+    variables = launcher_environment("a05e62d")
     launcher = [sys.executable, "-m", "torchft_plus", "run", "run.toml"]
     subprocess.run(launcher, cwd=old, env=variables, check=True, timeout=400)
     checkpoint = {"resume": str(old / "checkpoints"), "resume_at": 5}
