@@ -68,6 +68,9 @@ class Actions:
         self._probe.note("killed")
         os.kill(os.getpid(), signal.SIGKILL)
 
+    def terminate(self):
+        os.kill(os.getpid(), signal.SIGTERM)
+
     def kill_job(self):
         os.kill(os.getppid(), signal.SIGKILL)  # The launcher, with which all ranks die.
         os.kill(os.getpid(), signal.SIGKILL)

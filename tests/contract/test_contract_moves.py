@@ -1,8 +1,8 @@
-"""With spare hosts, a drain and a preemption notice leave no step short of a group."""
+"""A group that leaves on request loses no checkpoint. With spare hosts, it leaves no step short of a group either."""
 
 import pytest
 from contract_probe import Fault, launcher_events, read_rows
-from contract_recipe import STEPS
+from contract_recipe import SAVE_EVERY, STEPS
 
 KEYS = """
 launch.gpus_per_rank = 1
@@ -38,3 +38,13 @@ def test_a_successor_takes_over_from_a_drained_writer(job):
 @pytest.mark.long
 def test_successors_take_over_from_a_drained_group_and_from_one_with_a_notice(job):
     check_moves(job, DRAIN, NOTICE)
+
+
+@pytest.mark.long
+def test_a_writer_that_leaves_after_a_step_saves_that_steps_checkpoint(job):
+    run = job.launch(Fault("terminate", "step", SAVE_EVERY - 1, group=0))
+    assert run.status == 0 and "not written" not in run.verdict, run
+    events = read_rows(run.folder / "run/events", "replica_0.0")
+    first_steps = [next(one["step"] for one in events if one["kind"] == kind) for kind in ("saved", "end")]
+    assert first_steps == [SAVE_EVERY, SAVE_EVERY], run
+    job.assert_right_output()

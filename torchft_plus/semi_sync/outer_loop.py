@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import torch
 
-from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import Left, StepOutcome, StepPlan
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.layout import DEFAULT_BUCKET_BYTES
 from torchft_plus.reduce.reducer import GradientReducer
@@ -57,6 +57,8 @@ class WindowManager(Protocol):
     def report_error(self, e: Exception) -> None: ...
 
     def current_step(self) -> int: ...
+
+    def is_participating(self) -> bool: ...
 
     def replica_id(self) -> str: ...
 
@@ -111,6 +113,8 @@ class OuterLoop:
         self._before_step = before_step
         self._clock = clock
         self._opened = False
+        self._left: Left | None = None
+        """Set once this group has left after a sync. No window is open then, and none will begin."""
         self._inner_steps = 0
         self._started_s = self._synced_s = 0.0
         self._forecast: Forecast | None = None
@@ -177,6 +181,14 @@ class OuterLoop:
             self._origin = self._manager.current_step()
         return self._joined
 
+    def exit_if_left(self) -> None:
+        """Raise ``Left`` if this group has left the run after the last sync. Call before each inner step.
+
+        The sync itself returns normally, because the script may have to write that sync's checkpoint.
+        """
+        if self._left is not None:
+            raise self._left
+
     def inner_step_done(
         self,
         scalars: Callable[[], Mapping[str, float]] | None = None,
@@ -195,6 +207,7 @@ class OuterLoop:
             The outcome of the sync, or None if there was none. After a refused sync, this group has loaded the other
             groups' state.
         """
+        self.exit_if_left()
         self._manager.inner_step_done()
         self._inner_steps += 1
         self._since_set = [steps + 1 for steps in self._since_set]
@@ -294,7 +307,13 @@ class OuterLoop:
                 self._fragments[turn].reset()
                 self._forget(turn)
         self._fragments[turn].clear_pseudo_gradient()
-        self._next_window()
+        try:
+            self._next_window()
+        except Left as left:
+            # A joiner has nothing to save, and the checkpoint of the run's last sync passes to another group.
+            if outcome.refused or not self._manager.is_participating() or outcome.head.step == self._syncs:
+                raise
+            self._left = left
         return outcome
 
     def _conclude(self, turn: int, outcome: StepOutcome) -> None:

@@ -188,6 +188,7 @@ class DiLoCo:
             hook.remove()
         self._hooks = []
         if kind is None and self._opened and not self._loop.inner_steps:
+            self._loop.exit_if_left()
             with self._outer_schedule.shared_options():
                 self._manager.digest_after_sync()
 
@@ -226,6 +227,7 @@ class DiLoCo:
 
     def _before_inner_step(self, *arguments: Any) -> None:
         del arguments
+        self._loop.exit_if_left()
         if self._open():
             for parameter in self._parameters:
                 parameter.grad = None  # computed for the parameters that were just replaced

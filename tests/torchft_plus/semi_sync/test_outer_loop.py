@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.manager.training.outcome import Speed, StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import Left, Speed, StepOutcome, StepPlan
 from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.schedule import Schedule, TimedWindow
@@ -179,3 +179,28 @@ def test_the_grace_time_is_still_granted_and_an_equally_fast_group_takes_all_ste
     assert second_window(6, 3.0, grace_seconds=4) == (12, 4)
     assert second_window(6, 3.0, least_groups=2) == (6, 2)
     assert second_window(6, 1.125) == (6.75, 6)
+
+
+class Leaving(InSync):
+    """A Manager that leaves the run after its first sync."""
+
+    def start_step(self):
+        if self.step:
+            raise Left(save=True)
+        return super().start_step()
+
+    def is_participating(self):
+        return True
+
+
+@pytest.mark.parametrize(("syncs", "returned"), [(None, [1]), (2, [1]), (1, [])])
+def test_a_leaving_group_returns_from_its_sync_unless_that_is_the_last_of_the_run(syncs, returned):
+    model = nn.Linear(2, 1)
+    fragment = Fragment(list(model.named_parameters()), torch.optim.SGD(model.parameters(), lr=1.0))
+    manager, steps = Leaving(), []
+    loop = OuterLoop(manager, [fragment], Schedule(1), syncs=syncs)
+    loop.open()
+    with pytest.raises(Left) as left:
+        for _ in range(2):
+            steps.append(loop.inner_step_done().head.step)
+    assert (steps, manager.step, left.value.save) == (returned, 1, True)

@@ -195,6 +195,8 @@ class StepLoop:
             True if the group is not needed, or no answer came within ``timeout_ms``. False if it is in the next
             quorum anyway, as the last holder of the state. It then stays until another group is in sync (F35).
         """
+        if self.core.ended:
+            return True
         with contextlib.suppress(Left):
             for command in self._commands(timeout_ms, needs_all_ranks=False):
                 self._take(command)

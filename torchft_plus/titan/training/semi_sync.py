@@ -125,6 +125,7 @@ class Windows:
 
     def start(self) -> int:
         """See ``StepMode``. The first call joins the run."""
+        self.loop.exit_if_left()
         if self._seek:
             self._enter()
         if self._context.plugin.fault_tolerance.checkpoint_on_sigterm:
