@@ -10,6 +10,7 @@ from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.agent.mesh import Mesh
 from torchft_plus.manager.core.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.simulator.faults import Faults
 from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS
 
 CONSTANT = pb.BatchPolicy(shards=2, top_up=True)
@@ -67,6 +68,42 @@ def the_lighthouse_is_unreachable_for_longer_than_the_outage_limit(m: pytest.Mon
     run.at(1_000, lambda: run.cluster.network.cut_off([*pairs, *[(b, a) for a, b in pairs]]))
     run.run()
     assert 2_500 < max(one.at_ms for one in run.events("commit") if one.at_ms < 5_000) <= 3_000
+
+
+def an_older_quorum_is_reported_first_after_a_lost_store(m: pytest.MonkeyPatch) -> None:
+    """Group 0 knows only its quorum with group 1, which has died. Group 2 is ahead, and connects last (R2)."""
+    run = Scripted(3, timeouts=SHORT, compute_ms=(50, 50), chaos_ms=6_000)
+    network = run.cluster.network
+
+    def links(index: int) -> list[tuple[str, str]]:
+        own = f"host_replica_{index}"
+        others = {LIGHTHOUSE_ADDRESS, *(f"host_replica_{other}" for other in range(3))} - {own}
+        return [pair for other in sorted(others) for pair in ((own, other), (other, own))]
+
+    def kill_group_1() -> None:
+        killed = run.group(1).process
+        run.group(1).end("killed")
+        run.once(2, "commit", lose_store, contributors=1)
+        run.once(0, "lighthouse connected", lambda: run.launcher.report_exit(killed))
+        run.once(0, "lighthouse connected", lambda: run.at(100, network.heal))
+
+    def lose_store() -> None:
+        network.cut_off(links(2))
+        Faults(run.cluster, run.launcher)._lighthouse_disk(run.group(2))
+        network.heal([pair for pair in links(0) if pair not in links(2)])
+
+    run.once(0, "commit", lambda: run.group(2).end("killed"), contributors=3)
+    run.once(0, "commit", lambda: network.cut_off(links(0)), contributors=2)
+    run.at(3_000, kill_group_1)
+    assert run.run().total_losses == 0 and len(run.events("lighthouse connected", 0)) == 2
+
+
+def a_joiner_hangs_in_its_replay(m: pytest.MonkeyPatch) -> None:
+    """The group must end itself, so that it is restarted long before ``busy_timeout_ms`` (M16)."""
+    m.setattr("torchft_plus.simulator.doubles.replica.HANG_SHARE", 1.0)
+    changes = {"transfer_ms": (300, 300), "compute_ms": (50, 50), "chaos_ms": 2_000}
+    run = Scripted(timeouts=SHORT, equal_start=False, wrong_replay_chance=1.0, **changes)
+    assert run.run().incarnations > 2 and run.world.hits["a replay hangs"]
 
 
 def another_rank_moves_after_the_eviction(m: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+import schedules
 
 from lighthouse.common.messages import Head, Position, Quorum
 from lighthouse.core import base_choice as base
@@ -174,7 +175,10 @@ def older_session_displaces_newer(m: pytest.MonkeyPatch) -> None:
     m.setattr(Admission, "on_hello", meet)
 
 
-@mutation("R2: nothing is formed before the members of the newest quorum had the time to connect", "amnesia")
+@mutation(
+    "R2: nothing is formed before the members of the newest quorum had the time to connect",
+    schedule=schedules.an_older_quorum_is_reported_first_after_a_lost_store,
+)
 def lost_store_takes_the_first_report(m: pytest.MonkeyPatch) -> None:
     original = QuorumCore._adopt_reported
 

@@ -286,6 +286,6 @@ def unverified_group_is_a_holder(m: pytest.MonkeyPatch) -> None:
     m.setattr(Replica, "in_sync", Replica.computes)
 
 
-@mutation("M16: a group whose replay hangs ends", "joiners")
+@mutation("M16: a group whose replay hangs ends", schedule=schedules.a_joiner_hangs_in_its_replay)
 def hung_replay_goes_unnoticed(m: pytest.MonkeyPatch) -> None:
     m.setattr(StepCore, "rank_recovery", lambda self, rank, report: [])
