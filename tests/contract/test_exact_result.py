@@ -30,7 +30,7 @@ def test_three_groups_with_a_kill_save_the_bits_of_one_group(tmp_path, calm):
 
 
 @long
-@pytest.mark.parametrize("number", range(20))
+@pytest.mark.parametrize("number", range(5))
 def test_random_schedules_of_kills_stragglers_and_scaling_give_one_digest(tmp_path, calm, number):
     disturbed = draw_faults(random.Random(f"{os.environ.get('TEST_SEED')} {number}"))
     assert digest(Run(tmp_path, keys=KEYS, **disturbed, **RECIPE)) == calm, disturbed

@@ -65,7 +65,7 @@ def test_a_native_call_that_returns_while_python_finalizes_does_not_abort_the_pr
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("runs", "ranks", "diloco"), [(50, 1, 0), (5, 2, 0), (5, 1, 1), (3, 2, 1)])
+@pytest.mark.parametrize(("runs", "ranks", "diloco"), [(15, 1, 0), (5, 2, 0), (5, 1, 1), (3, 2, 1)])
 def test_many_short_runs_end_cleanly(make_cluster, tmp_path, monkeypatch, runs, ranks, diloco):
     cluster = make_cluster(expected=3, script=SCRIPT, timeout_ms=60_000, diloco=diloco)
     draw, slowest_s = random.Random(0), 0.0

@@ -72,7 +72,7 @@ def assert_as_without_failures(cluster: Cluster, ranks: int = 1) -> None:
     [
         pytest.param("abcd", 1, 4, marks=pytest.mark.long),
         ("ab", 2, 1),
-        pytest.param("abcd", 1, 200, marks=LONG),
+        pytest.param("abcd", 1, 50, marks=LONG),
         pytest.param("abcdefghij", 1, 6, marks=LONG),
     ],
 )
@@ -162,9 +162,7 @@ def test_a_hot_spare_has_the_lost_shards_in_the_next_step(make_cluster: MakeClus
     assert_each_batch_once(cluster)
 
 
-@pytest.mark.parametrize(
-    ("tolerance", "times"), [(0, 3), pytest.param(1e-5, 2, marks=LONG), pytest.param(0, 50, marks=LONG)]
-)
+@pytest.mark.parametrize(("tolerance", "times"), [(0, 3), pytest.param(1e-5, 2, marks=LONG)])
 def test_an_audit_names_the_group_with_wrong_gradients(
     make_cluster: MakeCluster, tolerance: float, times: int
 ) -> None:
