@@ -75,7 +75,7 @@ class ClusterRun:
             env=self.environment,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=240,  # Some commands import torchtitan to check the run file.
             input="",
         )
         assert done.returncode == status, done.stdout + done.stderr

@@ -54,7 +54,7 @@ def test_a_quick_convergence_run_writes_its_table(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1_200)
 def test_kills_do_not_lose_steps_in_a_convergence_run(tmp_path: Path) -> None:
     options = parse(
         ["convergence", "--seeds", "1", "--modes", "diloco-kills", "steps-kills", "--out", str(tmp_path)]

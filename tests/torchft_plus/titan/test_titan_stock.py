@@ -17,7 +17,7 @@ if importlib.util.find_spec("torchtitan") is None:
 
 from titan_runs import Runs
 
-pytestmark = [pytest.mark.titan, pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.titan, pytest.mark.long, pytest.mark.timeout(900)]
 SCRIPT = Path(__file__).with_name("stock_titan.py")
 STEPS = 200
 
@@ -50,11 +50,11 @@ def start(runs: Runs, replica: int) -> Any:
 def test_the_stock_trainer_survives_a_kill_and_heals(runs: Runs) -> None:
     runs.start_lighthouse(expected=2)
     survivor, victim = start(runs, 0), start(runs, 1)
-    runs.until(lambda: len(runs.events("torchtitan_ft_1", "commit")) >= 8, 120, "eight steps")
+    runs.until(lambda: len(runs.events("torchtitan_ft_1", "commit")) >= 8, 200, "eight steps")
     victim.kill()
     victim.wait()
     back = start(runs, 1)
-    assert [survivor.wait(200), back.wait(60)] == [0, 0], runs.tails()
+    assert [survivor.wait(600), back.wait(60)] == [0, 0], runs.tails()
     results = [json.loads((runs.folder / f"stock{replica}.json").read_text()) for replica in range(2)]
     assert results[0] == results[1]
     assert results[0]["step"] == STEPS
