@@ -22,10 +22,11 @@ try:
         optimizer.zero_grad()
         wrapped(torch.ones(1)).sum().backward()
         optimizer.step()
-        manager.save_checkpoint("checkpoints")
         if step == 5 and not Path("failed").exists():
             Path("failed").touch()
             {fault}
+        # A hang that holds the GIL right after the save would get the longer limit of a busy group.
+        manager.save_checkpoint("checkpoints")
 finally:
     manager.shutdown()
 Path("weight").write_text(str(model.weight.item()))
@@ -58,4 +59,4 @@ def test_the_only_group_is_restarted(tmp_path: Path, fault: str, is_hang: bool) 
     assert len(run.events("killing")) == is_hang == ("WARNING: No group that holds the state" in output), (
         output
     )
-    assert not is_hang or "train.py:19" in output or "is stopped" in output, output
+    assert not is_hang or "train.py:18" in output or "is stopped" in output, output
