@@ -330,7 +330,8 @@ class Manager:
 
         Call between two inner steps. Like ``window_is_due``, this is a collective over the ranks of the group.
         """
-        if self._loop.core.ended or self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
+        has_left = self._loop.core.leaving and self._loop.core.ended
+        if has_left or self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
             self._loop.core.end()
             raise Left(self._runtime.mailbox.save_is_wanted)
 
