@@ -182,7 +182,7 @@ class OuterLoop:
         return self._joined
 
     def exit_if_left(self) -> None:
-        """Raise ``Left`` if this group has left the run after the last sync. Call before each inner step.
+        """Raise ``Left`` if this group has left the run since its latest sync. Call before each inner step.
 
         The sync itself returns normally, because the script may have to write that sync's checkpoint.
         """
