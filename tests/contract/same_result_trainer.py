@@ -28,10 +28,10 @@ class Counter(transformers.TrainerCallback, transformers.trainer_callback.Export
     begun = ended = 0
 
     def on_step_begin(self, *args, **kwargs):
-        self.began = True
+        self.begun += 1
 
     def on_step_end(self, *args, **kwargs):
-        self.begun, self.ended, self.began = self.begun + self.began, self.ended + 1, False
+        self.ended += 1
 
     def state(self):
         return {"args": {}, "attributes": {"begun": self.begun, "ended": self.ended}}

@@ -140,6 +140,18 @@ def test_wait_gives_the_same_result_and_elastic_does_not(tmp_path, stock, framew
 
 
 @long
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_a_callback_fetched_in_the_middle_of_a_step_counts_that_step_once(tmp_path, stock, framework, ranks):
+    """Under "wait", the donor has always run the step's first hooks when the restarted group asks for the state."""
+    options = {"keys": 'fault_tolerance.batch = "wait"', "batch": "wait", "faults": [("kill", 0, 4, 2)]}
+    run = launch(tmp_path, framework, groups=2, ranks=ranks, **options)
+    assert run.status == 0 and any(run.folder.glob("fault-*")), run
+    expected = stock(2 * ranks, run.options)["counts"].tolist()
+    assert [own["counts"].tolist() for own in run.results] == [expected] * 2
+
+
+@long
 def test_trainer_counts_the_tokens_and_operations_of_the_job_under_wait(tmp_path, stock):
     options = {"keys": 'fault_tolerance.batch = "wait"', "batch": "wait", "faults": [("kill", 0, 4, 2)]}
     run = launch(tmp_path, "trainer", groups=2, ranks=2, **options)

@@ -128,6 +128,22 @@ def test_skipping_batches_after_load_state_is_explained(start):
         list(loader)
 
 
+def test_a_registered_object_is_sent_with_the_opening_code_of_the_epoch_but_without_the_batch(start):
+    accelerator, totals = start(), nn.Module()
+    model, optimizer, loader = prepare(accelerator)
+    totals.register_buffer("count", torch.zeros(()))
+    totals.state_dict = lambda: {"count": totals.count.item()}
+    accelerator.register_for_checkpointing(totals)
+    sent = []
+    for _ in loader.epochs(2):
+        totals.count += 100
+        for batch in loader:
+            totals.count += 1
+            sent.append(accelerator.manager.state.snapshot_of_boundary().trees["Module state"]["count"])
+            train_on(accelerator, model, optimizer, batch)
+    assert sent == [*range(100, 111), *range(211, 222)]
+
+
 def test_a_past_epoch_has_one_batch_that_changes_nothing(start):
     def train(accelerator, stops):
         (model, optimizer, loader), ema = prepare(accelerator, norm=True), nn.Linear(4, 3)

@@ -237,7 +237,8 @@ class EpochLoop(ABC):
         if self._loop_epoch > epoch:
             return None  # No step begins, so the script's end-of-epoch code runs before peers read the state.
         held, name = self._held, self._source.name
-        if not self._manager.in_step:
+        was_open = self._manager.in_step
+        if not was_open:
             held.begun[name] = epoch
         self._begin_step()
         if self.epoch > epoch:
@@ -254,6 +255,9 @@ class EpochLoop(ABC):
             held.restore(self._manager.state)
         held.release()
         held.begun[name] = epoch
+        if was_open:
+            for renew in held.renewals:
+                renew()
         self._draw = Draw(self._committed(), start, start)
         return self._draw
 

@@ -275,18 +275,13 @@ class Accelerator(_Accelerator):
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Save and load ``objects`` with the job, and send their state to a restarted group. Call it before training."""
         super().register_for_checkpointing(*objects)
-        manager = self._job.manager
+        held = self._job.services.held_values
         for item in objects:
             if isinstance(item, _REGISTERED_ANYWAY):
                 continue
-            # The objects may differ between the groups, so they are not compared. The empty shared entry makes a restarted
-            # group fetch them before it takes part: a replay would leave them some steps behind.
-            name = manager.script_state.unused_name(type(item).__name__)
-            manager.state.register_state_dict(
-                f"{name} state", item.state_dict, item.load_state_dict, shared=False
-            )
-            manager.state.register_state_dict(name, dict, lambda _: None)
-            self._job.services.held_values.snapshots.append(functools.partial(snapshot, item))
+            source = self._job.register_object(type(item).__name__, item.state_dict, item.load_state_dict)
+            held.snapshots.append(functools.partial(snapshot, item))
+            held.renewals.append(source.step_begins)
             # The object may hold the script's counter.
             self._guard.knows_step = self._writer.has_registered = True
 

@@ -31,6 +31,7 @@ from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
+from torchft_plus.state.model.boundary_source import BoundarySource
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 from torchft_plus.torchft_api.optim import Optimizer
@@ -238,20 +239,26 @@ class Job:
             owner: an object that the framework keeps alive.
             save, load: take ``owner``, and the second also its state.
         """
-        state, name = self.manager.state, self.manager.script_state.unused_name(type(owner).__name__)
+        name = type(owner).__name__
         # If the functions referred to the owner, a scheduler that it leads to would count as registered.
         weak = weakref.ref(owner)
         try:
-            state.register_state_dict(
-                f"{name} state", lambda: save(weak()), lambda values: load(weak(), values), shared=False
-            )
+            self.register_object(name, lambda: save(weak()), lambda values: load(weak(), values))
         except StateError as error:
             self.storage.warn(
                 f"a restarted group keeps the state that {name} had in the last checkpoint: {error}"
             )
-            return
+
+    def register_object(
+        self, name: str, save: Callable[[], object], load: Callable[[Any], object]
+    ) -> BoundarySource:
+        """Register state that the script's own code updates. It may differ between the groups, so it is not compared."""
+        state, name = self.manager.state, self.manager.script_state.unused_name(name)
+        source = BoundarySource(f"{name} state", save, load)
+        state._add(source)  # pyright: ignore[reportPrivateUsage]
         # This makes a restarted group fetch the state before it takes part. A replay would leave it some steps behind.
         state.register_state_dict(name, dict, lambda _: None)
+        return source
 
     # --- the loop ---
 

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from torchft_plus import DistributedDataParallel, Manager, Optimizer
+from torchft_plus.integrations.job import Job
 from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.state.errors import StateError
 
@@ -44,6 +45,30 @@ def test_a_version_captured_after_the_forward_has_the_state_at_the_boundary(
         return
     late = dict(manager.state.snapshot_of_boundary().entries)
     assert all(torch.equal(late[f"user/{name}"].local, tensor) for name, tensor in before.items())
+
+
+@pytest.mark.parametrize("through_data", [False, True])
+def test_an_object_of_a_framework_is_sent_as_it_was_when_the_step_began(manager, through_data):
+    job, own = Job(manager), {"batches": 0, "per_batch": torch.zeros(2), "per_step": torch.zeros(2)}
+    model = job.wrap_model(nn.Linear(1, 1))
+    optimizer = job.wrap_optimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+    job.register_object("Hook", own.copy, own.update)
+    for step in range(7):
+        manager.start_step()
+        own["batches"] += 1
+        (own["per_batch"].data if through_data else own["per_batch"]).add_(1)
+        if step == 0:
+            with pytest.raises(StateError, match="per_batch' was changed within the step"):
+                manager.state.snapshot_of_boundary()
+        else:
+            sent = manager.state.snapshot_of_boundary()
+            tensors = {name: entry.local for name, entry in sent.entries}
+            assert sent.trees["Hook state"]["batches"] == step
+            assert tensors["Hook state/per_batch"].tolist() == [step, step]
+            assert tensors["Hook state/per_step"].data_ptr() == own["per_step"].data_ptr()
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        own["per_step"] += 1
 
 
 def test_state_that_cannot_be_received_is_refused_before_the_first_step(manager: Manager) -> None:

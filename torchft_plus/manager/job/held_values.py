@@ -28,6 +28,8 @@ class HeldValues:
         """The script is running the closing code of a checkpoint's epoch, which the run may have left long ago."""
         self.snapshots: list[Callable[[], Callable[[], None]]] = []
         """For further objects to hold, a function that copies the object and returns one that restores it."""
+        self.renewals: list[Callable[[], None]] = []
+        """Called if an epoch's opening code ran within a step. Each renews a copy for joiners, to agree with ``begun``."""
         self._values: dict[str, Json] = {}
         self._restores: list[Callable[[], None]] = []
 

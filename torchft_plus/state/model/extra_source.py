@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any
 
 import torch
 
 from torchft_plus.state.errors import StateError, UnsupportedStateError
 from torchft_plus.state.model.classes import packages_of
-from torchft_plus.state.model.composite import local_of
 from torchft_plus.state.model.digest import plain
 from torchft_plus.state.model.module_hooks import ExtraState
 from torchft_plus.state.model.sources import Captured, StateDictSource
@@ -96,10 +94,8 @@ class ExtraStateSource(StateDictSource):
 
     def _keep(self) -> Captured:
         kept = self._kept = super().capture()
-        for name, entry in kept.entries.items():
-            with torch.no_grad():
-                copy = entry.tensor.clone().requires_grad_(entry.tensor.requires_grad)
-            kept.entries[name] = replace(entry, tensor=copy, local=local_of(copy).detach())
+        for name in kept.entries:
+            kept.copy_tensor(name)
         return kept
 
     def _same(self, prefix: str, before: Captured, now: Captured) -> bool:

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from lighthouse.common.messages import Head
 from torchft_plus.state.errors import DisplacedError, StateError, UnsupportedStateError
 from torchft_plus.state.model.allocate import allocate, arrange, fits
+from torchft_plus.state.model.boundary_source import BoundarySource
 from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.composite import leaves, local_of
 from torchft_plus.state.model.extra_source import ExtraStateSource
@@ -313,7 +314,9 @@ class StateRegistry:
             source.scope.registering = False
         self._checks = 0
         self._sources.update((source.name, source) for source in sources)
-        self.movement.copied += [source for source in sources if isinstance(source, ExtraStateSource)]
+        self.movement.copied += [
+            source for source in sources if isinstance(source, ExtraStateSource | BoundarySource)
+        ]
 
     def _parameters(self) -> Iterator[torch.Tensor]:
         for source in self._sources.values():
@@ -409,12 +412,12 @@ class StateRegistry:
         )
 
     @staticmethod
-    def _snapshot(sources: Mapping[str, Source]) -> Snapshot:
+    def _snapshot(sources: Mapping[str, Source], of_boundary: bool = False) -> Snapshot:
         entries: dict[str, CapturedTensor] = {}
         values: dict[str, Json] = {}
         trees: dict[str, Json] = {}
         for name, source in sources.items():
-            captured = source.capture()
+            captured = source.capture_boundary() if of_boundary else source.capture()
             entries |= captured.entries
             if captured.values is not None:
                 values[name] = captured.values
@@ -433,7 +436,7 @@ class StateRegistry:
             DisplacedError: A tensor has changed since the boundary, and there is no copy of its earlier value.
             StateError: See ``snapshot``.
         """
-        snapshot = self.snapshot()
+        snapshot = self._snapshot(self._sources, of_boundary=True)
         moved = self.movement.moved_within_step()
         kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
         if not (kept or moved or self.movement.within_step):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 import torch
@@ -78,6 +78,13 @@ class Captured:
         for key, part in parts.items():
             self.add_whole(f"{name}/{key}", part, shared=shared, changes_in_forward=changes_in_forward)
 
+    def copy_tensor(self, name: str) -> None:
+        """Replace the reference to a tensor with a copy."""
+        entry = self.entries[name]
+        with torch.no_grad():
+            clone = entry.tensor.clone().requires_grad_(entry.tensor.requires_grad)
+        self.entries[name] = replace(entry, tensor=clone, local=local_of(clone).detach())
+
 
 class Source(ABC):
     """A registered part of the state.
@@ -102,6 +109,10 @@ class Source(ABC):
     @abstractmethod
     def capture(self) -> Captured:
         """Return references to the current tensors and copies of the current plain values."""
+
+    def capture_boundary(self) -> Captured:
+        """Return what a joiner is sent, which must be the state at the last step boundary."""
+        return self.capture()
 
     def signature(self) -> dict[str, str]:
         """Fields that replicas must have in common, by name."""
