@@ -27,7 +27,7 @@ PAUSE = """\
 import os, time
 
 def pause():
-    time.sleep(0 if os.path.exists("hurry") else 1.5)
+    time.sleep(0 if os.path.exists("hurry") else 3)
 """
 TRAINER = f"""{PAUSE}
 import torch, transformers
