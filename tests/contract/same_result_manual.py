@@ -94,7 +94,8 @@ class Gan(pl.LightningModule):
         self.probe.after_step()
 
     def on_train_epoch_end(self):
-        self.lr_schedulers()[0].step()
+        for _ in range(1 + self.current_epoch):
+            self.lr_schedulers()[0].step()
 
     def configure_optimizers(self):
         # With a smaller eps, rounding errors in gradients near zero become whole updates.

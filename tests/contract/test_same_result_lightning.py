@@ -41,9 +41,9 @@ def test_dropout_in_a_gan_does_not_depend_on_kills(tmp_path):
 @long
 def test_a_gan_resumes_after_the_last_batch_of_an_epoch_with_accumulated_gradients(tmp_path, stock):
     first = launch(tmp_path / "first", "manual", save_at=25)
-    assert_equals(
-        launch(tmp_path / "resumed", "manual", resume=str(first.folder / "checkpoints"), resume_at=25), stock
-    )
+    resumed = launch(tmp_path / "resumed", "manual", resume=str(first.folder / "checkpoints"), resume_at=25)
+    assert_equals(resumed, stock)
+    assert "identical gradients" not in (resumed.folder / "console.txt").read_text()
 
 
 @pytest.mark.feature("Fabric", "lightning")

@@ -33,6 +33,8 @@ class Checkpointing(_Base):
     _monitors: Monitors | None = None
     _resumed: dict[str, Any] | None = None
     """The progress of the loaded checkpoint, until training starts."""
+    _closed_epochs = 0
+    """The epochs whose ``on_train_epoch_end`` the loaded checkpoint includes. Lightning may count one more when it resumes."""
     _last_written = False
     """Whether this group has written the last checkpoint that was due. Otherwise no older one is removed."""
     _upload: Future[Any] | None = None
@@ -148,6 +150,8 @@ class Checkpointing(_Base):
         else:
             self._resumed = connector._loaded_checkpoint[PROGRESS_KEY]
             self._job.load_progress(self._resumed)
+            if loops := connector._loaded_checkpoint.get("loops"):
+                self._closed_epochs = loops["fit_loop"]["epoch_progress"]["current"]["processed"]
 
 
 def refuse_unsafe_path(path: Any) -> None:

@@ -154,14 +154,22 @@ class ManualLoop(TrainingLoader):
             "gradients": [parameter.grad for parameter in self._parameters],
         }
 
-    def start(self, progress: Mapping[str, Any] | None) -> None:
-        """Call before the first batch, with the result of ``for_checkpoint`` if the run resumes."""
+    def start(self, progress: Mapping[str, Any] | None, closed_epochs: int) -> None:
+        """Call before the first batch.
+
+        Args:
+            progress: the result of ``for_checkpoint``, if the run resumes.
+            closed_epochs: the number of epochs whose ``on_train_epoch_end`` the checkpoint includes.
+        """
         if progress is not None and "gradients" in progress:
             self._batches_done = progress["batches"]
             self._set_gradients(progress["gradients"])
         if not self.is_over():
+            self._count_epochs(closed_epochs)
             self._join()
-            if not self._has_fetched and self._epoch() > self._saved["copy"]["epochs"]:
+            closed_epochs = self._saved["copy"]["epochs"]  # Another group may have had a newer checkpoint.
+            if not self._has_fetched and self.epoch > closed_epochs:
+                self._count_epochs(closed_epochs)
                 # The checkpoint lacks what this hook does, such as stepping a scheduler.
                 self._calls._call_lightning_module_hook(self._trainer, "on_train_epoch_end")
 
@@ -189,10 +197,14 @@ class ManualLoop(TrainingLoader):
         while True:
             self._saved["copy"] = self._place()
             self._job.locate()
+            # A checkpoint's gradients are equal in all groups, which would look as if they read the same data.
+            gradients = [parameter.grad for parameter in self._parameters]
+            self._set_gradients([None] * len(gradients))
             self._job.services.notes.add(_AGAIN)
             self._finish()
             if not self._job.refused:
                 break
+            self._set_gradients(gradients)
         self._has_fetched = "state" in self._saved["copy"]  # Otherwise no group has begun a batch.
         self._restore()
 

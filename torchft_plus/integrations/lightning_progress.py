@@ -71,7 +71,7 @@ class TrainingLoader:
         loader = self._loader
         if not self.is_over():
             self._locate()
-        loader.set_epoch(self._epoch())
+        loader.set_epoch(self.epoch)
         self._count(loader.batches_done)
         return not self.is_over()
 
@@ -98,23 +98,29 @@ class TrainingLoader:
         """Return the run's value of ``global_step``."""
         return self._job.manager.current_step()
 
-    def _epoch(self) -> int:
-        """Return the epoch of the next batch. With ``limit_train_batches``, an epoch ends before the data does."""
+    @property
+    def epoch(self) -> int:
+        """The epoch of the next batch. With ``limit_train_batches``, an epoch ends before the data does."""
         return self._loader.epoch + (self._loader.batches_done >= self._trainer.num_training_batches)
 
     def is_over(self) -> bool:
         """Return whether the run has taken all its steps."""
         trainer = self._trainer
-        return 0 <= trainer.max_steps <= self._steps() or 0 <= trainer.max_epochs <= self._epoch()
+        return 0 <= trainer.max_steps <= self._steps() or 0 <= trainer.max_epochs <= self.epoch
+
+    def _count_epochs(self, epochs: int) -> None:
+        """Set the counters to ``epochs`` finished epochs."""
+        progress = self._trainer.fit_loop.epoch_progress
+        for tracker in (progress.total, progress.current):
+            jump = epochs - tracker.processed
+            tracker.ready, tracker.started = tracker.ready + jump, tracker.started + jump
+            tracker.processed = tracker.completed = epochs
 
     def _count(self, batches: int) -> None:
         """Set the counters to ``batches`` finished batches of the loader's epoch."""
         fit_loop, epoch, steps = self._trainer.fit_loop, self._loader.epoch, self._steps()
         loop = fit_loop.epoch_loop
-        for tracker in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
-            jump = epoch - tracker.processed
-            tracker.ready, tracker.started = tracker.ready + jump, tracker.started + jump
-            tracker.processed = tracker.completed = epoch
+        self._count_epochs(epoch)
         length, accumulate = self._trainer.num_training_batches, self._loader.accumulate
         total = steps * accumulate + batches % accumulate if length == math.inf else epoch * length + batches
         for tracker, count in (

@@ -270,10 +270,17 @@ class FaultTolerant(Checkpointing):
         for epochs in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
             epochs.ready = epochs.started = epochs.processed
         if self._manual is not None:
-            self._manual.start(self._resumed)
+            self._manual.start(self._resumed, self._closed_epochs)
         else:
             self._monitors = Monitors(trainer, job)
             self._monitors.resume(self._resumed)
+            has_hook = self._package.is_overridden("on_train_epoch_end", self.lightning_module)
+            if has_hook and loader.epoch > self._closed_epochs:
+                job.storage.warn(
+                    "the checkpoint was saved after an epoch's last batch, so a run that continues from it skips that "
+                    "epoch's on_train_epoch_end. If the hook changes what is trained, save with "
+                    "ModelCheckpoint(save_on_train_epoch_end=True)"
+                )
         self._resumed = None
         loader.locate()
         self._set_writing(self.is_global_zero)
