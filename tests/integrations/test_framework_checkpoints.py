@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import accelerate
@@ -269,3 +270,21 @@ def test_lightning_warns_if_resuming_skips_the_end_of_an_epoch(
     fit(tmp_path, saved_at)
     fit(tmp_path, 12)
     assert ("skips that epoch's on_train_epoch_end" in caplog.text) == warns
+
+
+def test_lightning_saves_again_after_a_background_write_has_failed_at_once(fit, tmp_path, monkeypatch):
+    class Immediate(ThreadPoolExecutor):
+        def submit(self, *args, **kwargs):
+            future = super().submit(*args, **kwargs)
+            future.exception(30)
+            return future
+
+    def save(io, checkpoint, path, stock=TorchCheckpointIO.save_checkpoint, **kwargs):
+        if checkpoint["global_step"] == 2:
+            raise OSError("the disk is full")
+        stock(io, checkpoint, path, **kwargs)
+
+    monkeypatch.setattr(TorchCheckpointIO, "save_checkpoint", save)
+    monkeypatch.setattr("lightning.pytorch.plugins.io.async_plugin.ThreadPoolExecutor", Immediate)
+    fit(tmp_path, 6, save_last=False, plugins=[AsyncCheckpointIO()])
+    assert [path.name for path in tmp_path.iterdir()] == ["step=6.ckpt"]

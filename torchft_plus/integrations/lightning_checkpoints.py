@@ -70,8 +70,14 @@ class Checkpointing(_Base):
             progress = save.progress | (self._monitors.for_checkpoint() if self._monitors else {})
             content = checkpoint | {PROGRESS_KEY: manual.for_checkpoint(progress) if manual else progress}
             if staging is None:
-                write_files(content, filepath, storage_options)
-                if save.is_writer and isinstance(io := self.checkpoint_io, in_background):
+                io = self.checkpoint_io
+                try:
+                    write_files(content, filepath, storage_options)
+                except Exception as error:
+                    # The plugin's thread may have failed already. _raise_error_of reports that.
+                    if not (isinstance(io, in_background) and error is io._error):
+                        raise
+                if save.is_writer and isinstance(io, in_background):
                     save.background = self._upload = _after_uploads(io, partial(_raise_error_of, io))
                 return
             hidden = Path(self._job.services.exchange(str(staging.path))[0])
