@@ -67,7 +67,7 @@ def test_a_joiner_that_is_far_behind_rereads_little_data_and_saves_on_sigterm(
     # A worker may read the first batches twice, because it starts when the initial state is taken.
     first, second = list(dict.fromkeys(batches(runs, "first"))), batches(runs, "second")
     state = position // 16 * 16 - 32  # The last one that 32 checked batches have followed.
-    if workers:
+    if workers and versions.check_installed() >= (0, 3):  # Those of 0.2 take a snapshot after every batch.
         state -= state % 10  # The loader resumes from its workers' last snapshot.
     assert first[state - 1] not in second
     assert second[second.index(first[state]) :][:32] == first[state : state + 32]
