@@ -47,6 +47,12 @@ def test_a_restarted_group_is_stopped_while_the_others_still_save() -> None:
     assert policy.at(6, completed(B)) == terminated(C)
 
 
+def test_groups_get_the_usual_grace_if_the_run_had_no_step_left() -> None:
+    policy = Policy((A, B), trained="")
+    assert policy.at(5, completed(A)) == []
+    assert policy.next_at(5 + GRACE_MS) == terminated(B)
+
+
 def test_a_completed_group_is_restarted_only_if_training_continues() -> None:
     policy = Policy((A, B), trained="ab")
     policy.at(5, completed(A))

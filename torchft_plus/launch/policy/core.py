@@ -799,8 +799,15 @@ class RestartPolicy:
         if self._ending:
             return
         self._ending = True
-        for other in self.groups.values():
-            if other.trains or (other.phase is Phase.RUNNING and other.incarnation.finishing):
+        groups = self.groups.values()
+        # In a run that has resumed from its last step, every group is about to end, although none has trained.
+        took_no_step = any(group.incarnation.completed for group in groups) and not any(
+            group.has_trained for group in groups
+        )
+        for other in groups:
+            if other.trains or (
+                other.phase is Phase.RUNNING and (other.incarnation.finishing or took_no_step)
+            ):
                 self._grant_grace(other)
             else:
                 self._ask_to_end(other)
