@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from importlib.metadata import version
 from pathlib import Path
 
 import torch
@@ -12,6 +13,8 @@ from ports import free_port
 from lighthouse.server.threaded import LighthouseServer
 
 HERE = Path(__file__).parent
+HAS_GRPO = not version("trl").startswith("0.")
+"""The oldest TRL cannot import its own GRPOTrainer with transformers 5."""
 PRELOAD = (
     "torchft_plus.preload",
     *(f"torchft_plus.integrations.{name}" for name in ("transformers", "accelerate", "lightning")),
@@ -21,7 +24,7 @@ PRELOAD = (
     "torch.distributed.fsdp",
     "torch.distributed.checkpoint.state_dict",
     "trl.trainer.sft_trainer",
-    "torchft_plus.rl.trl",
+    *(["torchft_plus.rl.trl"] if HAS_GRPO else []),
     "transformers.models.llama.modeling_llama",
 )
 

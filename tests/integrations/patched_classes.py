@@ -14,7 +14,6 @@ def check_transformers():
     import trl
 
     from torchft_plus.integrations.transformers import FaultTolerantMixin, Trainer
-    from torchft_plus.rl.trl import GRPOTrainer
 
     def classes_of(cls):
         return type(cls.__new__(cls)).__mro__
@@ -22,16 +21,21 @@ def check_transformers():
     class Own(transformers.Trainer):
         pass
 
-    class OwnGRPO(trl.GRPOTrainer):
-        pass
-
     mixin = FaultTolerantMixin.__mro__[:-1]
     assert classes_of(Own)[1:] == (*mixin, *Own.__mro__)
     assert classes_of(Own)[0].__name__ == "Own"
     assert classes_of(trl.SFTTrainer)[1:] == (*mixin, *trl.SFTTrainer.__mro__)
-    assert classes_of(OwnGRPO)[1:] == (GRPOTrainer, *mixin, *OwnGRPO.__mro__)
-    assert classes_of(Trainer) == Trainer.__mro__ and classes_of(GRPOTrainer) == GRPOTrainer.__mro__
+    assert classes_of(Trainer) == Trainer.__mro__
     assert list(inspect.signature(transformers.Trainer).parameters)[:2] == ["model", "args"]
+    if trl.__version__.startswith("0."):  # GRPO needs a newer one.
+        return
+    from torchft_plus.rl.trl import GRPOTrainer
+
+    class OwnGRPO(trl.GRPOTrainer):
+        pass
+
+    assert classes_of(OwnGRPO)[1:] == (GRPOTrainer, *mixin, *OwnGRPO.__mro__)
+    assert classes_of(GRPOTrainer) == GRPOTrainer.__mro__
 
 
 def check_lightning(package):
