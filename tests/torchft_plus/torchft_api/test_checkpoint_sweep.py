@@ -1,0 +1,214 @@
+"""``save_checkpoint`` survives a death or a full disk at each of its file operations. See ``save_sweep``."""
+
+import io
+import json
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import safetensors.torch
+import torch
+from checkpoint_jobs import Job, manager_of
+from fsspec.implementations.local import LocalFileSystem
+from fsspec.registry import _registry
+from save_sweep import NEW, OLD, TIMEOUT, Sweep, WrongCheckpoint, put_stamp, stamp_of
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.manager.job.services import job_of
+
+LATER = NEW + 1
+
+
+class FileServer(LocalFileSystem):
+    """A local folder behind a URL. As with SFTP, a file is visible while it is written."""
+
+    protocol = "server"
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return super()._strip_protocol(path.removeprefix(f"{cls.protocol}://"))
+
+    def unstrip_protocol(self, name):
+        return f"{self.protocol}://{name}"
+
+
+class ObjectStore(FileServer):
+    """As with S3, a file appears as a whole when it is closed."""
+
+    protocol = "objects"
+
+    def _open(self, path, mode="rb", **options):
+        return Upload(path) if "w" in mode else super()._open(path, mode, **options)
+
+
+class Upload(io.BytesIO):
+    def __init__(self, path):
+        super().__init__()
+        self._path = Path(path)
+
+    def seekable(self):
+        return False
+
+    def discard(self):
+        super().close()
+
+    def close(self):
+        if not self.closed:
+            outside = self._path.parents[2] / "upload"
+            outside.write_bytes(self.getvalue())
+            super().close()
+            os.replace(outside, self._path)
+
+
+class Group:
+    """A job of one group that has trained for ``steps``. Its ranks are threads."""
+
+    def __init__(self, stack, ranks, steps):
+        lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1)
+        stack.enter_context(lighthouse)
+        self._pool = stack.enter_context(ThreadPoolExecutor(ranks))
+        self._store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)
+        options = {"timeout": TIMEOUT, "store_addr": "127.0.0.1", "store_port": self._store.port}
+        self.jobs = list(
+            self._pool.map(lambda rank: Job(manager_of(lighthouse, 0, rank, ranks, **options)), range(ranks))
+        )
+        stack.callback(self._on_all, lambda job: job.manager.shutdown(wait=False))
+        self._on_all(lambda job: job.train(steps))
+        for job in self.jobs:  # Each load would search the heap for the scheduler again.
+            job.manager.script_state.register_found()
+            job.manager.script_state.register_found = lambda: None
+
+    def save(self, location, stamp, first_rank=0, **options):
+        def save_rank(job):
+            put_stamp(job.net, job.optimizer, stamp)
+            job.manager.save_checkpoint(location, **options)
+            job_of(job.manager).checkpoints.await_background()
+
+        self.run(save_rank, first_rank)
+
+    def run(self, function, first_rank=0):
+        """Return ``function(job)`` of each rank. The ranks take turns between their exchanges, so the order is fixed."""
+        turns = [threading.Semaphore(int(rank == first_rank)) for rank in range(len(self.jobs))]
+        sent = [[] for _ in self.jobs]
+
+        def run_rank(job):
+            rank = self.jobs.index(job)
+
+            def exchange(value, timeout_ms=None):
+                sent[rank].append(json.dumps(value))
+                turns[rank - 1].release()
+                assert turns[rank].acquire(timeout=60)
+                return [json.loads(values[len(sent[rank]) - 1]) for values in sent]
+
+            assert turns[rank].acquire(timeout=60)
+            try:
+                with mock.patch.object(job_of(job.manager), "exchange", exchange):
+                    return function(job)
+            finally:
+                turns[rank - 1].release()
+
+        return self._on_all(run_rank)
+
+    def _on_all(self, function):
+        return list(self._pool.map(function, self.jobs))
+
+
+class ScriptSweep(Sweep):
+    def __init__(self, root, prefix, groups, **options):
+        super().__init__(root, groups[NEW].jobs[0].manager)
+        self.location = f"{prefix}{root}"
+        self._suffix = ".committed" if prefix else ""
+        self._groups = groups
+        self._options = options
+
+    def save(self, stamp):
+        self._groups[NEW].save(self.location, stamp, keep=1, **self._options)
+
+    def move_on(self):
+        self._groups[LATER].save(self.location, LATER, keep=1)
+
+    def resume(self):
+        # Loading would skip a damaged checkpoint, but pruning would count it.
+        for committed in self.root.glob(f"*/*.safetensors{self._suffix}"):
+            stamp_of(*stamped_tensors(Path(str(committed).removesuffix(self._suffix))))
+        reader = self._groups[0]
+        (found,) = set(reader.run(lambda job: job.manager.load_checkpoint(self.location)))
+        if not found:
+            return None
+        tensors = []
+        for rank, job in enumerate(reader.jobs):
+            (file,) = self.root.glob(f"step-{job.manager.current_step()}-*/rank-{rank}.safetensors")
+            tensors += [*stamped_tensors(file), *job.net.parameters()]
+        return stamp_of(*tensors)
+
+
+def stamped_tensors(file):
+    try:
+        tensors = safetensors.torch.load(file.read_bytes())
+    except (OSError, safetensors.SafetensorError) as error:
+        raise WrongCheckpoint(f"{file} is committed, but cannot be read") from error
+    stamped = [tensor for name, tensor in tensors.items() if name.endswith(("weight", "bias", "exp_avg"))]
+    assert len(stamped) == 8, list(tensors)
+    return stamped
+
+
+@pytest.fixture(scope="module")
+def groups_of():
+    """For one and for two ranks, the groups by their step. That of step 0 only loads."""
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        for files in (FileServer, ObjectStore):
+            patch.setitem(_registry, files.protocol, files)
+        yield {
+            ranks: {steps: Group(stack, ranks, steps) for steps in (0, OLD, NEW, LATER)} for ranks in (1, 2)
+        }
+
+
+@pytest.fixture
+def root(tmp_path):
+    folder = tmp_path / "checkpoints"
+    folder.mkdir()
+    (folder / "notes.txt").write_text("the user's")
+    return folder
+
+
+def known_gap(*values, reason):
+    return pytest.param(*values, marks=pytest.mark.xfail(reason=reason, raises=WrongCheckpoint, strict=True))
+
+
+@pytest.mark.parametrize("previous", [None, OLD], ids=["first", "pruning"])
+@pytest.mark.parametrize(
+    ("ranks", "first_rank"), [(1, 0), (2, 0), (2, 1)], ids=["alone", "rank_0_first", "rank_1_first"]
+)
+@pytest.mark.parametrize("prefix", ["", "server://"], ids=["disk", "url"])
+def test_a_save_of_a_new_step(groups_of, root, prefix, ranks, first_rank, previous):
+    sweep = ScriptSweep(root, prefix, groups_of[ranks], first_rank=first_rank)
+    if previous:
+        groups_of[ranks][OLD].save(sweep.location, OLD)
+    sweep.run(previous)
+
+
+@pytest.mark.parametrize("prefix", ["", "objects://"], ids=["disk", "url"])
+def test_a_save_in_the_background(groups_of, root, prefix):
+    sweep = ScriptSweep(root, prefix, groups_of[1], background=True)
+    groups_of[1][OLD].save(sweep.location, OLD)
+    sweep.run(OLD)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "ranks"),
+    [
+        ("", 1),
+        ("objects://", 1),
+        known_gap("server://", 1, reason="the committed file is overwritten in place"),
+        known_gap("", 2, reason="each rank replaces its own file, and nothing tells the two saves apart"),
+    ],
+    ids=["disk", "object_store", "file_server", "two_ranks"],
+)
+def test_a_second_save_of_the_same_step(groups_of, root, prefix, ranks):
+    sweep = ScriptSweep(root, prefix, groups_of[ranks])
+    sweep.save(OLD)
+    sweep.run(OLD)
