@@ -1,7 +1,9 @@
 """Records the public surface of a release, and finds what today's code no longer offers.
 
     python tests/compat/public_surface.py CHECKOUT > tests/compat/snapshots/RELEASE.json
+    python tests/compat/public_surface.py CHECKOUT --frameworks > tests/compat/snapshots/frameworks/RELEASE.json
 
+The second command needs the training frameworks, and records the modules that import only with them.
 It sees names and signatures, not behaviour. docs/api.md says what counts as public.
 """
 
@@ -24,6 +26,16 @@ PACKAGES = ("torchft_plus", "lighthouse")
 DOTTED = r"(?:torchft_plus|lighthouse)(?:\.\w+)*"
 PUBLIC_MODULES = """checkpointing checkpointing.http_transport checkpointing.pg_transport checkpointing.transport
 coordination data ddp futures local_sgd manager optim otel parameter_server process_group state work""".split()  # noqa: SIM905
+NEED_FRAMEWORKS = ("torchft_plus.integrations", "torchft_plus.rl.torchrl", "torchft_plus.rl.trl")
+UNIMPORTED = (
+    "torchft_plus.integrations.accelerate:TrainingLoader",
+    "torchft_plus.integrations.lightning:FaultTolerantModelParallelStrategy",
+)
+"""The manual describes these classes without importing them."""
+LOADER_MEMBERS = ("steps", "total_batch_size", "total_dataset_length")
+"""What a script uses of a TrainingLoader's own members. The others connect it to its Accelerator."""
+RESULTS = (":StepPlan", ":StepOutcome", ":InnerWork", ":TrainingLoader")
+"""Only we construct these."""
 TABLES = {
     "fault_tolerance": "FaultTolerance",
     "launch": "Launch",
@@ -33,12 +45,19 @@ TABLES = {
 }
 
 
+def is_absent(module, error):
+    """Return whether a ModuleNotFoundError is about ``module`` or its package, and not about something that they import."""
+    return f"{module}.".startswith(f"{error.name}.")
+
+
 def find(path):
-    """Import "module" or "module:name". Return None if it does not exist."""
+    """Import "module" or "module:name". Return None if it does not exist, and raise if it exists but fails to import."""
     module, _, name = path.partition(":")
     try:
         found = importlib.import_module(module)
-    except ImportError:
+    except ModuleNotFoundError as error:
+        if not is_absent(module, error):
+            raise
         return None
     return getattr(found, name, None) if name else found
 
@@ -68,6 +87,9 @@ def is_ours(thing):
 
 def call_form(function):
     """Return a signature as words: "a b= * c=" has a required a, an optional b and a keyword-only c."""
+    if inspect.isclass(function) and function.__module__.startswith(NEED_FRAMEWORKS):
+        # The signature of the class may be the framework's, or that of a __new__ which takes anything.
+        return call_form(function.__init__).partition(" ")[2] if is_ours(function.__init__) else ""
     try:
         parameters = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
@@ -85,8 +107,7 @@ def call_form(function):
 
 def keywords_behind(function):
     """Return the words for a ``**keywords`` argument. The Manager's takes the fields of ``Options`` and nothing else."""
-    options = find("torchft_plus.options:Options")
-    if function is find("torchft_plus:Manager") and options:
+    if function is find("torchft_plus:Manager") and (options := find("torchft_plus.options:Options")):
         return [f"{field.name}=" for field in dataclasses.fields(options)]
     return ["**"]
 
@@ -127,7 +148,25 @@ def members(cls):
     return {name: call_form(one) if inspect.isfunction(one) else "" for name, one in sorted(found.items())}
 
 
+def documented_paths():
+    for module, names in re.findall(rf"from ({DOTTED}) import \(?([\w, ]+)", manual()):
+        yield from (f"{module}:{name.split()[0]}" for name in names.split(",") if name.strip())
+    for module, name in re.findall(rf"^::: ({DOTTED})\.(\w+)$", manual(), re.M):
+        yield f"{module}:{name}"
+
+
+def framework_paths():
+    """Return the public paths that import only with the training frameworks."""
+    paths = {*UNIMPORTED, *(path for path in documented_paths() if path.startswith(NEED_FRAMEWORKS))}
+    for module in NEED_FRAMEWORKS:
+        paths |= {f"{module}:{name}" for name in getattr(find(module), "__all__", ())}
+    if missing := sorted(path for path in paths if find(path) is None):
+        raise LookupError(f"these public names do not exist: {missing}")
+    return sorted(paths)
+
+
 def public_paths():
+    """Return the public paths that import without the training frameworks."""
     paths = [f"torchft_plus:{name}" for name in find("torchft_plus").__all__]
     for path in (f"torchft_plus.{name}" for name in PUBLIC_MODULES):
         module = find(path)
@@ -135,9 +174,7 @@ def public_paths():
             name for name, one in vars(module).items() if getattr(one, "__module__", "") == module.__name__
         ]
         paths += [path, *(f"{path}:{name}" for name in getattr(module, "__all__", defined))]
-    for module, names in re.findall(rf"from ({DOTTED}) import \(?([\w, ]+)", manual()):
-        paths += [f"{module}:{name.split()[0]}" for name in names.split(",") if name.strip()]
-    paths += [f"{module}:{name}" for module, name in re.findall(rf"^::: ({DOTTED})\.(\w+)$", manual(), re.M)]
+    paths += [path for path in documented_paths() if not path.startswith(NEED_FRAMEWORKS)]
     # What a Manager takes, returns or raises is imported from the module that defines it.
     for _, method in inspect.getmembers(find("torchft_plus:Manager"), inspect.isfunction):
         method = inspect.unwrap(method)
@@ -150,12 +187,12 @@ def public_paths():
     return [path for path in dict.fromkeys(paths) if ":_" not in path and find(path) is not None]
 
 
-def python_names():
+def python_names(paths):
     """Return call forms by "module:name" and "module:Class.member". A class has its members under its first path."""
     found, seen = {}, set()
-    for path in public_paths():
+    for path in paths:
         thing = find(path)
-        is_result = path.endswith((":StepPlan", ":StepOutcome", ":InnerWork"))  # Only we construct these.
+        is_result = path.endswith(RESULTS)
         found[path] = call_form(thing) if is_ours(thing) and callable(thing) and not is_result else ""
         if inspect.isclass(thing) and is_ours(thing) and thing not in seen:
             inherited = {pair for base in thing.__mro__ if base in seen for pair in members(base).items()}
@@ -188,7 +225,7 @@ def undocumented(snapshots):
     reference = read("docs/api.md")
     mentioned = set(re.findall(r"\w+", " ".join(re.findall(r"`[^`]+`|^::: .*", reference, re.M))))
     with warnings.catch_warnings(action="ignore"):
-        names = {path.rpartition(":")[2] for path in python_names()}
+        names = {path.rpartition(":")[2] for path in python_names(public_paths())}
     return sorted(name for name in names - released if name.rpartition(".")[2] not in mentioned)
 
 
@@ -203,7 +240,9 @@ def describe_command(command):
             spec = importlib.util.find_spec(module)
             if spec is not None and spec.submodule_search_locations is not None:
                 spec = importlib.util.find_spec(module := f"{module}.__main__")
-        except ImportError:
+        except ModuleNotFoundError as error:
+            if not is_absent(module, error):
+                raise
             return None
         if spec is None or "argparse" not in Path(spec.origin).read_text():
             return spec and {"flags": [], "required": [], "arguments": [0, 0]}
@@ -333,7 +372,19 @@ def snapshot():
     """Return the surface of the checkout that is imported."""
     with warnings.catch_warnings(action="ignore"):
         lists = {part: sorted(set(names())) for part, names in LISTS.items()}
-        return {"python": python_names(), "commands": commands(), **lists}
+        return {"python": python_names(public_paths()), "commands": commands(), **lists}
+
+
+def framework_snapshot():
+    """Return the part of the surface that ``snapshot`` leaves out. ``python_breaks`` checks it."""
+    # Some frameworks print when they are imported.
+    with contextlib.redirect_stdout(sys.stderr), warnings.catch_warnings(action="ignore"):
+        names = python_names(framework_paths())
+    return {
+        path: form
+        for path, form in names.items()
+        if ":TrainingLoader." not in path or path.rpartition(".")[2] in LOADER_MEMBERS
+    }
 
 
 def breaks(old):
@@ -346,9 +397,13 @@ def breaks(old):
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2 or not Path(sys.argv[1], "torchft_plus").is_dir():
+    if (
+        len(sys.argv) < 2
+        or sys.argv[2:] not in ([], ["--frameworks"])
+        or not Path(sys.argv[1], "torchft_plus").is_dir()
+    ):
         sys.exit(__doc__)
     sys.path.insert(0, str(Path(sys.argv[1]).resolve()))
     # An editable installation would supply the modules that the checkout lacks.
     sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in repr(finder).lower()]
-    print(json.dumps(snapshot(), indent=0))
+    print(json.dumps(framework_snapshot() if sys.argv[2:] else snapshot(), indent=0))

@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from public_surface import breaks, form_breaks, snapshot, undocumented
+from public_surface import breaks, find, form_breaks, snapshot, undocumented
 from releases import STORED_RELEASES
 
 import torchft_plus
@@ -36,6 +36,16 @@ def test_an_undocumented_member_is_found(monkeypatch):
     monkeypatch.setattr(torchft_plus.Manager, "planted", lambda self: None, raising=False)
     monkeypatch.setattr(torchft_plus.Manager, "_private", lambda self: None, raising=False)
     assert set(undocumented(released())) - set(before) == {"Manager.planted"}
+
+
+@pytest.mark.parametrize("statement", ["import planted", "from json import planted"])
+def test_a_module_that_fails_to_import_is_not_taken_for_absent(tmp_path, monkeypatch, statement):
+    assert find("planted_package.module:Name") is None
+    (tmp_path / "planted_package").mkdir()
+    (tmp_path / "planted_package/__init__.py").write_text(statement)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(ImportError, match="'planted'"):
+        find("planted_package.module:Name")
 
 
 def test_planted_breaks_are_found(monkeypatch):
