@@ -3,7 +3,7 @@
     PYTHONPATH=CHECKOUT python tests/compat/stored_state.py tests/compat/fixtures/RELEASE
 
 It uses only what every release offers. The tests call the same functions with today's code. Run it once with
-torchtitan 0.3, and once with 0.4, where it writes only that version's checkpoints.
+torchtitan 0.3, and once each with 0.2 and 0.4, where it writes only that version's checkpoints.
 """
 
 import contextlib
@@ -157,6 +157,10 @@ def has_titan(version):
     return any(one.version.startswith(f"{version}.") for one in installed)
 
 
+def titan_version():
+    return tuple(map(int, importlib.metadata.version("torchtitan").split(".")[:2]))
+
+
 def tiny_llama(attn_backend, **_):
     """Return a llama3 of about a thousand parameters."""
     from torchtitan.models import llama3
@@ -178,12 +182,19 @@ def run_titan(folder):
     from torchft_plus.titan.__main__ import main
 
     has_engine = has_titan("0.4")
-    cpu.prepare((0, 4) if has_engine else (0, 3))
+    cpu.prepare(titan_version())
     if has_engine:
         from torchtitan.training_engine import TrainingEngine as Trainer
 
         helpers = Path(__file__).parents[1] / "torchft_plus/titan/titan_process.py"
         runpy.run_path(str(helpers))["add_tiny_flavor"]()
+    elif has_titan("0.2"):
+        from torchtitan.models import llama3
+        from torchtitan.train import Trainer
+
+        llama3.llama3_args["tiny"] = llama3.TransformerModelArgs(
+            dim=2, n_layers=1, n_heads=1, vocab_size=VOCABULARY, multiple_of=2
+        )
     else:
         from torchtitan.models import llama3
         from torchtitan.trainer import Trainer
@@ -221,9 +232,15 @@ def write_titan(mode):
     Path("text").rename("corpus")  # Hugging Face would take the path "text" for the name of a loader.
     windows = 'semi_sync_method = "diloco"\nsync_steps = 2\n' if mode == "diloco" else ""
     Path("run.toml").write_text(TITAN_RUN + windows)
-    for _ in ("from the start", "from step 4"):
+
+    def final_weights():
         subprocess.run([sys.executable, __file__, "--titan", "."], check=True, timeout=300)
         shutil.rmtree("dump/checkpoint/step-8")
+        return json.loads(Path("observed.json").read_text())["weights"]
+
+    uninterrupted = final_weights()
+    resumed = final_weights()
+    assert resumed == uninterrupted
     Path("observed.json").rename("expected.json")
     for path in Path("dump").iterdir():
         if path.name != "checkpoint":
@@ -263,7 +280,7 @@ if __name__ == "__main__":
         sys.exit(run_titan(sys.argv[2]))
     target = Path(sys.argv[1]).resolve()
     target.mkdir(parents=True, exist_ok=True)
-    prefix = "titan04" if has_titan("0.4") else "titan"
+    prefix = {(0, 2): "titan02", (0, 3): "titan", (0, 4): "titan04"}[titan_version()]
     if prefix == "titan":
         pack(target / "loops.tar.xz", write_loops)
     for titan_mode in TITAN_MODES:

@@ -96,6 +96,17 @@ def assert_titan_continues(archive, folder):
     assert_same(json.loads((folder / "observed.json").read_text()), expected, 1e-3)
 
 
+if has_titan("0.2"):
+
+    @pytest.mark.titan
+    @pytest.mark.slow
+    @pytest.mark.timeout(300)
+    @pytest.mark.parametrize("release", stored_since("0.3.0"))
+    @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
+    def test_titan_0_2_continues_as_in_the_release(tmp_path, release, mode):
+        assert_titan_continues(FIXTURES / release / f"titan02_{mode}.tar.xz", tmp_path)
+
+
 if has_titan("0.4"):
 
     @pytest.mark.titan
