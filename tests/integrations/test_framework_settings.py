@@ -191,3 +191,11 @@ def test_an_older_framework_is_refused_and_a_newer_one_gives_a_warning(monkeypat
     monkeypatch.setitem(support.TESTED, "lightning", (99, 0))
     with pytest.raises(SettingsError, match="lightning>=99"):
         support.check_version("lightning")
+
+
+def test_accelerate_refuses_options_of_ddp_only_if_they_name_a_hook(manager):
+    usual = accelerate.DistributedDataParallelKwargs(find_unused_parameters=True)
+    compressing = accelerate.DistributedDataParallelKwargs(comm_hook=accelerate.DDPCommunicationHookType.FP16)
+    with pytest.raises(SettingsError, match="comm_hook"):
+        Accelerator(cpu=True, manager=manager, kwargs_handlers=[compressing])
+    assert Accelerator(cpu=True, manager=manager, kwargs_handlers=[usual]).ddp_handler is usual

@@ -91,7 +91,7 @@ class Accelerator(_Accelerator):
                 "parallelism_config": self.parallelism_config,
                 "split_batches": self.split_batches,
                 "mixed_precision='fp8'": self.mixed_precision == "fp8",
-                "comm_hook": self.ddp_handler and self.ddp_handler.comm_hook != "no",
+                "comm_hook": self.ddp_handler and str(self.ddp_handler.comm_hook) != "no",
             },
             {
                 kind.value: "Use DDP, FSDP2 or DeepSpeed",
