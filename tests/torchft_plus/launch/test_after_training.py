@@ -111,7 +111,7 @@ def test_a_slow_final_save_is_waited_for(tmp_path: Path, ranks: int, after: str)
     [
         ("", "end()\nif not GROUP: wait_for_exit(1); die()"),
         ("", "end()\nif not GROUP: raise OSError('disk full')"),
-        ("", "if not GROUP: die() if LIFE == 1 else time.sleep(50)\nwait_for_exit(0); end()"),
+        ("", "if not GROUP: die()\nwait_for_exit(0); end()"),
         ("ranks_per_replica = 2", "end()\nif (GROUP, RANK) == (0, 1): wait_for_exit(0); sys.exit(1)"),
         (
             "",
@@ -122,7 +122,8 @@ def test_a_slow_final_save_is_waited_for(tmp_path: Path, ranks: int, after: str)
     ids=["killed", "raises", "before its end", "another rank", "after a takeover", "the only group"],
 )
 def test_a_writer_that_fails_gives_status_8(tmp_path: Path, table: str, after: str) -> None:
-    run = scripted(tmp_path, table, AFTER=after)
+    never_returns = "if seen(f'replica_{GROUP}.{RANK}', 'start'): time.sleep(50)"
+    run = scripted(tmp_path, table, BEFORE=never_returns, AFTER=after)
     status, output = run.finish()
     assert status == 8 and "Exit status 8: the output may be missing" in output, output
     assert "LIFE" in after or all(spawn["life"] == 1 for spawn in run.events("spawn"))
