@@ -2,49 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import warnings
+from pathlib import Path
+
 import pytest
 from mutations import MUTATIONS, Mutation
 
 from torchft_plus.simulator.seeds import settings_of
 from torchft_plus.simulator.simulation import Simulation
 
-SEEDS = 2_000
-QUICK = {
-    "acts_after_its_ask",
-    "commit_without_vote",
-    "digest_of_a_joiner_is_compared",
-    "drain_is_a_preemption",
-    "each_rank_ends_its_window_by_itself",
-    "early_wait_shows_nothing",
-    "evidence_from_the_last_base",
-    "fragment_by_a_local_counter",
-    "heads_by_step",
-    "highest_step_seen",
-    "joiners_are_counted",
-    "joiners_may_have_looked",
-    "label_is_ignored",
-    "leaver_goes_at_once",
-    "minority_stays_in_sync",
-    "newcomer_replaces_at_once",
-    "nothing_is_skipped",
-    "nothing_is_topped_up",
-    "only_the_epoch_is_stored",
-    "only_the_leader_has_looked",
-    "only_the_leader_is_watched",
-    "own_positions_only",
-    "relay_votes_for_its_subtree",
-    "repeated_from_the_first_unfinished",
-    "replicas_that_differ_vote",
-    "scripts_wait_for_ever",
-    "shards_of_each_quorum",
-    "shown_in_spite_of_an_abstention",
-    "stale_data_counts",
-    "told_before_stored",
-    "total_loss_is_kept_quiet",
-    "two_lighthouses",
-    "vote_before_all_ranks_are_done",
-}
-"""Bugs that the first few seeds find. The others run with --long."""
+SEEDS = 500
+KNOWN_SEEDS = json.loads(Path(__file__).with_name("mutations").joinpath("seeds.json").read_text())
+"""The seed that has last found each bug. A change of the simulator shifts them, and the test then searches again."""
 
 
 def _fails(mutation: Mutation, seed: int) -> bool:
@@ -57,20 +27,16 @@ def _fails(mutation: Mutation, seed: int) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_200)
-@pytest.mark.parametrize(
-    "mutation",
-    [
-        pytest.param(m, id=m.name, marks=[] if m.name in QUICK else pytest.mark.long)
-        for m in MUTATIONS
-        if m.schedule is None
-    ],
-)
+@pytest.mark.parametrize("mutation", [pytest.param(m, id=m.name) for m in MUTATIONS if not m.schedule])
 def test_planted_bug_is_found(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutation.patch(monkeypatch)
-    seed = next((seed for seed in range(SEEDS) if _fails(mutation, seed)), None)
+    known = KNOWN_SEEDS.get(mutation.name, 0)
+    seed = next((seed for seed in (known, *range(SEEDS)) if _fails(mutation, seed)), None)
     assert seed is not None, mutation.rule
     monkeypatch.undo()
     assert not _fails(mutation, seed), f"seed {seed} fails without the planted bug"
+    if seed != known:
+        warnings.warn(f'write "{mutation.name}": {seed} into mutations/seeds.json', stacklevel=1)
 
 
 @pytest.mark.parametrize("mutation", [pytest.param(m, id=m.name) for m in MUTATIONS if m.schedule])
@@ -85,5 +51,5 @@ def test_rare_planted_bug_is_found_by_its_schedule(
         mutation.schedule(monkeypatch)
 
 
-def test_every_quick_mutation_exists() -> None:
-    assert set(QUICK) <= {m.name for m in MUTATIONS}
+def test_every_known_seed_has_its_mutation() -> None:
+    assert set(KNOWN_SEEDS) <= {m.name for m in MUTATIONS}
