@@ -123,7 +123,7 @@ TITAN_IN_CI = {("5e2441e", "diloco"), ("bf1a26e", "plain"), ("0.2.0", "diloco")}
 if has_titan("0.3"):  # It wrote the fixtures, and torchtitan's own entries differ between its versions.
 
     @pytest.mark.titan
-    @pytest.mark.e2e
+    @pytest.mark.slow
     @pytest.mark.timeout(300)
     @pytest.mark.parametrize(
         ("release", "mode"),
@@ -137,7 +137,7 @@ if has_titan("0.3"):  # It wrote the fixtures, and torchtitan's own entries diff
         assert_titan_continues(FIXTURES / release / f"titan_{mode}.tar.xz", tmp_path)
 
     @pytest.mark.titan
-    @pytest.mark.e2e
+    @pytest.mark.slow
     @pytest.mark.timeout(300)
     def test_titan_refuses_a_newer_checkpoint_with_status_2(tmp_path):
         unpack(FIXTURES / "bf1a26e" / "titan_plain.tar.xz", tmp_path)
