@@ -11,7 +11,7 @@ from seeding import RANDOM_SEED
 
 from torchft_plus.process import heap
 
-pytest_plugins = ["forbid_skips", "object_store", "parts", "pytester"]
+pytest_plugins = ["costs", "covering", "forbid_skips", "object_store", "parts", "pytester", "shared_runs"]
 
 # No deadline: on a busy machine an example of a millisecond sometimes takes a second.
 # No database: a run must not depend on the runs before it.
@@ -27,6 +27,9 @@ settings.load_profile("ours")
 
 # torch's store looks up the names of its peers; a resolver that drops a query would cost 5 s now and then.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
+
+# With more, the threads of small operations spin while the other workers need the cores.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # A test process has one fork server, whose imports save each of its hundreds of children four seconds.
 multiprocessing.set_forkserver_preload(["tests.fork_server_imports"])
@@ -64,6 +67,15 @@ def pytest_collection_modifyitems(items):
 
 def pytest_collection_finish():
     heap.freeze()  # Every Manager searches the heap once, and need not search all the imports again.
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item, nextitem):
+    """Hide what a file's tests have imported or left behind, which would add a second to each later Manager's search."""
+    if nextitem and nextitem.path != item.path:
+        gc.collect()
+        gc.freeze()
+        heap._witnesses[:] = [[heap._MARK]]  # Unlike heap.freeze(), this makes no search look there again.
 
 
 def pytest_unconfigure():

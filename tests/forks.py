@@ -1,62 +1,152 @@
-"""Python processes for tests, forked by the launcher's own zygote: their imports would be most of the tests' time.
+"""Python processes for tests, forked from a ``fork_server.py``: their imports would be most of the tests' time.
 
-Each fork starts by running this file, which applies the settings that ``Forked`` has requested.
+A server whose modules begin with those of one of ``_STAGES`` is itself forked from that stage. So a test process
+imports torch once, however many lists its tests use.
 """
 
 from __future__ import annotations
 
 import atexit
-import ctypes
 import functools
-import json
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
-import time
+import threading
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-from torchft_plus.launch.host import prctl, zygote
-from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
+import fork_server
 
 ROOT = Path(__file__).resolve().parents[1]
-PLAIN = ("torchft_plus.preload", "torch.distributed.fsdp")
-TITAN = ("torchft_plus.titan.preload", "torchtitan.models.llama3")
-_CLONE_NEWNET = 0x40000000
+LAUNCHER = str(ROOT / "tests/forked_launcher.py")
+"""Use this script in place of ``-m torchft_plus``."""
+
+COMMANDS = ("torchft_plus.cli", "torchft_plus.launch.run", "lighthouse.cli", "lighthouse.server.threaded")
+TORCH = ("torch", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.run")
+PLAIN = (*TORCH, *COMMANDS, "torchft_plus.preload")
+TITAN = (*PLAIN, "torchft_plus.titan.preload", "torchtitan.models.llama3")
+# Accelerate imports deepspeed, if it is installed, to unwrap a model.
+STOCK_FRAMEWORKS = (
+    *TORCH,
+    "transformers.trainer",
+    "transformers.models.llama.modeling_llama",
+    "deepspeed",
+    "lightning",
+)
+FRAMEWORKS = (
+    *STOCK_FRAMEWORKS,
+    *COMMANDS,
+    "torchft_plus.preload",
+    *(f"torchft_plus.integrations.{one}" for one in ("transformers", "accelerate", "lightning")),
+)
+_STAGES = (TORCH, PLAIN, TITAN, STOCK_FRAMEWORKS, FRAMEWORKS)
+
+_READ_AT_IMPORT = {
+    "PYTHONUNBUFFERED": "1",
+    "OMP_NUM_THREADS": "1",
+    # With these, pyarrow starts no thread, and torch counts GPUs without initialising the driver.
+    "JE_ARROW_MALLOC_CONF": "background_thread:false",
+    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
+}
 
 
-@functools.cache
-def _keeper(preload: tuple[str, ...]) -> ZygoteKeeper:
-    folder, told = Path(tempfile.mkdtemp(prefix="zygote-")), []
-    # These are read at import.
-    fixed = {
-        "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])),
-        "PYTHONUNBUFFERED": "1",
-        "OMP_NUM_THREADS": "1",
-        "HF_HOME": str(folder / "cache"),
-    }
-    keeper = ZygoteKeeper(
-        [__file__], preload, os.environ | fixed, folder / "log", lambda *news: told.append(news)
-    )
-    atexit.register(lambda: (keeper.close(), shutil.rmtree(folder, ignore_errors=True)))
-    while not told:  # The keeper has a deadline.
-        keeper.poll(time.monotonic(), may_start=True)
-        time.sleep(0.02)
-    assert told[0][1] == "ready", (told, (folder / "log").read_text())
-    return keeper
+@dataclass(frozen=True)
+class Interpreter:
+    """A Python, and the variables that it needs from its start, such as ``LD_PRELOAD``."""
+
+    python: str = sys.executable
+    variables: tuple[tuple[str, str], ...] = ()
 
 
-class Forked(subprocess.Popen[bytes]):
-    """``python ARGUMENT...`` as a child of this process, in a session of its own.
+_OWN = Interpreter()
+
+
+class _Server:
+    def __init__(self, preload: tuple[str, ...], interpreter: Interpreter) -> None:
+        folder = Path(tempfile.mkdtemp(prefix="forks-"))
+        atexit.register(shutil.rmtree, folder, ignore_errors=True)
+        self.log = folder / "log"
+        self.channel, theirs = fork_server.new_channel()
+        environment = os.environ | dict(interpreter.variables) | _READ_AT_IMPORT
+        environment["HF_HOME"] = str(folder / "cache")
+        paths = [environment.get("PYTHONPATH"), str(ROOT), str(ROOT / "tests")]
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+        command = [interpreter.python, fork_server.__file__, *preload]
+        if stages := [one for one in _STAGES if one == preload[: len(one)] != preload]:
+            start = functools.partial(Popen, preload=max(stages, key=len), interpreter=interpreter)
+        else:
+            start = functools.partial(subprocess.Popen, start_new_session=True)
+        with theirs, self.log.open("wb") as log:
+            self._process = start(command, env=environment, cwd=ROOT, stdin=theirs, stdout=log, stderr=log)
+        atexit.register(self._close)
+
+    def _close(self) -> None:
+        self.channel.close()
+        self._process.kill()
+        self._process.wait()
+
+
+_servers: dict[tuple[tuple[str, ...], Interpreter], _Server] = {}
+_starting = threading.RLock()
+
+
+class Popen(subprocess.Popen):
+    """``subprocess.Popen`` for ``python SCRIPT ...`` or ``python -m MODULE ...``, in a session of its own.
+
+    A library that reads a variable at its import does not see ``env``, and ``/proc`` shows the server's environment.
 
     Args:
-        arguments: a script or ``-m MODULE``, and its arguments.
-        environment: the whole environment.
-        log: the file that its output is appended to.
+        command: its first word stands for the interpreter.
         preload: what has been imported before it begins.
+        interpreter: runs the server.
         network: the file of a network namespace to run in.
+        options: ``env``, ``cwd``, ``text`` and the standard streams.
     """
+
+    def __init__(self, command, *, preload=PLAIN, interpreter=_OWN, network=None, **options) -> None:
+        self._key = (preload, interpreter)
+        with _starting:
+            if self._key not in _servers:
+                _servers[self._key] = _Server(*self._key)
+            self._server = _servers[self._key]
+        self._network = network
+        super().__init__(command, **options)
+
+    def _execute_child(self, command, _program, _hook, _close, _keep, folder, environment, *rest) -> None:
+        pipes = rest[3:9]
+        streams = [pipes[at] if pipes[at] != -1 else own for own, at in enumerate((0, 3, 5))]
+        environment = os.environ if environment is None else environment
+        try:
+            self.pid = fork_server.order(
+                self._server.channel, command[1:], environment, streams, folder, self._network
+            )
+        except OSError as error:
+            _servers.pop(self._key, None)  # The next test gets a new one.
+            raise AssertionError(f"the fork server has failed:\n{self._server.log.read_text()}") from error
+        self._child_created = True
+        self._close_pipe_fds(*pipes)
+
+
+def run(command, *, timeout, check=False, capture_output=False, **options) -> subprocess.CompletedProcess:
+    """``subprocess.run`` with ``Popen``."""
+    if capture_output:
+        options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with Popen(command, **options) as process:
+        try:
+            output = process.communicate(timeout=timeout)
+        finally:
+            process.kill()
+    ended = subprocess.CompletedProcess(command, process.returncode, *output)
+    if check:
+        ended.check_returncode()
+    return ended
+
+
+class Forked(Popen):
+    """``python ARGUMENT...`` without input. Its output is appended to ``log``. See ``Popen`` for the rest."""
 
     def __init__(
         self,
@@ -64,32 +154,8 @@ class Forked(subprocess.Popen[bytes]):
         environment: Mapping[str, str],
         log: Path,
         preload: tuple[str, ...] = PLAIN,
-        network: Path | None = None,
+        **options,
     ) -> None:
-        order = json.dumps([list(arguments), dict(environment), os.getcwd(), network and str(network)])
-        keeper = _keeper(preload)
-        with open(os.devnull, "rb") as empty, log.open("ab") as output:
-            prctl.adopt_orphans(True)
-            try:
-                self._forked_pid = keeper.fork({"FORK_ORDER": order}, empty.fileno(), output.fileno())
-            finally:
-                prctl.adopt_orphans(False)
-        if self._forked_pid is None:
-            _keeper.cache_clear()  # The next test gets a new one.
-            raise AssertionError("the zygote did not fork")
-        super().__init__(arguments)
-
-    def _execute_child(self, *_: object) -> None:
-        self.pid, self._child_created = self._forked_pid, True
-
-
-if __name__ == "__main__":
-    arguments, environment, folder, network = json.loads(os.environ["FORK_ORDER"])
-    os.environ.clear()
-    os.environ.update(environment)
-    os.chdir(folder)
-    if network:
-        with open(network, "rb") as file:
-            assert ctypes.CDLL(None).setns(file.fileno(), _CLONE_NEWNET) == 0
-    zygote.stand_in_for(arguments)
-    zygote.run(arguments)
+        with log.open("ab") as output:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            super().__init__(["python", *arguments], preload=preload, env=environment, **streams, **options)

@@ -1,10 +1,11 @@
-"""Adds ``--part=K/N`` to pytest, which runs one of N disjoint parts of the selected tests."""
+"""Adds ``--part=K/N`` to pytest, which runs one of N disjoint parts of the selected tests, of about equal cost."""
 
 import argparse
 import re
-import zlib
+from collections import Counter
 
 import pytest
+from costs import seconds_of
 
 
 def parse_part(text):
@@ -26,10 +27,25 @@ def unit_of(item):
     return f"{item.path.name} {shared or item.name}"
 
 
+def divide(seconds, count):
+    """Return ``count`` sets of the keys of ``seconds``. The longest remaining key goes to the set that has least."""
+    parts = [set() for _ in range(count)]
+    totals = [0.0] * count
+    for name in sorted(seconds, key=lambda name: (-seconds[name], name)):
+        least = totals.index(min(totals))
+        parts[least].add(name)
+        totals[least] += seconds[name]
+    return parts
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     if part := config.getoption("part"):
         number, count = part
-        chosen = {item for item in items if zlib.crc32(unit_of(item).encode()) % count == number - 1}
+        seconds = Counter()
+        for item in items:
+            seconds[unit_of(item)] += seconds_of(item)
+        own = divide(seconds, count)[number - 1]
+        chosen = {item for item in items if unit_of(item) in own}
         config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
         items[:] = [item for item in items if item in chosen]

@@ -24,7 +24,7 @@ def stored_since(release: str) -> tuple[str, ...]:
 
 def launcher_environment(commit: str) -> dict[str, str]:
     """Return the environment in which ``python -m torchft_plus run`` is the launcher of ``commit``."""
-    paths = [checkout(commit), ROOT / "tests/compat/pidfd_shim"]
+    paths = [checkout(commit), ROOT / "tests/compat/pidfd_shim", ROOT / "tests"]
     return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
 
 

@@ -51,7 +51,7 @@ class ClusterRun:
         (directory / "run.toml").write_text(
             f"[fault_tolerance]\nenable = true\ndigest_every = 1\ntimeout_ms = {timeout_ms}\n{fault_tolerance}\n"
             f'[launch]\nreplicas = {groups}\nfolder = "run"\ncommand = {command}\n'
-            f'preload = ["torchft_plus.torchft_api.manager"]\n{keys}\n'
+            f"{keys}\n"
         )
 
     def start(self, name: str, command: Sequence[str], **variables: str) -> subprocess.Popen[bytes]:

@@ -1,51 +1,48 @@
-"""Runs each promise for each front end of this environment, with one and with two ranks in a group.
+"""Chooses the front ends of this environment, and the ranks in a group, with which a promise is tested.
 
-CI runs one of the two layouts, which alternate over the promises and the front ends. The other is marked ``long``,
-and so are the runs that take longest.
+A promise runs once in each front end, with one or two ranks in turn. If it is marked ``policy``, it rests on code that all
+front ends share, so CI runs it in only one of them. The run's seed rotates both choices, and ``--all-variants`` adds the rest.
 """
 
 import zlib
 
 import pytest
 from contract_rig import ENVIRONMENT, FRONT_ENDS, Job
+from seeding import FIRST_SEED
 
-TITAN_IN_CI = (
-    "test_a_slow_final_save_is_waited_for",
-    "test_the_manager_has_the_documented_members",
-    "test_a_failed_last_save_gives_status_8",
-    "test_another_group_takes_over_if_the_writer_dies_in_the_final_save",
-)
-"""A TorchTitan run takes several times as long as the others, so its other promises are ``long``."""
-
-
-def _takes_long(name, front_end):
-    return front_end == "titan" and name not in TITAN_IN_CI
+_MARKS = (pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.covering(1))
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "front_ends(*names, ranks=(1, 2)): the promise applies only to these")
+    config.addinivalue_line("markers", "policy: CI tests the promise in one front end of each environment")
 
 
 def pytest_generate_tests(metafunc):
     if "layout" not in metafunc.fixturenames:
         return
-    name, only = metafunc.function.__name__, metafunc.definition.get_closest_marker("front_ends")
-    # Tests that judge the same run choose the same layout.
+    only = metafunc.definition.get_closest_marker("front_ends")
+    front_ends = [one for one in FRONT_ENDS[ENVIRONMENT] if only is None or one in only.args]
+    if not front_ends:
+        metafunc.parametrize("layout", [pytest.param(None, id="elsewhere")])
+        return
+    sizes = only.kwargs.get("ranks", (1, 2)) if only else (1, 2)
+    name = metafunc.function.__name__
+    # Tests that judge the same run choose the same ranks.
     run = next((one for one in metafunc.fixturenames if one.endswith("_run")), name)
-    layouts, sizes = [], only.kwargs.get("ranks", (1, 2)) if only else (1, 2)
-    for index, front_end in enumerate(FRONT_ENDS[ENVIRONMENT]):
-        for ranks in sizes if only is None or front_end in only.args else ():
-            marks = [
-                pytest.mark.e2e,
-                pytest.mark.timeout(900),
-                pytest.mark.xdist_group(f"contract_{front_end}"),
-            ]
-            if _takes_long(name, front_end) or (
-                len(sizes) > 1 and (zlib.crc32(run.encode()) + index + ranks) % 2
-            ):
-                marks.append(pytest.mark.long)
+    in_ci = [(one, _rotated(sizes, run, index)) for index, one in enumerate(front_ends)]
+    if metafunc.definition.get_closest_marker("policy"):
+        in_ci = [_rotated(in_ci, name)]
+    layouts = []
+    for front_end in front_ends:
+        for ranks in sizes:
+            marks = _MARKS if (front_end, ranks) in in_ci else (*_MARKS, pytest.mark.long)
             layouts.append(pytest.param((front_end, ranks), id=f"{front_end}-{ranks}", marks=marks))
-    metafunc.parametrize("layout", layouts or [pytest.param(None, id="elsewhere")])
+    metafunc.parametrize("layout", layouts)
+
+
+def _rotated(choices, name, offset=0):
+    return choices[(zlib.crc32(name.encode()) + FIRST_SEED + offset) % len(choices)]
 
 
 def pytest_collection_modifyitems(items):
@@ -54,19 +51,16 @@ def pytest_collection_modifyitems(items):
 
 
 @pytest.fixture
-def job(layout, tmp_path):
-    return Job(*layout, tmp_path)
+def job(layout, tmp_path, shared):
+    return Job(*layout, tmp_path, shared)
 
 
-@pytest.fixture(scope="session")
-def once(tmp_path_factory):
-    """``once(play, layout)`` returns a job and ``play(job)``, which runs only for the first test that asks."""
-    results = {}
+@pytest.fixture
+def once(layout, shared):
+    """``once(play)`` returns a job and ``play(job)``, which runs only for the first test that asks."""
 
-    def shared(play, layout):
-        if (play, layout) not in results:
-            job = Job(*layout, tmp_path_factory.mktemp(play.__name__))
-            results[play, layout] = job, play(job)
-        return results[play, layout]
+    def played(play, folder):
+        job = Job(*layout, folder, shared)
+        return job, play(job)
 
-    return shared
+    return lambda play: shared((play.__name__, layout), lambda folder: played(play, folder))

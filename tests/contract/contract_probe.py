@@ -5,7 +5,6 @@ Run as a script, this is a rank: ``contract_probe.py PLAN.json [ARGUMENT...]``.
 
 from __future__ import annotations
 
-import atexit
 import errno
 import importlib
 import json
@@ -15,7 +14,6 @@ import resource
 import signal
 import subprocess
 import sys
-import threading
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -26,6 +24,7 @@ import contract_recipe
 import safetensors.torch
 import torch
 from contract_recipe import SAVE_EVERY, STEPS
+from fork_server import exit_quickly
 
 _CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.symlink", "os.link", "shutil.rmtree"}
 _FIRST_CHECKPOINT = re.compile(rf"(step-|checkpoint[-_]){SAVE_EVERY}\b")
@@ -315,14 +314,6 @@ def wait_until(condition):
     while not condition():
         assert time.monotonic() < deadline, condition
         time.sleep(0.02)
-
-
-def exit_quickly(status):
-    """Exit as Python does, but without the second that it takes to free the imported modules."""
-    threading._shutdown()
-    atexit._run_exitfuncs()
-    sys.stdout.flush()
-    os._exit(status)
 
 
 if __name__ == "__main__":

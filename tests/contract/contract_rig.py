@@ -1,7 +1,7 @@
 """Runs a small job in one front end through the real launcher, and reads what it has left on disk.
 
-To add a promise, write a test that takes the fixture ``job``; it runs for each front end, with one and with two ranks in a
-group. ``job.launch(Fault(...), ...)`` returns a ``Run``. New kinds of faults and records go into ``contract_probe.py``.
+To add a promise, write a test that takes the fixture ``job``; ``conftest.py`` chooses its front ends and ranks.
+``job.launch(Fault(...), ...)`` returns a ``Run``. New kinds of faults and records go into ``contract_probe.py``.
 
 To add a front end, list it in ``FRONT_ENDS``, and write a module ``contract_NAME.py`` with these members:
 
@@ -22,9 +22,9 @@ import re
 import shutil
 from pathlib import Path
 
+import forks
 import torch
 from contract_probe import read_rows
-from forks import Forked
 
 HERE = Path(__file__).parent
 FRONT_ENDS = {
@@ -33,23 +33,13 @@ FRONT_ENDS = {
 }
 """By the environment that runs them: torchtitan and the frameworks cannot be installed together."""
 ENVIRONMENT = "frameworks" if importlib.util.find_spec("lightning") else "own"
-_FRAMEWORKS = ("transformers", "accelerate", "lightning")
-PRELOAD = (
-    "torchft_plus.preload",
-    "torchft_plus.launch.run",
-    "safetensors.torch",
-    "torch.distributed.fsdp",
-    *{
-        "own": ("torchft_plus.titan.preload", "torchtitan_recipes.tests.models.llama3"),
-        "frameworks": (
-            "transformers.trainer",
-            "deepspeed",
-            *(f"torchft_plus.integrations.{one}" for one in _FRAMEWORKS),
-        ),
-    }[ENVIRONMENT],
-)
-"""Accelerate imports deepspeed, if it is installed, to unwrap a model. That takes seconds in each process."""
 _DEADLINE_S = 200
+
+
+def preload_for(front_end=None):
+    if ENVIRONMENT == "frameworks":
+        return forks.FRAMEWORKS
+    return (*forks.TITAN, "torchtitan_recipes.tests.models.llama3") if front_end == "titan" else forks.PLAIN
 
 
 def without_noise(file):
@@ -88,12 +78,16 @@ class Run:
 
 
 class Job:
-    """A job of two groups. All its launches share one output folder."""
+    """A job of two groups. All its launches share one output folder. ``shared`` is the fixture of that name."""
 
-    def __init__(self, name, ranks, folder):
+    def __init__(self, name, ranks, folder, shared):
+        self.shared = shared
         self.name, self.ranks, self.folder, self.output = name, ranks, folder, folder / "output"
-        self.front_end = importlib.import_module(f"contract_{name}")
         self._launches = 0
+
+    @property
+    def front_end(self):
+        return importlib.import_module(f"contract_{self.name}")
 
     def launch(self, *faults, keys="", **options):
         """Run the job to its end, and check that each of ``faults`` has happened.
@@ -110,7 +104,7 @@ class Job:
             f"launch.ranks_per_replica = {self.ranks}\nlaunch.command = {command}\nlaunch.max_restarts = 1\n"
             f'launch.folder = "{folder}/run"\nlaunch.deadline_s = {_DEADLINE_S}\n'
         )
-        launcher = self.start([str(HERE / "contract_launcher.py"), "run", str(folder / "run.toml")], folder)
+        launcher = self.start([forks.LAUNCHER, "run", str(folder / "run.toml")], folder)
         try:
             run = Run(folder, launcher.wait(_DEADLINE_S + 60))
         finally:
@@ -132,14 +126,12 @@ class Job:
 
     def start(self, arguments, folder, **variables):
         """Start ``python ARGUMENT...`` in ``folder``, so that relative paths end up there."""
-        paths = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(HERE.parents[1])]))
+        paths = os.pathsep.join(
+            filter(None, [os.environ.get("PYTHONPATH"), str(HERE.parents[1]), str(HERE.parent)])
+        )
         variables |= {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
-        before = Path.cwd()
-        os.chdir(folder)
-        try:
-            return Forked(arguments, os.environ | variables, folder / "console.txt", PRELOAD)
-        finally:
-            os.chdir(before)
+        console = folder / "console.txt"
+        return forks.Forked(arguments, os.environ | variables, console, preload_for(self.name), cwd=folder)
 
     def start_from(self, other):
         """Copy the output of another job."""

@@ -8,17 +8,16 @@ from types import SimpleNamespace
 
 import contract_recipe as recipe
 import torch
+from ports import free_port
 
 RUN_FILE = 'run = "contract_titan:small_llama"'
 _TOKENS = 16
-_expected = {}
 
 
 def small_llama():
+    from tiny_llama import tiny_llama
     from torchtitan.components.data.loader import BaseDataLoader
     from torchtitan.components.data.types import TokenizedTrainingMicrobatch
-    from torchtitan.models.llama3 import flavors
-    from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
     class SameBatch(BaseDataLoader):
         @dataclass(kw_only=True, slots=True)
@@ -46,15 +45,10 @@ def small_llama():
         def load_state_dict(self, state_dict):
             pass
 
-    build = flavors._build_llama3_layers
-    flavors._build_llama3_layers = lambda **named: build(**named | {"n_layers": 1, "hidden_dim": 16})
-    config = llama3_debugmodel(_TOKENS)
+    config = tiny_llama(_TOKENS)
     config.dataloader = SameBatch.Config(max_num_documents=config.dataloader.max_num_documents)
-    config.training.num_tokens_per_microbatch_per_dp_rank = _TOKENS
     config.training.mixed_precision_param, config.training.steps = "float32", recipe.STEPS
     config.optim.optimizer.optimizers[0].eps = 1e-3  # Rounding errors must not become whole updates.
-    config.activation_remat, config.debug.seed, config.comm.trace_buf_size = None, 1, 0
-    config.debug.enable_structured_logging = False
     return config
 
 
@@ -116,22 +110,21 @@ def final_weights(output, step=recipe.STEPS):
 
 def expected_weights(job, step=recipe.STEPS):
     """Return the weights of the stock trainer, on as many ranks as a group has."""
-    from ports import free_port  # The ranks, which import this module too, do not have it on their path.
+    stock = job.shared(("stock TorchTitan", job.ranks), functools.partial(_run_stock, job))
+    return final_weights(stock, step)
 
-    if (job.ranks, step) not in _expected:
-        stock = type(job)(job.name, job.ranks, job.folder / "stock")
-        folder, arguments = stock.prepare((), {})
-        (folder / "run.toml").write_text(RUN_FILE)
-        start = functools.partial(
-            stock.start, arguments, folder, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port())
-        )
-        ranks = [
-            start(RANK=str(one), LOCAL_RANK=str(one), WORLD_SIZE=str(job.ranks)) for one in range(job.ranks)
-        ]
-        try:
-            assert [one.wait(200) for one in ranks] == [0] * job.ranks, (folder / "console.txt").read_text()
-        finally:
-            for one in ranks:
-                one.kill()
-        _expected[job.ranks, step] = final_weights(stock.output, step)
-    return _expected[job.ranks, step]
+
+def _run_stock(job, folder):
+    stock = type(job)(job.name, job.ranks, folder, job.shared)
+    folder, arguments = stock.prepare((), {})
+    (folder / "run.toml").write_text(RUN_FILE)
+    start = functools.partial(
+        stock.start, arguments, folder, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port())
+    )
+    ranks = [start(RANK=str(one), LOCAL_RANK=str(one), WORLD_SIZE=str(job.ranks)) for one in range(job.ranks)]
+    try:
+        assert [one.wait(200) for one in ranks] == [0] * job.ranks, (folder / "console.txt").read_text()
+    finally:
+        for one in ranks:
+            one.kill()
+    return stock.output

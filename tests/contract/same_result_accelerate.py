@@ -6,7 +6,7 @@ import accelerate
 import same_result_data as data
 import torch
 import torch.nn.functional as F
-from same_result_job import shard_on_cpus
+from accelerate_on_cpus import shard_on_cpus
 from torch import nn
 
 EPOCHS = 4

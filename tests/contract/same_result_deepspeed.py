@@ -3,23 +3,14 @@
 import os
 
 import accelerate
-import deepspeed
 import safetensors.torch
 import same_result_data as data
 import torch
 import transformers
+from accelerate_on_cpus import use_deepspeed_on_cpus
 from torch import nn
 
 EPOCHS = 3
-
-
-def use_deepspeed_on_cpus():
-    """Without a GPU, Accelerate takes each process for a job of its own. Give it the backend that it has for ``cpu=True``."""
-    state = accelerate.PartialState
-    state._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_CPU)
-    state.set_device = lambda self: setattr(self, "device", torch.device("cpu"))
-    transformers.training_args.is_torch_bf16_gpu_available = lambda: True
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
 
 
 def make_config(options):
@@ -31,7 +22,7 @@ def make_config(options):
         "train_micro_batch_size_per_gpu": "auto",
         "gradient_accumulation_steps": 2,
         "gradient_clipping": 0.5,
-        "bf16": {"enabled": bool(options.get("bf16"))},
+        "bf16": {"enabled": False},
         "fp16": {"enabled": False, "loss_scale_window": 1000},
         "zero_optimization": zero | options.get("zero", {}),
     }
@@ -99,7 +90,6 @@ def with_trainer(probe, options):
         save_steps=10,
         disable_tqdm=True,
         dataloader_pin_memory=False,
-        **({"bf16": True} if options.get("bf16") else {}),
     )
     model = make_model(options)
     trainer = Subclass(

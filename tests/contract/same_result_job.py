@@ -49,23 +49,6 @@ class Probe:
             torch.save(state, self.folder / name)
 
 
-def shard_on_cpus():
-    """Accelerate ignores its FSDP plugin on CPUs. Select it as on GPUs; all its FSDP2 code then runs unchanged."""
-    import accelerate
-
-    initialize = accelerate.state.AcceleratorState.__init__
-
-    def with_fsdp(state, *args, fsdp_plugin=None, **kwargs):
-        initialize(state, *args, fsdp_plugin=fsdp_plugin, **kwargs)
-        if fsdp_plugin is not None:
-            state.distributed_type = accelerate.PartialState().distributed_type = (
-                accelerate.DistributedType.FSDP
-            )
-            state.fsdp_plugin = fsdp_plugin
-
-    accelerate.state.AcceleratorState.__init__ = with_fsdp
-
-
 if __name__ == "__main__":
     probe = Probe()
     if probe.is_stock:

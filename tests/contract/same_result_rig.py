@@ -8,31 +8,22 @@ from pathlib import Path
 
 import pytest
 import torch
-from contract_rig import ENVIRONMENT, without_noise
-from contract_rig import PRELOAD as WITH_FRAMEWORKS
-from forks import Forked
+from contract_rig import preload_for, without_noise
+from forks import LAUNCHER, Forked
 from ports import free_port
 
 HERE = Path(__file__).parent
-PRELOAD = (
-    (
-        "torchft_plus.preload",
-        "torchft_plus.launch.run",
-        "torch.distributed.fsdp",
-        "torch.distributed.run",
-    )
-    if ENVIRONMENT == "own"
-    else WITH_FRAMEWORKS
-)
 TWO_KILLS = [("kill", 0, 4, 2), ("kill", 2, 20, 1)]
 """First the group that starts with shard 0."""
 
 
 def run_python(arguments, folder, deadline_s=300):
     """Run ``python ARGUMENT...`` to its end, and return its status."""
-    paths = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(HERE), str(HERE.parents[1])]))
+    paths = os.pathsep.join(
+        filter(None, [os.environ.get("PYTHONPATH"), str(HERE), str(HERE.parents[1]), str(HERE.parent)])
+    )
     variables = {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    process = Forked(list(map(str, arguments)), os.environ | variables, folder / "console.txt", PRELOAD)
+    process = Forked(list(map(str, arguments)), os.environ | variables, folder / "console.txt", preload_for())
     try:
         return process.wait(deadline_s + 100)
     except subprocess.TimeoutExpired:
@@ -60,16 +51,14 @@ def run_stock(script, world_size, options, folder, deadline_s=300):
     return torch.load(folder / "result.pt")
 
 
-def stock_results(tmp_path_factory, script, takes):
+def stock_results(shared, script, takes):
     """Return a function ``(world_size, options) -> result`` that runs each stock job once. ``takes`` selects its options."""
 
-    @functools.cache
-    def result(world_size, text):
-        return run_stock(script, world_size, json.loads(text), tmp_path_factory.mktemp("stock"))
+    def result(world_size, options):
+        job = (script, world_size, {name: options[name] for name in sorted(filter(takes, options))})
+        return shared(job, functools.partial(run_stock, *job))
 
-    return lambda world_size, options: result(
-        world_size, json.dumps({name: options[name] for name in sorted(filter(takes, options))})
-    )
+    return result
 
 
 class Run:
@@ -89,9 +78,7 @@ class Run:
             f"{keys}\nlaunch.replicas = {groups}\nlaunch.ranks_per_replica = {ranks}\nlaunch.deadline_s = {deadline_s}\n"
             f'launch.command = {json.dumps(command)}\nlaunch.folder = "{folder}/run"\n'
         )
-        self.status = run_python(
-            [HERE / "contract_launcher.py", "run", folder / "run.toml"], folder, deadline_s
-        )
+        self.status = run_python([LAUNCHER, "run", folder / "run.toml"], folder, deadline_s)
         self.console = without_noise(folder / "console.txt")
         self.logs = "\n".join(map(without_noise, sorted(folder.glob("run/logs/replica_*.log"))))
         self.steps = read_lines(folder / "steps.jsonl")

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 import transformers
-from same_result_job import shard_on_cpus
+from accelerate_on_cpus import shard_on_cpus
 from torch import nn
 
 

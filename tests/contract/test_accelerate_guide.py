@@ -9,7 +9,7 @@ from contract_rig import ENVIRONMENT
 from same_result_rig import Run, run_torchrun
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 KILLS = [("kill", 0, 7, 2), ("kill", 1, 27, 1)]
 """Each kills the writer. An epoch has 12 steps, so the second group returns in the third epoch."""
@@ -24,9 +24,9 @@ def run_original(folder, world_size):
     return folder
 
 
-@pytest.fixture(scope="module")
-def original(tmp_path_factory):
-    return run_original(tmp_path_factory.mktemp("original"), 2)
+@pytest.fixture
+def original(shared):
+    return shared("the guide's original", lambda folder: run_original(folder, 2))
 
 
 def launch(folder, keys=BOTH_GROUPS, **options):

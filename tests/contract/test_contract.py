@@ -17,8 +17,8 @@ def slow_end(job):
 
 
 @pytest.fixture
-def undisturbed_run(once, layout):
-    return once(slow_end, layout)
+def undisturbed_run(once):
+    return once(slow_end)
 
 
 @pytest.mark.feature("A slow final save is waited for")
@@ -75,10 +75,12 @@ def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_t
     job.assert_right_output()
 
 
+@pytest.mark.policy
 def test_a_url_as_the_folder_works_or_is_refused(job):
     run = job.launch(url=job.output.as_uri())
     assert not list(job.folder.rglob("file:")), run
-    if run.status == 0:
+    if job.name not in ("trainer", "accelerate"):
+        assert run.status == 0, run
         job.assert_right_output()
     else:
         assert run.status == 2 and run.first_step() is None and "URL" in "".join(run.logs.values()), run
@@ -88,6 +90,7 @@ def test_a_url_as_the_folder_works_or_is_refused(job):
 
 
 @pytest.mark.feature("Training continues after a failed save")
+@pytest.mark.policy
 def test_training_continues_after_a_failed_save(job):
     run = job.launch(Fault("full_disk", "write", 2 * SAVE_EVERY, rank=None, always=True))
     assert run.status == 0 and NOT_WRITTEN in run.verdict and not run.summary["failures"], run
@@ -108,6 +111,7 @@ def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_r
 
 
 @pytest.mark.front_ends("plain", "trainer", "accelerate", ranks=(1,))
+@pytest.mark.policy
 def test_a_checkpoint_counts_as_written_if_its_writer_dies_while_removing_an_older_one(job):
     run = job.launch(Fault("kill", "prune"))
     assert run.status == 0 and run.killed_groups_returned() and NOT_WRITTEN not in run.verdict, run
@@ -133,13 +137,14 @@ def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job, tmp_
         assert '"is_world_process_zero": false' not in state.read_text(), state
 
 
+@pytest.mark.policy
 def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):
     run = job.launch(Fault("kill", "own_code"))
     assert run.status != 0 and "may be missing" in run.console, run
     assert not (run.folder / "exported").exists()
 
 
-@pytest.mark.long
+@pytest.mark.policy
 def test_a_job_that_resumes_from_its_last_step_writes_its_output(job, undisturbed_run):
     """The writer starts late, and no step makes the other group wait for it."""
     job.start_from(undisturbed_run[0])
@@ -160,15 +165,16 @@ def lost_job(job):
 
 
 @pytest.fixture
-def lost_run(once, layout, job):
+def lost_run(once, job):
     """Gives ``job`` the output of a job that was lost after its third checkpoint."""
-    job.start_from(once(lost_job, layout)[0])
+    job.start_from(once(lost_job)[0])
 
 
 def named(job, step):
     return {"step": step, "path": str(job.checkpoints()[step])}
 
 
+@pytest.mark.policy
 def test_a_restarted_group_does_not_need_the_newest_checkpoint(job):
     """It is the only one, so nothing on disk is usable."""
     run = job.launch(Fault("damage_newest_and_kill", "step", SAVE_EVERY, group=1))
@@ -194,6 +200,7 @@ def test_a_lost_job_falls_back_from_a_damaged_checkpoint(job, lost_run):
     job.assert_right_output()
 
 
+@pytest.mark.policy
 def test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over(job, lost_run):
     for checkpoint in {*job.checkpoints().values(), *job.output.rglob("*.ckpt")}:
         damage(checkpoint)
@@ -202,6 +209,7 @@ def test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over(job, lost_
     assert any(str(job.output) in log for log in run.logs.values()), run
 
 
+@pytest.mark.policy
 def test_a_named_checkpoint_is_loaded_and_may_be_pruned_later(job, lost_run):
     run = job.launch(Fault("kill", "step", 4 * SAVE_EVERY, group=1), named=named(job, 2 * SAVE_EVERY))
     assert run.status == 0 and run.first_step() == 2 * SAVE_EVERY + 1, run
@@ -209,6 +217,7 @@ def test_a_named_checkpoint_is_loaded_and_may_be_pruned_later(job, lost_run):
     job.assert_right_output()
 
 
+@pytest.mark.policy
 def test_a_damaged_named_checkpoint_is_refused(job, lost_run):
     checkpoint = job.checkpoints()[2 * SAVE_EVERY]
     damage(checkpoint)

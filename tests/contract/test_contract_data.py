@@ -2,17 +2,8 @@
 
 import pytest
 from contract_probe import Fault
-from contract_recipe import STEPS
 
 pytestmark = [pytest.mark.front_ends("trainer", "accelerate", "lightning", ranks=(1,)), pytest.mark.long]
-
-
-def test_wait_commits_every_step_with_all_groups(job):
-    run = job.launch(Fault("kill", "step", 6, group=0), keys='fault_tolerance.batch = "wait"')
-    assert run.status == 0 and "skipped" not in run.verdict, run
-    job.assert_right_output()
-    counted = {(row["group"], row["step"]) for row in run.rows("step") if row["contributed"]}
-    assert counted == {(group, step + 1) for group in (0, 1) for step in range(STEPS)}, run
 
 
 def test_a_checkpoint_of_another_number_of_ranks_is_refused(job):

@@ -101,7 +101,7 @@ OWN_DATA = {
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("ranks", "options"), OWN_DATA[ENVIRONMENT])
-def test_a_faulty_hosts_own_batches_are_recomputed(tmp_path, tmp_path_factory, ranks, options):
+def test_a_faulty_hosts_own_batches_are_recomputed(tmp_path, shared, ranks, options):
     """Here each rank has other data, and the oracle is the stock job under torchrun."""
     port, stock = (
         ("same_result_job.py",) * 2
@@ -112,6 +112,6 @@ def test_a_faulty_hosts_own_batches_are_recomputed(tmp_path, tmp_path_factory, r
     keys = f"{SKIP}{CONSTANT}\nfault_tolerance.balance = false"
     run = Run(tmp_path, 2, ranks, keys, port, faults=[("spike", 1, AFTER, 1)], **options)
     assert run.status == 0 and run.results and spikes(run) == [("replica_1", AFTER + 1, "recomputed")], run
-    expected = stock_results(tmp_path_factory, stock, options.__contains__)(run.world_size, options)
+    expected = stock_results(shared, stock, options.__contains__)(run.world_size, options)
     for own in run.results:
         torch.testing.assert_close(own, expected.get("state", expected), rtol=0, atol=1e-5)

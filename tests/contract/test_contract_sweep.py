@@ -1,5 +1,6 @@
 """Kills the writer, and separately the whole job, at the file operations of a periodic save and of the final saves.
 
+``save_sweep.py`` tries every operation against the saving code alone, and this checks its wiring in a whole job.
 Each test draws one operation from the run's seed, or up to N with ``SWEEP_SAMPLE=N``. A failure names its operation.
 """
 
@@ -46,8 +47,10 @@ def kill_job(job, fault):
 @pytest.mark.parametrize(
     ("action", "play"), [("kill", kill_writer), ("kill_job", kill_job)], ids=["writer", "job"]
 )
-def test_a_death_at_any_file_operation_leaves_the_right_output(layout, once, tmp_path, action, play, step):
-    rows = [row for row in once(undisturbed, layout)[1].rows("operation") if row["step"] == step]
+def test_a_death_at_any_file_operation_leaves_the_right_output(
+    layout, once, shared, tmp_path, action, play, step
+):
+    rows = [row for row in once(undisturbed)[1].rows("operation") if row["step"] == step]
     operations = [
         (rank, index, row)
         for rank in range(layout[1])
@@ -59,7 +62,7 @@ def test_a_death_at_any_file_operation_leaves_the_right_output(layout, once, tmp
     for rank, index, row in random.Random(f"{FIRST_SEED} {layout} {action} {step}").sample(operations, count):
         place = f"rank {rank}, operation {index} of {len(operations)}: {row['name']} {row['path'].partition('/output/')[2]}"
         try:
-            job = Job(*layout, tmp_path / f"{rank}-{index}")
+            job = Job(*layout, tmp_path / f"{rank}-{index}", shared)
             print(place, "->", play(job, Fault(action, "operation", step, index, rank=rank)), flush=True)
         except AssertionError as error:
             print(place, "-> FAILED", flush=True)

@@ -9,16 +9,16 @@ from exact_fuzz import KEYS, digest, draw_faults
 from test_same_result import Run, stock  # noqa: F401 - a fixture
 
 __test__ = ENVIRONMENT == "own"  # The folder runs in both environments.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 long = pytest.mark.long
 
 RECIPE = {"norm": 1, "noise": 1, "tokens": 1, "ema": 1, "scaler": 1, "epochs": 3}
 """21 steps, with buffers, dropout, unequal weights and overflows."""
 
 
-@pytest.fixture(scope="module")
-def calm(tmp_path_factory):
-    return digest(Run(tmp_path_factory.mktemp("calm"), groups=1, keys=KEYS, **RECIPE))
+@pytest.fixture
+def calm(shared):
+    return shared("calm exact run", lambda folder: digest(Run(folder, groups=1, keys=KEYS, **RECIPE)))
 
 
 @pytest.mark.feature("Bit for bit (`exact_sums`)", "plain")

@@ -12,7 +12,7 @@ from releases import launcher_environment
 from same_result_rig import HERE, TWO_KILLS, Run, stock_results
 
 __test__ = ENVIRONMENT == "own"  # The folder runs in both environments.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 long = pytest.mark.long
 
 RECIPE_OPTIONS = {"data", "epochs", "accumulate", "float64", "norm", "tokens", "scaler", "ema", "fsdp"}
@@ -20,8 +20,8 @@ CONSTANT = {"batch": "constant"}
 
 
 @pytest.fixture(scope="session")
-def stock(tmp_path_factory):
-    return stock_results(tmp_path_factory, "same_result_stock.py", lambda name: name in RECIPE_OPTIONS)
+def stock(shared):
+    return stock_results(shared, "same_result_stock.py", lambda name: name in RECIPE_OPTIONS)
 
 
 @pytest.mark.feature("Failures do not change the result", "plain")

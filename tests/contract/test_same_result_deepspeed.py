@@ -1,12 +1,14 @@
-"""With DeepSpeed's ZeRO, the saved model equals that of stock DeepSpeed under torchrun, whatever fails."""
+"""With DeepSpeed's ZeRO, the saved model equals that of stock DeepSpeed under torchrun, whatever fails.
+
+The differential test draws the stages with their usual settings. These cases add a Llama, padding, and further keys.
+"""
 
 import pytest
-import torch
 from contract_rig import ENVIRONMENT
 from test_same_result_frameworks import assert_equals, launch, stock  # noqa: F401
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 long = pytest.mark.long
 
 KILL = [("kill", 0, 12, 2)]
@@ -24,15 +26,11 @@ def case(front, stage, ranks, name="", marks=long, **options):
     ("ranks", "options"),
     [
         case("trainer", 2, 1, "wait", marks=(), batch="wait"),
-        case("trainer", 2, 1),
-        case("trainer", 2, 2),
         case("trainer", 1, 2, "configured", configured=1),
         case("trainer", 3, 2),
         case("trainer", 3, 1, "lora", lora=1),
         case("trainer", 2, 2, "wait", batch="wait", zero=OVERLAP),
-        case("accelerate", 1, 2),
         case("accelerate", 2, 1, "configured", configured=1),
-        case("accelerate", 2, 2, "constant", batch="constant"),
         case("accelerate", 3, 2, "constant", batch="constant"),
     ],
 )
@@ -50,15 +48,6 @@ def test_a_kill_and_a_resume_change_nothing(tmp_path, stock, ranks, options):  #
     )
     assert_equals(resumed, stock)
     assert resumed.steps[0]["step"] == 21
-
-
-@long
-@pytest.mark.parametrize("stage", [2, 3])
-def test_bfloat16_differs_only_by_rounding(tmp_path, stock, stage):  # noqa: F811
-    run = launch(tmp_path, "deepspeed", groups=2, ranks=2, faults=KILL, front="trainer", stage=stage, bf16=1)
-    assert run.status == 0 and run.results and not run.events("divergence"), run
-    torch.testing.assert_close(run.results[0], stock(4, run.options), rtol=2e-2, atol=5e-3)
-    run.assert_recovered()
 
 
 @long

@@ -15,7 +15,7 @@ from releases import launcher_environment
 from same_result_rig import HERE, TWO_KILLS, Run, stock_results
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 long = pytest.mark.long
 
 FRAMEWORKS = ("trainer", "accelerate", "lightning")
@@ -26,8 +26,8 @@ UNDEALT = {"dispatch_batches": False}
 
 
 @pytest.fixture(scope="session")
-def stock(tmp_path_factory):
-    return stock_results(tmp_path_factory, "same_result_job.py", lambda name: name not in OF_THE_RUN)
+def stock(shared):
+    return stock_results(shared, "same_result_job.py", lambda name: name not in OF_THE_RUN)
 
 
 def launch(folder, framework, **options):
@@ -117,31 +117,27 @@ def test_trainer_refuses_a_group_that_restarts_with_other_max_steps(tmp_path):
 @long
 @each_framework
 @pytest.mark.parametrize("options", [{}, {"fsdp": 1}], ids=["plain", "fsdp2"])
+@pytest.mark.covering(1)
 def test_two_ranks_in_a_group(tmp_path, stock, framework, options):
     run = launch(tmp_path, framework, groups=2, ranks=2, faults=[("kill", 0, 4, 2)], **options)
     assert_equals(run, stock)
     run.assert_recovered()
 
 
-@pytest.mark.feature('`batch = "wait"`', *FRAMEWORKS)
 @long
 @each_framework
-def test_wait_gives_the_same_result_and_elastic_does_not(tmp_path, stock, framework):
-    def with_mode(mode):
-        keys = f'fault_tolerance.batch = "{mode}"'
-        return launch(tmp_path / mode, framework, keys=keys, batch=mode, faults=TWO_KILLS[:1])
-
-    waited, elastic = with_mode("wait"), with_mode("elastic")
-    weights = {name: one for name, one in stock(3, waited.options).items() if "." in name}
-    for run in (waited, elastic):
-        run.results = [{name: own[name] for name in weights} for own in run.results]
-    assert waited.difference(weights) < 1e-5 and {row["groups"] for row in waited.steps} == {3}
-    assert elastic.difference(weights) > 1e-3 and "samples were skipped" in elastic.console, elastic
+def test_elastic_changes_the_result_and_says_so(tmp_path, stock, framework):
+    keys = 'fault_tolerance.batch = "elastic"'
+    run = launch(tmp_path, framework, keys=keys, batch="elastic", faults=TWO_KILLS[:1])
+    weights = {name: one for name, one in stock(3, run.options).items() if "." in name}
+    run.results = [{name: own[name] for name in weights} for own in run.results]
+    assert run.difference(weights) > 1e-3 and "samples were skipped" in run.console, run
 
 
 @long
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
+@pytest.mark.covering(1)
 def test_a_callback_fetched_in_the_middle_of_a_step_counts_that_step_once(tmp_path, stock, framework, ranks):
     """Under "wait", the donor has always run the step's first hooks when the restarted group asks for the state."""
     options = {"keys": 'fault_tolerance.batch = "wait"', "batch": "wait", "faults": [("kill", 0, 4, 2)]}
@@ -149,6 +145,9 @@ def test_a_callback_fetched_in_the_middle_of_a_step_counts_that_step_once(tmp_pa
     assert run.status == 0 and any(run.folder.glob("fault-*")), run
     expected = stock(2 * ranks, run.options)["counts"].tolist()
     assert [own["counts"].tolist() for own in run.results] == [expected] * 2
+    weights = {name: one for name, one in stock(2 * ranks, run.options).items() if "." in name}
+    run.results = [{name: own[name] for name in weights} for own in run.results]
+    assert run.difference(weights) < 1e-5
 
 
 @long
@@ -218,6 +217,7 @@ def test_dropout_does_not_depend_on_kills(tmp_path, stock, framework):
 @long
 @each_framework
 @pytest.mark.parametrize("data", ["map", "stream"])
+@pytest.mark.covering(1)
 def test_a_run_resumes_with_another_number_of_groups(tmp_path, stock, framework, data):
     first = launch(tmp_path / "first", framework, save_at=13, data=data)
     checkpoint = {"resume": str(first.folder / "checkpoints"), "resume_at": 13}
@@ -251,6 +251,7 @@ def test_a_checkpoint_of_the_last_release_keeps_its_order(tmp_path, framework):
     "options", [{"ranks": 1}, {"ranks": 2}, {"ranks": 2, "fsdp": 1}], ids=["1", "2", "fsdp"]
 )
 @each_framework
+@pytest.mark.covering(1)
 def test_a_warm_up_does_not_change_the_result(tmp_path, stock, framework, options):
     run = launch(tmp_path, framework, groups=2, faults=TWO_KILLS[:1], warm_up=1, **options)
     assert_equals(run, stock)

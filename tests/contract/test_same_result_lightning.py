@@ -6,7 +6,7 @@ from test_same_result_frameworks import assert_equals, launch
 from test_same_result_frameworks import stock as stock
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 long = pytest.mark.long
 
 BETWEEN_UPDATES = [("kill", 0, 4, 2), ("kill", 1, 72, 2)]

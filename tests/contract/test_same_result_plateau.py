@@ -6,7 +6,7 @@ from contract_rig import ENVIRONMENT
 from test_same_result_frameworks import assert_equals, launch, stock  # noqa: F401
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.xdist_group("same_result")]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 long = pytest.mark.long
 
 KILLS = [("kill", 0, 6, 1), ("kill", 1, 22, 1)]

@@ -12,12 +12,7 @@ from contract_rig import ENVIRONMENT
 from same_result_rig import Run, read_lines, run_stock
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.long,
-    pytest.mark.timeout(1800),
-    pytest.mark.xdist_group("same_result"),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 
 GROUPS, DEADLINE_S = 3, 800
 FAULTS = [("kill", 0, 5, 1), ("kill", 2, 19, 1), ("kill", 1, 33, 1), ("scale 2", 0, 50, 1)]

@@ -9,8 +9,8 @@ from itertools import pairwise
 import pytest
 import safetensors.torch
 import torch
-from contract_rig import ENVIRONMENT, HERE, PRELOAD
-from forks import Forked
+from contract_rig import ENVIRONMENT, HERE, preload_for
+from forks import LAUNCHER, Forked
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 sys.path += [str(HERE.parent / name) for name in ("clusters", "e2e")]
@@ -93,8 +93,10 @@ WAYS = {
     "successors": 'launch.spare_hosts = 1\nlaunch.gpus_per_rank = 1\nlaunch.env.CUDA_VISIBLE_DEVICES = "0,1,2,3,4,5,6,7"',
     "slurm": 'launch.spare_hosts = 1\nlaunch.env.GLOO_SOCKET_IFNAME = "eth0"',
 }
-VARIABLES = {"PYTHONPATH": os.pathsep.join([str(HERE), str(HERE.parents[1])]), "HF_HUB_OFFLINE": "1"}
-_expected = {}
+VARIABLES = {
+    "PYTHONPATH": os.pathsep.join([str(HERE), str(HERE.parents[1]), str(HERE.parent)]),
+    "HF_HUB_OFFLINE": "1",
+}
 
 
 def prepare(folder, name, ranks, keys=""):
@@ -107,11 +109,10 @@ def prepare(folder, name, ranks, keys=""):
     return run
 
 
-def start(run, *words):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(run.directory)
-        environment = run.environment | {"GLOO_SOCKET_IFNAME": "lo"}
-        return Forked(["-m", "torchft_plus", *words], environment, run.directory / f"{words[0]}.out", PRELOAD)
+def start(run, name, *words):
+    environment = run.environment | {"GLOO_SOCKET_IFNAME": "lo"}
+    log = run.directory / f"{words[0]}.out"
+    return Forked([LAUNCHER, *words], environment, log, preload_for(name), cwd=run.directory)
 
 
 def saved_weights(folder, name):
@@ -127,15 +128,15 @@ def saved_weights(folder, name):
 
 
 def weights_without_an_update(folder, name, ranks):
-    if (name, ranks) not in _expected:
-        run = prepare(folder, name, ranks)
-        (folder / "hurry").touch()
-        try:
-            assert start(run, "run", "run.toml").wait(600) == 0
-        finally:
-            run.close()
-        _expected[name, ranks] = saved_weights(folder, name)
-    return _expected[name, ranks]
+    run = prepare(folder, name, ranks)
+    (folder / "hurry").touch()
+    launcher = start(run, name, "run", "run.toml")
+    try:
+        assert launcher.wait(600) == 0
+    finally:
+        launcher.kill()
+        run.close()
+    return saved_weights(folder, name)
 
 
 def commits(run):
@@ -152,11 +153,13 @@ def print_gaps(run):
     )
 
 
-@pytest.mark.xdist_group("network")
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.covering(1)
+@pytest.mark.parametrize(
+    "way", ["standbys", "successors", pytest.param("slurm", marks=pytest.mark.xdist_group("network"))]
+)
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, name, ranks, way):
+def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, shared, name, ranks, way):
     if name == "titan":
         from torchft_plus.titan import assets
 
@@ -167,10 +170,10 @@ def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, name, r
         if way == "slurm":
             test_slurm.submit(request.getfixturevalue("slurm"), run)
         else:
-            launcher = start(run, "run", "run.toml")
+            launcher = start(run, name, "run", "run.toml")
         run.until(lambda: commits(run) or (launcher and launcher.poll() is not None), "a step", 300)
         (run.directory / "program.py").write_text(f"{PROGRAMS[name]}# The new version.\n")
-        assert start(run, "update", str(run.folder)).wait(400) == 0
+        assert start(run, name, "update", str(run.folder)).wait(400) == 0
         (run.directory / "hurry").touch()
         run.until((run.folder / "summary.json").exists, "the summary", 400)
         assert launcher is None or launcher.wait(60) == 0
@@ -184,4 +187,7 @@ def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, name, r
     assert [one["version"] for one in commits(run) if one["step"] == STEPS] == [2] * 3
     assert min(one["contributors"] for one in commits(run)) >= (2 if way == "standbys" else 3)
     weights = saved_weights(run.directory, name)
-    assert weights and weights == weights_without_an_update(tmp_path / "undisturbed", name, ranks)
+    expected = shared(
+        ("no update", name, ranks), lambda folder: weights_without_an_update(folder / "job", name, ranks)
+    )
+    assert weights and weights == expected

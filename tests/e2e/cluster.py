@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from forks import Forked
+from forks import COMMANDS, Forked
 from netns import Network
 from ports import free_port
 
@@ -123,7 +123,7 @@ class Cluster:
 
     def start_lighthouse(self) -> None:
         command = [
-            *self._enter("lighthouse"), sys.executable, "-m", "lighthouse",
+            "-m", "lighthouse",
             "--bind", f"{'0.0.0.0' if self.network else '127.0.0.1'}:{self.port}", "--min_replicas", str(self._min_replicas),
             "--timeout_ms", str(self.timeout_ms), "--store", str(self.folder / "lighthouse.sqlite"),
         ]  # fmt: skip
@@ -134,8 +134,9 @@ class Cluster:
         if self._expected is not None:
             command += ["--expected_replicas", str(self._expected)]
         heard = len(self.lighthouse_events("listening"))
-        with (self.folder / "lighthouse.log").open("ab") as log:
-            self.lighthouse = subprocess.Popen(command, env=self.environment(), stdout=log, stderr=log)
+        network = self.network and self.network.namespace("lighthouse")
+        log = self.folder / "lighthouse.log"
+        self.lighthouse = Forked(command, self.environment(), log, COMMANDS, network=network)
         until(
             lambda: len(self.lighthouse_events("listening")) > heard,
             60,

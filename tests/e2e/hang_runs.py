@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+import forks
 import hanging_trainer
 import torch
 
@@ -40,8 +40,8 @@ class HangRun:
         )
         path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         with self._output.open("w") as output:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "torchft_plus", "run", str(tmp_path / "run.toml")],
+            self._process = forks.Popen(
+                [sys.executable, forks.LAUNCHER, "run", str(tmp_path / "run.toml")],
                 env=os.environ | variables | {"PYTHONPATH": path},
                 stdout=output,
                 stderr=output,

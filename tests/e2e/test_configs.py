@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from cluster import ROOT, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(400)]
 STALLED_S = 300
+KEEP_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(1 << 30)}
+"""glibc would return each large tensor to the kernel, and fault it in again in the next step."""
 
 
 @pytest.fixture(scope="session")
@@ -41,7 +44,9 @@ def run_to_the_end(command: list[str], folder: Path) -> str:
         )
 
     with output.open("w") as file:
-        launcher = subprocess.Popen(command, cwd=ROOT, stdout=file, stderr=file)
+        launcher = subprocess.Popen(
+            command, cwd=ROOT, env=os.environ | KEEP_FREED_MEMORY, stdout=file, stderr=file
+        )
     try:
         status, seen = None, -1
         while status is None:
@@ -97,10 +102,15 @@ def test_a_shipped_run_survives_its_kill(
 def test_diloco_survives_its_kills(assets: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     command = launch("llama3_debug_cpu_diloco.toml", assets, folder, "--training.steps", "400")
+    # The file kills a group each minute, in which a fast machine may finish.
+    text = (ROOT / command[4]).read_text()
+    command[4] = str(tmp_path / "run.toml")
+    Path(command[4]).write_text(text.replace("every_s = 60", "every_s = 5\ntimes = 2"))
     output = run_to_the_end(command, folder)
     summary = json.loads((folder / "summary.json").read_text())
     assert (summary["steps"], summary["steps_per_commit"], summary["lost_steps"]) == (20, 20, [])
     assert summary["digests"]["compared"] >= 19 and summary["digests"]["unequal"] == 0
+    assert summary["failures"], "no group was killed"
     assert "Inner steps lost by survivors: 0." in output
 
 

@@ -27,6 +27,7 @@ def test_a_hang_is_named_and_repaired(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("layout", "rank"), list(itertools.product(LAYOUTS, (0, 1))))
+@pytest.mark.covering(1)
 def test_a_hang_is_named_and_repaired_wherever_it_occurs(layout: str, rank: int, tmp_path: Path) -> None:
     play(tmp_path, [(place, rank) for place in PLACES], **LAYOUTS[layout])
 

@@ -2,11 +2,11 @@
 
 import json
 import os
-import subprocess
 import sys
 import time
 from pathlib import Path
 
+import forks
 import pytest
 import torch
 from torch import nn
@@ -70,9 +70,9 @@ folder = {json.dumps(str(tmp_path / "run"))}
 at_step = {INJECTED_AT}
 spike = "replica_1.1"
 """)
-    command = [sys.executable, "-m", "torchft_plus", "run", str(tmp_path / "run.toml")]
+    command = [sys.executable, forks.LAUNCHER, "run", str(tmp_path / "run.toml")]
     env = os.environ | {"OMP_NUM_THREADS": "1"}
-    run = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=240)
+    run = forks.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=240)
     output = run.stdout + run.stderr
     assert run.returncode == 0, output
     assert (

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from datetime import timedelta
 
+import forks
 import manager_first
 import pytest
 
@@ -23,8 +24,8 @@ def launch(folder, flags, ranks=2, settings=(), script=manager_first.__file__):
         f"[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\nranks_per_replica = {ranks}\n"
         f'max_restarts = 0\nfolder = "{folder / "run"}"\ncommand = {command}\n'
     )
-    ended = subprocess.run(
-        [sys.executable, "-m", "torchft_plus", "run", str(folder / "run.toml"), *settings],
+    ended = forks.run(
+        [sys.executable, forks.LAUNCHER, "run", str(folder / "run.toml"), *settings],
         capture_output=True,
         text=True,
         timeout=280,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 from cluster import ROOT, parse_events
 
@@ -30,8 +30,8 @@ ranks_per_replica = {ranks}
 restart = "rank"
 stop_grace_s = 60
 """)
-    command = [sys.executable, "-m", "torchft_plus", "run", str(tmp_path / "run.toml")]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=380)
+    command = [sys.executable, forks.LAUNCHER, "run", str(tmp_path / "run.toml")]
+    ended = forks.run(command, cwd=ROOT, capture_output=True, text=True, timeout=380)
     assert ended.returncode == 0, ended.stdout[-6000:] + ended.stderr[-3000:]
     events = parse_events((tmp_path / "run/events/launcher.jsonl").read_text())
     first, second = (one for one in events if one["kind"] == "spawn" and one["replica_id"] == "replica_1")

@@ -7,12 +7,12 @@ import json
 import os
 import random
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import forks
 import pytest
 from cluster import ROOT, until
 
@@ -50,9 +50,9 @@ class Run:
             "[fault_tolerance]\nenable = true\ndigest_every = 1\n"
             f'[launch]\nreplicas = {groups}\nstandbys = 1\nfolder = "run"\ncommand = ["python", "train.py"]\n{keys}'
         )
-        command = [sys.executable, "-m", "torchft_plus", "run", "run.toml"]
+        command = [sys.executable, forks.LAUNCHER, "run", "run.toml"]
         with (folder / "output").open("w") as output:
-            self.launcher = subprocess.Popen(
+            self.launcher = forks.Popen(
                 command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, stdout=output, stderr=output
             )
 

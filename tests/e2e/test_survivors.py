@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import forks
 import pytest
 from cluster import ROOT
 
@@ -36,7 +36,7 @@ def train(
         *("--training.steps", str(steps), "--training.seq_len", "32", *more.split()),
     ]
     command = [
-        *(sys.executable, "-m", "torchft_plus", "run", *trainer[1:]),
+        *(sys.executable, forks.LAUNCHER, "run", *trainer[1:]),
         *("--launch.folder", str(folder / "run"), "--launch.restart", "rank", "--launch.stop_grace_s", "60"),
         *(
             "--launch.command",
@@ -45,7 +45,7 @@ def train(
         *("--launch.preload", '["torchft_plus.titan.preload"]', "--launch.env.DEATHS", deaths),
         *("--launch.env.DIES_AFTER", str(dies_after)),
     ]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=580)
+    ended = forks.run(command, preload=forks.TITAN, cwd=ROOT, capture_output=True, text=True, timeout=580)
     logs = "".join(path.read_text()[-3000:] for path in sorted(folder.glob("run/logs/replica_1*")))
     print(ended.stdout[-8000:] + ended.stderr[-3000:] + logs)
     summary = json.loads((folder / "run/summary.json").read_text())

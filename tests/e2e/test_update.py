@@ -8,10 +8,11 @@ import sys
 import time
 from pathlib import Path
 
+import forks
 import pytest
 import torch
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 SCRIPT = """\
 import os, time
@@ -47,14 +48,14 @@ while manager.current_step() < last_step():
 torch.save(model.state_dict(), os.environ["REPLICA_ID"] + ".pt")
 manager.shutdown()
 """
-COMMAND = [sys.executable, "-m", "torchft_plus"]
+COMMAND = [sys.executable, forks.LAUNCHER]
 SPARE = ("--launch.spare_hosts=1", "--launch.gpus_per_rank=1", "--launch.env.CUDA_VISIBLE_DEVICES=0,1,2,3")
 
 
 def start(folder: Path, *more: str) -> subprocess.Popen[bytes]:
     (folder / "train.py").write_text(SCRIPT)
     words = ["run", "--replicas", "3", "--launch.folder=run", "--launch.deadline_s=400", *more, "train.py"]
-    return subprocess.Popen([*COMMAND, *words], cwd=folder)
+    return forks.Popen([*COMMAND, *words], cwd=folder)
 
 
 def commits(folder: Path) -> list[dict]:
@@ -70,11 +71,13 @@ def update(folder: Path, old: str, new: str) -> tuple[int, str]:
     assert old in SCRIPT
     (folder / "train.py").write_text(SCRIPT.replace(old, new))
     words = [*COMMAND, "update", "run", "--timeout-s", "120"]
-    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=300, check=False)
+    done = forks.run(words, cwd=folder, capture_output=True, text=True, timeout=300, check=False)
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("spare", [(), SPARE], ids=["standbys", "successors"])
+@pytest.mark.parametrize(
+    "spare", [(), pytest.param(SPARE, marks=pytest.mark.long)], ids=["standbys", "successors"]
+)
 def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(
     tmp_path: Path, spare: tuple[str, ...]
 ) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from cluster import ROOT, Cluster, end, until
-from forks import Forked
+from forks import TORCH, Forked
 from releases import RELEASES, checkout
 
 from lighthouse.calls import LighthouseRefused, fetch_status, give_order
@@ -49,7 +49,7 @@ class MixedCluster(Cluster):
         until(lambda: len(self.lighthouse_events("listening")) > heard, 60, "no Lighthouse", self)
 
     def _start_rank(self, replica, environment, log):
-        return Forked(self.words(), environment, log, preload=("torch", "torch._dynamo"))
+        return Forked(self.words(), environment, log, preload=TORCH)
 
     def train(self, release, *groups):
         for group in groups:

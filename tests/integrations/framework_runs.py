@@ -7,7 +7,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import torch
-from forks import Forked
+from forks import FRAMEWORKS, Forked
 from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
@@ -16,16 +16,10 @@ HERE = Path(__file__).parent
 HAS_GRPO = not version("trl").startswith("0.")
 """The oldest TRL cannot import its own GRPOTrainer with transformers 5."""
 PRELOAD = (
-    "torchft_plus.preload",
-    *(f"torchft_plus.integrations.{name}" for name in ("transformers", "accelerate", "lightning")),
+    *FRAMEWORKS,
     "transformers.models.gpt2.modeling_gpt2",
-    "transformers.trainer",
-    "deepspeed",  # Accelerate imports it to unwrap a model.
-    "torch.distributed.fsdp",
-    "torch.distributed.checkpoint.state_dict",
     "trl.trainer.sft_trainer",
     *(["torchft_plus.rl.trl"] if HAS_GRPO else []),
-    "transformers.models.llama.modeling_llama",
 )
 
 

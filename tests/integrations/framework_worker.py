@@ -12,6 +12,7 @@ import accelerate
 import lightning
 import torch
 import transformers
+from accelerate_on_cpus import shard_on_cpus
 from framework_recipe import (
     ACCUMULATE,
     BATCH,
@@ -117,26 +118,11 @@ def with_scaler(accelerator):
     accelerator.unscale_gradients = lambda: accelerator.scaler.unscale_(accelerator._optimizers[0].optimizer)
 
 
-def allow_fsdp_on_cpus():
-    """Accelerate ignores its FSDP plugin on CPUs. Select it as on GPUs; all its FSDP2 code then runs unchanged."""
-    initialize = accelerate.state.AcceleratorState.__init__
-
-    def with_fsdp(state, *args, fsdp_plugin=None, **kwargs):
-        initialize(state, *args, fsdp_plugin=fsdp_plugin, **kwargs)
-        if fsdp_plugin is not None:
-            state.distributed_type = accelerate.PartialState().distributed_type = (
-                accelerate.DistributedType.FSDP
-            )
-            state.fsdp_plugin = fsdp_plugin
-
-    accelerate.state.AcceleratorState.__init__ = with_fsdp
-
-
 def fsdp_arguments(options):
     """Return the training arguments for ``options["fsdp"]``, which is the checkpoint format: "full" or "sharded"."""
     if not options.get("fsdp"):
         return {}
-    allow_fsdp_on_cpus()
+    shard_on_cpus()
     # Older versions of transformers take the format only from this variable.
     kind = os.environ["FSDP_STATE_DICT_TYPE"] = f"{options['fsdp'].upper()}_STATE_DICT"
     return {

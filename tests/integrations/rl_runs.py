@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import torch
-from forks import Forked
+from forks import FRAMEWORKS, PLAIN, Forked
 from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
@@ -14,12 +14,12 @@ from lighthouse.server.threaded import LighthouseServer
 WORKER = Path(__file__).with_name("rl_worker.py")
 PRELOAD = {
     "torchrl": (
-        "torchft_plus.preload",
+        *PLAIN,
         "torchft_plus.rl.torchrl",
         "torchrl.trainers.algorithms",
         "gymnasium",
     ),
-    "deepspeed": ("torchft_plus.preload", "torchft_plus.rl.openrlhf", "deepspeed"),
+    "deepspeed": (*FRAMEWORKS, "torchft_plus.rl.openrlhf"),
 }
 
 

@@ -2,8 +2,8 @@
 
     PYTHONPATH=CHECKOUT:$PWD/tests python tests/integrations/stored_sharded.py tests/compat/fixtures/RELEASE
 
-Like stored_frameworks.py, run it with the oldest supported frameworks. Each job is one group of two ranks. The paths in
-PYTHONPATH must be absolute, because the ranks start in another folder.
+Run it with the newest frameworks: Accelerate 1.11 itself does not restore a sharded optimizer's state.
+Each job is one group of two ranks. The paths in PYTHONPATH must be absolute, because the ranks start in another folder.
 """
 
 import json

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 from ports import free_port
 
@@ -22,7 +23,7 @@ def events(folder, group, kind):
 
 
 def test_the_example_survives_a_kill_under_the_launcher(example, tmp_path):
-    command = [sys.executable, "-m", "torchft_plus", "run"]
+    command = [sys.executable, forks.LAUNCHER, "run"]
     if example == "grpo":
         command += ["configs/grpo.toml"]
     else:
@@ -30,7 +31,15 @@ def test_the_example_survives_a_kill_under_the_launcher(example, tmp_path):
         command += ["configs/frameworks.toml", "--launch.command", script]
     command += ["--launch.folder", str(tmp_path / "run")]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "CHECKPOINTS": str(tmp_path / "checkpoints")}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=800)
+    done = forks.run(
+        command,
+        cwd=ROOT,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=800,
+        preload=forks.FRAMEWORKS,
+    )
     print(done.stdout[-1500:])
     assert done.returncode == 0, done.stderr[-3000:]
     assert events(tmp_path / "run/events", 1, "end")[-1]["step"] == EXAMPLES[example]

@@ -1,9 +1,9 @@
 """``manager=`` takes a Manager that was created before the framework chose a device and started torch.distributed."""
 
 import json
-import subprocess
 import sys
 
+import forks
 import given_manager
 import pytest
 import torch
@@ -28,12 +28,13 @@ def test_groups_of_two_ranks_train_like_one_process(framework, tmp_path):
         f"[launch]\nreplicas = 2\nranks_per_replica = 2\ngpus_per_rank = {int(gpu)}\nmax_restarts = 0\n"
         f'preload = ["torchft_plus.integrations.{framework}"]\nfolder = "{tmp_path / "run"}"\ncommand = {command}\n'
     )
-    ended = subprocess.run(
-        [sys.executable, "-m", "torchft_plus", "run", "run.toml"],
+    ended = forks.run(
+        [sys.executable, forks.LAUNCHER, "run", "run.toml"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
         timeout=380,
+        preload=forks.FRAMEWORKS,
     )
     logs = "".join(path.read_text()[-3000:] for path in sorted(tmp_path.glob("run/**/replica*.log")))
     assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-2000:] + logs

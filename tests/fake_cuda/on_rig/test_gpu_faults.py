@@ -67,7 +67,7 @@ FAULTS = {
 
 
 def cases() -> Iterator[object]:
-    """Each fault at each phase in one layout, and a death during RCCL's init and shrink; ``--long`` adds the rest."""
+    """Each fault at each phase in one layout, and a death during RCCL's init and shrink; ``--long`` adds the other pairs."""
     for number, (phase, fault) in enumerate(itertools.product(PHASES, FAULTS)):
         names = [name for name, layout in LAYOUTS.items() if layout.has(phase)]
         for name in names:
@@ -87,6 +87,7 @@ def make(tmp_path: Path) -> Iterator[MakeCluster]:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("phase", "fault", "name"), list(cases()))
+@pytest.mark.covering(2)
 def test_survivors_recover_from_each_fault_in_each_phase(
     make: MakeCluster, phase: str, fault: str, name: str
 ) -> None:

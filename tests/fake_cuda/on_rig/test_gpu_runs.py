@@ -63,16 +63,16 @@ def _run(config: Path, folder: Path, settings: dict[str, object], **variables: s
 
 
 @pytest.mark.parametrize(
-    "config",
+    ("config", "ranks"),
     [
-        "h100",
-        pytest.param("mi300", marks=pytest.mark.long),
-        pytest.param("mi300_diloco", marks=pytest.mark.long),
+        ("h100", 2),
+        pytest.param("mi300", 4, marks=pytest.mark.long),
+        pytest.param("mi300_diloco", 2, marks=pytest.mark.long),
     ],
 )
-def test_a_shipped_gpu_run_takes_its_first_steps(config: str, tmp_path: Path) -> None:
-    """Two groups of four FSDP ranks, with the file's mixed precision, fused AdamW and checkpoints."""
-    shape = {"launch.ranks_per_replica": 4, "parallelism.data_parallel_shard_degree": 4}
+def test_a_shipped_gpu_run_takes_its_first_steps(config: str, ranks: int, tmp_path: Path) -> None:
+    """Two groups of FSDP ranks, with the file's mixed precision, fused AdamW and checkpoints."""
+    shape = {"launch.ranks_per_replica": ranks, "parallelism.data_parallel_shard_degree": ranks}
     if "diloco" in config:
         shape |= {"training.steps": 8, "fault_tolerance.sync_steps": 8}
     variables = {}
@@ -81,11 +81,12 @@ def test_a_shipped_gpu_run_takes_its_first_steps(config: str, tmp_path: Path) ->
         variables = environment(tmp_path, rocm=True) | PRIMUS
     summary, logs = _run(ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TINY | shape, **variables)
     assert summary["steps"] >= 3 and not summary["failures"]
-    assert all(f"fake H100 {device}" in logs for device in range(8))
+    assert all(f"fake H100 {device}" in logs for device in range(2 * ranks))
     assert ("RCCL 2.27.7" in logs) == ("GPU_MAX_HW_QUEUES is 2" in logs) == (config != "h100")
 
 
-@pytest.mark.parametrize("start", [pytest.param("zygote", marks=pytest.mark.long), "standby"])
+@pytest.mark.long
+@pytest.mark.parametrize("start", ["zygote", "standby"])
 def test_a_forked_rank_takes_the_inherited_gpu_of_the_group_that_it_replaces(
     tmp_path: Path, start: str
 ) -> None:

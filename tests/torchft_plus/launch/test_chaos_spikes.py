@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 
 from lighthouse.history.event import Event
@@ -42,8 +42,8 @@ def test_a_spike_waits_for_a_history_of_norms_and_must_be_reported(is_reported: 
 @pytest.mark.timeout(300)
 def test_a_real_spike_and_notice_have_the_expected_outcome_and_are_marked(tmp_path: Path) -> None:
     def run(*arguments: str) -> str:
-        command, environment = [sys.executable, "-m", "torchft_plus"], os.environ | {"PYTHONPATH": str(ROOT)}
-        done = subprocess.run(
+        command, environment = [sys.executable, forks.LAUNCHER], os.environ | {"PYTHONPATH": str(ROOT)}
+        done = forks.run(
             [*command, *arguments], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=140
         )
         assert done.returncode == 0, done.stdout + done.stderr

@@ -11,26 +11,33 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
+SCRIPT = "docs/examples/plain_pytorch.py"
 
 
 @pytest.mark.e2e
-@pytest.mark.smoke
-@pytest.mark.timeout(300)
-def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path) -> None:
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "steps", [pytest.param(500, marks=pytest.mark.smoke), pytest.param(2500, marks=pytest.mark.long)]
+)
+def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path, steps: int) -> None:
+    """The killed group is back by about step 100."""
+    script = tmp_path / SCRIPT
+    script.parent.mkdir(parents=True)
+    script.write_text((ROOT / SCRIPT).read_text().replace("STEPS = 2500", f"STEPS = {steps}"))
     folder = tmp_path / "run"
-    command = [sys.executable, "-m", "torchft_plus", "run", "configs/plain_pytorch.toml"]
-    overrides = ["--launch.folder", str(folder), "--launch.deadline_s", "240"]
+    command = [sys.executable, "-m", "torchft_plus", "run", str(ROOT / "configs/plain_pytorch.toml")]
+    overrides = ["--launch.folder", str(folder), "--launch.deadline_s", "800"]
     done = subprocess.run(
         [*command, *overrides],
-        cwd=ROOT,
+        cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=850,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     summary = json.loads((folder / "summary.json").read_text())
     (failure,) = summary["failures"]
     assert failure["healed"], done.stdout
     assert summary["lost_steps"] == [] and summary["digests"]["unequal"] == 0
-    assert summary["digests"]["compared"] == summary["steps"] == 2500
+    assert summary["digests"]["compared"] == summary["steps"] == steps

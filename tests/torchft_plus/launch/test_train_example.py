@@ -12,6 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import forks
 import pytest
 import torch
 from launching import eventually
@@ -59,9 +60,9 @@ def undisturbed(train: Any) -> nn.Module:
 
 
 def launch(folder: Path, checkpoints: Path) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "torchft_plus", "run", "configs/train.toml"]
+    command = [sys.executable, forks.LAUNCHER, "run", "configs/train.toml"]
     overrides = ["--launch.folder", str(folder), "--launch.deadline_s", "900"]
-    return subprocess.Popen(
+    return forks.Popen(
         [*command, *overrides],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT), "CHECKPOINTS": str(checkpoints)},

@@ -7,13 +7,12 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from forks import TITAN, Forked
+from forks import COMMANDS, TITAN, Forked
 from ports import free_port
 from wandb_server import WandbServer
 
@@ -86,10 +85,9 @@ class Runs:
             self.text = self.text.replace("[metrics]", "[metrics]\nenable_wandb = true")
 
     def start_lighthouse(self, expected: int) -> None:
-        command = [sys.executable, "-m", "lighthouse", "--bind", self.lighthouse_address, "--store", "memory"]
+        command = ["-m", "lighthouse", "--bind", self.lighthouse_address, "--store", "memory"]
         command += ["--expected_replicas", str(expected), "--timeout_ms", "60000"]
-        with (self.folder / "lighthouse.log").open("ab") as log:
-            self._processes.append(subprocess.Popen(command, env=self._environment(), stdout=log, stderr=log))
+        self._processes.append(Forked(command, self._environment(), self.folder / "lighthouse.log", COMMANDS))
         host, port = self.lighthouse_address.split(":")
         self.until(lambda: socket.socket().connect_ex((host, int(port))) == 0, 60, "the Lighthouse to listen")
 

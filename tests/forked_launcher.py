@@ -1,0 +1,42 @@
+"""``torchft-plus ARGUMENT...`` in a process of ``forks.py``. The zygote and the Lighthouse inherit its imports."""
+
+import os
+import sys
+from functools import partial
+
+import fork_server
+
+from torchft_plus import cli
+from torchft_plus.launch import lighthouse_keeper
+from torchft_plus.launch.host import zygote_keeper
+from torchft_plus.launch.host.process import ChildProcess
+
+
+def forked_child(channel, command, environment, log, stdin=None):
+    def fork(variables, stdin, output):
+        return fork_server.order(channel, command[command.index("-m") :], variables, (stdin, output, output))
+
+    return ChildProcess(command, environment, log, stdin, fork)
+
+
+def detach():
+    """Keep the launcher's signals away from the server, and do not hold its output open."""
+    os.setsid()
+    with open(os.devnull, "wb") as nothing:
+        for stream in (1, 2):
+            os.dup2(nothing.fileno(), stream)
+
+
+if __name__ == "__main__":
+    ours, theirs = fork_server.new_channel()
+    if os.fork():  # Now, because the launcher will have threads.
+        theirs.close()
+        zygote_keeper.ChildProcess = lighthouse_keeper.ChildProcess = partial(forked_child, ours)
+        try:
+            status = cli.main(sys.argv[1:])
+        finally:
+            ours.close()
+        fork_server.exit_quickly(status)
+    ours.close()
+    detach()
+    fork_server.serve(theirs)

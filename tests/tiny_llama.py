@@ -1,0 +1,35 @@
+"""A recipe for torchtitan 0.4: its debug model, cut to one narrow layer so that a step takes milliseconds."""
+
+from unittest import mock
+
+from torchtitan.models.llama3 import flavors
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
+
+_WIDTH = 32
+_HEADS = 2
+_WORDS = 512
+
+
+def tiny_llama(tokens):
+    """``tokens`` is the size of a micro-batch."""
+    build_layers = flavors._build_llama3_layers
+
+    def one_layer(**sizes):
+        sizes["rope"].dim = _WIDTH // _HEADS
+        return build_layers(**sizes | {"n_layers": 1, "dim": _WIDTH, "hidden_dim": _WIDTH, "n_heads": _HEADS})
+
+    with mock.patch.object(flavors, "_build_llama3_layers", one_layer):
+        config = llama3_debugmodel(tokens)
+    model = config.model
+    model.dim = model.tok_embeddings.embedding_dim = model.lm_head.in_features = _WIDTH
+    model.norm.normalized_shape = _WIDTH
+    model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = _WORDS
+    model.local_compile_regions = []
+    config.loss.loss_fn.global_vocab_size = _WORDS
+    config.loss.num_chunks = 2
+    config.training.num_tokens_per_microbatch_per_dp_rank = tokens
+    config.activation_remat = None
+    config.comm.trace_buf_size = 0
+    config.debug.seed = 1
+    config.debug.enable_structured_logging = False
+    return config
