@@ -73,3 +73,26 @@ make_environment() {
     "$folder/bin/python" -W ignore -c "import torchft_plus.preload, torchft_plus.titan.preload, torchtitan.models.llama3"
     printf "$stamp %s\n" "$@" >>"$folder/.made"
 }
+
+# torchtitan needs other versions of datasets and huggingface_hub than the training frameworks do.
+make_frameworks() {
+    local stamp pins=tests/constraints-frameworks.txt
+    share_oldest_torch .venv-frameworks
+    stamp=$(cat pyproject.toml $pins | sha256sum)
+    grep -qsxF "$stamp" .venv-frameworks/.made && return
+    echo "installing the training frameworks into .venv-frameworks"
+    .venv-frameworks/bin/pip install -qq --no-compile -c $pins -e ".[transformers,lightning,trl,torchrl]" "${TORCH_FOR[0.2.2]}" \
+        peft gymnasium deepspeed tensorboard pytest pytest-timeout pytest-xdist hypothesis
+    # The tests only read OpenRLHF's source. It needs flash-attn and GPUs to run.
+    .venv-frameworks/bin/pip install -qq --no-compile --no-deps -c $pins openrlhf
+    # Otherwise each test worker would compile these at the same time.
+    .venv-frameworks/bin/python -W ignore -c "import deepspeed, lightning, torchrl.trainers, trl.trainer.sft_trainer" >/dev/null
+    echo "$stamp" >.venv-frameworks/.made
+}
+
+# The frameworks with the torch of .venv, for which the fake CUDA is built. Both environments must exist.
+join_frameworks_and_cuda() {
+    local folder=.venv-frameworks-cuda
+    [[ -x $folder/bin/python ]] || .venv/bin/python -m venv --clear --without-pip $folder
+    printf '%s\n' "$PWD" "$(site_packages .venv-frameworks)" "$(site_packages .venv)" >"$(site_packages $folder)/joined.pth"
+}

@@ -37,3 +37,4 @@ jobs:
         env:
           TIER: ${{ inputs.tier }}
           PART: ${{ inputs.part }}
+          TEST_SEED: ${{ github.run_number }}000 # The parts of a run must draw the same tests.

@@ -1,0 +1,8 @@
+"""For each front end, a module whose ``train(job)`` is the user's script: the stock one, or with ``job.is_ported`` its port."""
+
+GROUPS = 2
+EPOCHS = 3
+STEPS = 30
+SAVE_EVERY = 6
+BEST_STEP = 18
+HOOK_STEP = 2

@@ -1,0 +1,67 @@
+"""One rank of a job: ``rank.py PLAN.json``. It reports each batch to the test, and knows nothing of torchft_plus."""
+
+import ctypes
+import importlib
+import json
+import os
+import socket
+import sys
+from pathlib import Path
+
+import torch
+from fork_server import exit_quickly
+
+from differential.traits import Case
+
+_ANSWER_DEADLINE_S = 900
+
+
+class Job:
+    """What a script knows of its case."""
+
+    def __init__(self, plan):
+        self.case = Case(**plan["case"])
+        self.folder = Path(plan["folder"])
+        self.output = self.folder / "output"
+        """What the script writes here is compared."""
+        self.assets = Path(plan["assets"])
+        self.run_file = plan["run_file"]
+        self.is_stock = "REPLICA_ID" not in os.environ
+        self.is_ported = not self.is_stock and not self.case.front_end.startswith("patched_")
+        self.on_cpu = self.case.device == "cpu"
+        self._test = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._test.bind("")
+        self._test.connect(plan["address"])
+        self._test.settimeout(_ANSWER_DEADLINE_S)
+
+    def report_start(self):
+        """Call where a real script would read its model from disk, which some ranks finish long after others."""
+        self.report(0, [])
+
+    def report(self, step, samples):
+        """Report a batch of a step, which counts from 1, and wait until the test lets this rank go on."""
+        group = int(os.environ.get("REPLICA_ID", "0").rpartition("_")[2])
+        report = [group, int(os.environ["RANK"]), os.getpid(), step, samples]
+        self._test.send(json.dumps(report).encode())
+        if seconds := int(self._test.recv(16)):
+            ctypes.PyDLL(None).sleep(seconds)  # This holds the GIL.
+
+
+def main():
+    job = Job(json.loads(Path(sys.argv[1]).read_text()))
+    torch.backends.cudnn.enabled = False  # The fake CUDA has none.
+    script = importlib.import_module(f"differential.jobs.with_{job.case.stock_job().front_end}")
+    if job.is_stock:
+        # The group must outlive torch's DDP. As its last owner, DDP would hold the GIL while it joins gloo's
+        # threads, and deadlock if one of them still needs the GIL to free the last all-reduce.
+        torch.distributed.destroy_process_group = lambda group=None: None
+    script.train(job)
+    if job.is_stock:
+        torch.distributed.barrier()
+        assert "torchft_plus.manager" not in sys.modules, "the stock job has imported the product"
+    else:
+        exit_quickly(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,107 @@
+"""A loop with torch's DDP or FSDP2, ported as in docs/pytorch.md."""
+
+import contextlib
+import functools
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import DistributedSampler
+
+from differential.jobs import EPOCHS, SAVE_EVERY, STEPS, recipe
+
+
+def train(job):
+    recipe.init_process_group(job.case)
+    job.report_start()
+    (ported if job.is_ported else stock)(job, job.case)
+
+
+def stock(job, case):
+    done = 0
+    model = inner = build(job, lambda: done)
+    if case.parallel == "ddp":
+        model = torch.nn.parallel.DistributedDataParallel(
+            inner, find_unused_parameters=case.hook == "unfreeze"
+        )
+    optimizer = recipe.make_optimizer(model)
+    scheduler = recipe.make_scheduler(optimizer)
+    loader = recipe.make_loader(case, dist.get_rank(), dist.get_world_size(), DistributedSampler)
+    inner.training_begins()
+    for epoch in range(EPOCHS):
+        if case.data == "map":
+            loader.sampler.set_epoch(epoch)
+        for count, batch in enumerate(loader, 1):
+            ends_step = count % case.accumulate == 0
+            with contextlib.nullcontext() if ends_step or model is inner else model.no_sync():
+                recipe.backward(case, model, batch)
+            if ends_step:
+                update(inner, optimizer, scheduler)
+                done += 1
+                inner.step_ended(done)
+                if done % SAVE_EVERY == 0:
+                    export(job, inner, done, dist.get_rank() == 0)
+
+
+def ported(job, case):
+    import torchft_plus as ft
+
+    manager = ft.Manager()
+    inner = build(job, manager.current_step)
+    optimizer = recipe.make_optimizer(inner)
+    scheduler = recipe.make_scheduler(optimizer)
+    data = functools.partial(recipe.make_loader, case, make_sampler=DistributedSampler)
+    if case.data == "map":
+        data = data(dist.get_rank(), dist.get_world_size())
+    model, optimizer, loader = ft.prepare(manager, inner, optimizer, data, accumulate=case.accumulate)
+    if case.asks_to_resume:
+        manager.load_checkpoint(job.folder / "checkpoints")
+    inner.training_begins()
+
+    def end_step():
+        update(inner, optimizer, scheduler if manager.committed else None)
+        inner.step_ended(manager.current_step())
+        save_if_due(job, manager, inner)
+
+    for _ in loader.epochs(EPOCHS):
+        if case.batch == "constant":
+            for step in loader.steps():
+                for batch in step:
+                    recipe.backward(case, model, batch)
+                end_step()
+        else:
+            for batch in loader:
+                ends_step = loader.ends_step
+                with contextlib.nullcontext() if ends_step else model.no_sync():
+                    recipe.backward(case, model, batch)
+                if ends_step:
+                    end_step()
+    manager.shutdown()
+
+
+def build(job, steps_done):
+    model = recipe.Classifier(job, steps_done).to(job.case.device)
+    if job.case.parallel == "fsdp2":
+        recipe.shard(job.case, model, dist.init_device_mesh(job.case.device, (dist.get_world_size(),)))
+    return model
+
+
+def update(model, optimizer, scheduler):
+    torch.nn.utils.clip_grad_norm_(model.parameters(), recipe.MOST_NORM)
+    optimizer.step()
+    optimizer.zero_grad()
+    if scheduler:
+        scheduler.step()
+
+
+def save_if_due(job, manager, model):
+    step = manager.current_step()
+    if step % SAVE_EVERY == 0:
+        with manager.saving("export", last=step == STEPS) as save:
+            export(job, model, step, save.is_writer)
+        manager.save_checkpoint(job.folder / "checkpoints")
+
+
+def export(job, model, step, writes):
+    weights = {name: getattr(one, "full_tensor", one.clone)() for name, one in model.state_dict().items()}
+    if writes:
+        torch.save(weights, job.output / f"model-{step}.pt")

@@ -1,0 +1,103 @@
+"""TorchTitan 0.4 with its own loader, and a Llama of one narrow layer.
+
+TorchTitan cannot train without a GPU. So on CPUs the stock job has the product's kernels for CPUs, but not its trainer.
+"""
+
+import functools
+import os
+import sys
+import time
+from types import SimpleNamespace
+
+import torch
+
+if not torch.cuda.is_available():
+    from torchft_plus.titan import cpu
+
+    cpu.prepare((0, 4))
+elif "torchft_plus" not in sys.modules:
+    from torchtitan.tools import utils
+
+    utils.get_cuda_flash_attention_impl = lambda: None  # It would ask for FlashAttention 3 on the fake H100.
+
+import torchtitan.train
+import torchtitan.trainer
+from tiny_llama import tiny_llama
+from torchtitan.components import data
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.data.text_datasets import TextProcessor
+from torchtitan.config.transform import LoRATransform, apply_transforms
+from torchtitan.training_engine import TrainingEngine
+
+from differential.jobs import GROUPS, HOOK_STEP, SAVE_EVERY, STEPS
+
+_TOKENS = 16
+
+
+def make_source(job):
+    file = str(job.assets / "text/data.json")
+    if job.case.data == "stream":
+        return data.HuggingFaceStreamingSource.Config(path=os.path.dirname(file), split="train")
+    return data.IndexedJsonlSource.Config(patterns=(file,))
+
+
+def make_config(job):
+    case = job.case
+    config = tiny_llama(_TOKENS)
+    if job.is_stock and job.on_cpu:
+        from torchft_plus.titan.v04.attention import use_plain_attention
+
+        use_plain_attention(config.model)
+    config.dump_folder = str(job.folder / "dump")
+    config.hf_assets_path = str(job.assets / "tokenizer")
+    texts = data.SingleDatasetConfig(source=make_source(job), processor=TextProcessor.Config())
+    config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=texts)
+    config.training.steps = STEPS
+    config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * GROUPS * case.ranks
+    config.training.mixed_precision_param = "bfloat16" if case.precision == "bf16" else "float32"
+    config.training.disable_cuda_graphs = True
+    shards = case.ranks if case.parallel == "fsdp2" else 1
+    config.parallelism.data_parallel_shard_degree = shards
+    config.parallelism.data_parallel_replicate_degree = int(os.environ["WORLD_SIZE"]) // shards
+    [optimizer] = config.optim.optimizer.optimizers
+    optimizer.lr = 0.01
+    optimizer.eps = 0.01  # See ``recipe.EPSILON``.
+    config.checkpointer = CheckpointManager.Config(folder=str(job.output), interval=SAVE_EVERY)
+    config.metrics.log_freq = SAVE_EVERY
+    adapters = LoRATransform(rank=2, alpha=4.0, target_modules=["wqkv", "wo"])
+    return apply_transforms(config, [adapters]) if case.lora else config
+
+
+def add_hooks(job):
+    forward_backward = TrainingEngine.forward_backward
+    optim_step = TrainingEngine.optim_step
+
+    def reporting(engine, *, microbatch_groups, **named):
+        for [batch] in microbatch_groups:
+            job.report(engine.num_completed_steps + 1, batch.input.tolist())
+        return forward_backward(engine, microbatch_groups=microbatch_groups, **named)
+
+    def changing_once(engine):
+        norm = optim_step(engine)
+        if engine.num_completed_steps == HOOK_STEP and job.case.hook == "attribute":
+            engine.model_parts[0].norm.eps = 1000.0
+        return norm
+
+    TrainingEngine.forward_backward = reporting
+    TrainingEngine.optim_step = changing_once
+
+
+def train(job):
+    job.report_start()
+    add_hooks(job)
+    # Rank 0 would sleep for two seconds at the end.
+    torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda seconds: None)
+    sys.modules[__name__].recipe = functools.partial(make_config, job)
+    sys.argv[1:] = ["--module", __name__, "--config", "recipe"]
+    if job.is_stock:
+        torchtitan.train.main()
+        return
+    from torchft_plus.titan.__main__ import main
+
+    if status := main([*sys.argv[1:], "--job.config_file", job.run_file]):
+        sys.exit(status)

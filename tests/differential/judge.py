@@ -1,0 +1,123 @@
+"""Compares our run with the stock job, by the exit status, the files, and what the script has reported."""
+
+from __future__ import annotations
+
+import re
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+
+from differential import outputs
+from differential.jobs import GROUPS, SAVE_EVERY, STEPS
+
+TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
+"""The largest difference of one weight. A missed hook or another data order gives 0.02 to 0.1."""
+_STATUSES = {"stop": [1, 0], "time_limit": [128 + signal.SIGUSR1, 0], "total_loss": [4]}
+"""Those of docs/configuration.md, for each launch."""
+_RESTARTS = {"kill": 1, "hang": 1, "kills": GROUPS, "total_loss": GROUPS}
+_OUR_FILES = re.compile(r"(.*/)?torchft_plus[^/]*")
+
+
+@dataclass(frozen=True)
+class Record:
+    """A launch that has ended."""
+
+    status: int
+    reports: list
+
+
+@dataclass(frozen=True)
+class Result:
+    output: Path
+    launches: list[Record]
+    unfinished: str | None = None
+    """The disturbance that had not happened, or from which a group had not returned, when the job ended."""
+
+    @property
+    def batches(self):
+        return [one for launch in self.launches for one in launch.reports if one.step]
+
+
+def judge(case, stock, ours):
+    """Return a sentence for each check that fails, by the check's name."""
+    assert {one.step for one in stock.batches} == set(range(1, STEPS + 1)), (
+        "the stock job's trace is incomplete"
+    )
+    found = {check.__name__: check(case, stock, ours) for check in CHECKS}
+    return {name: text for name, text in found.items() if text}
+
+
+def status(case, stock, ours):
+    statuses = [one.status for one in ours.launches]
+    expected = _STATUSES.get(case.fault, [0])
+    return statuses != expected and f"the launches ended with {statuses} instead of {expected}"
+
+
+def recovery(case, stock, ours):
+    return ours.unfinished and f"the job ended before {ours.unfinished} was over and all groups trained"
+
+
+def restarts(case, stock, ours):
+    """Only a fault may cost a group its processes."""
+    starts = sum((one.step, one.rank) == (0, 0) for launch in ours.launches for one in launch.reports)
+    count = starts - GROUPS * len(ours.launches)
+    expected = _RESTARTS.get(case.fault, 0)
+    return count != expected and f"groups were restarted {count} times instead of {expected}"
+
+
+def steps(case, stock, ours):
+    """No step is trained twice, except those since the last checkpoint after a total loss."""
+    last_steps = {one.pid: index for index, one in enumerate(ours.batches)}
+    latest = 0
+    alive_until = 0
+    """The index of the last batch of any process that has appeared so far."""
+    for index, batch in enumerate(ours.batches):
+        earliest = latest - (latest - 1) % SAVE_EVERY if case.fault == "total_loss" else latest
+        if index > alive_until and batch.step < earliest:
+            return f"the job went back from step {latest} to step {batch.step}"
+        latest = max(latest, batch.step)
+        alive_until = max(alive_until, last_steps[batch.pid])
+    return latest != STEPS and f"the last step is {latest} instead of {STEPS}"
+
+
+def samples(case, stock, ours):
+    """Each batch is computed in its step. A group that dies or joins computes others too, which ``weights`` shows not to count."""
+    theirs, own = ({(one.step, *one.samples) for one in run.batches} for run in (stock, ours))
+    missing = sorted({one[0] for one in theirs - own})
+    return missing and f"the steps {missing} lack batches of the stock job"
+
+
+def files(case, stock, ours):
+    theirs = outputs.file_names(stock.output)
+    own = outputs.file_names(ours.output)
+    extra = {name for name in own - theirs if not _OUR_FILES.fullmatch(name)}
+    for launch in ours.launches[:-1]:  # A job that leaves may save its last step, or the one before it.
+        step = max(one.step for one in launch.reports)
+        extra = {name for name in extra if not re.match(rf"\w+[-=]({step}|{step - 1})\b", name)}
+    return (extra or theirs - own) and f"missing: {sorted(theirs - own)}; extra: {sorted(extra)}"
+
+
+def weights(case, stock, ours):
+    """Every checkpoint counts, and not only the final model."""
+    expected = {one: outputs.weights(one) for one in sorted(stock.output.rglob("*")) if one.is_file()}
+    assert any(expected.values()), "the stock job has saved no weights"
+    wrong = []
+    for file, theirs in expected.items():
+        name = file.relative_to(stock.output)
+        if not theirs or not (ours.output / name).exists():
+            continue
+        own = outputs.weights(ours.output / name)
+        if _layout(own) != _layout(theirs):
+            wrong.append(f"{name} has other tensors: {sorted(_layout(own) ^ _layout(theirs))}")
+            continue
+        gap = max((own[key].double() - one).abs().nan_to_num(1e9).max() for key, one in theirs.items())
+        if gap > TOLERANCE[case.precision]:
+            wrong.append(f"{name} differs by {gap:.2g}")
+    return ", ".join(wrong)
+
+
+def _layout(tensors):
+    return {(name, tuple(one.shape), str(one.dtype)) for name, one in tensors.items()}
+
+
+CHECKS = (status, recovery, restarts, steps, samples, files, weights)

@@ -1,0 +1,108 @@
+"""What fails today. The list is strict: a case that an entry describes must fail in that way, and in no other.
+
+Whoever fixes a defect deletes its entry. Its cases are then drawn like all others.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from differential.traits import RESTARTS_ALL, RESTARTS_ONE, TRAINERS, ZERO
+
+
+@dataclass(frozen=True)
+class Known:
+    """A defect of the product.
+
+    Attributes:
+        name: what goes wrong.
+        when: arguments of ``Case.has``.
+        fails: the check of ``judge.py`` that always fails.
+        may_fail: the checks that can fail as a consequence.
+    """
+
+    name: str
+    when: dict
+    fails: str
+    may_fail: tuple[str, ...] = ()
+
+
+_OWN_LOOPS = ("plain", "diloco", "accelerate", "fabric")
+
+KNOWN = [
+    Known(
+        "a pause of the storage ends all groups",
+        {"condition": "storage_pause", "ranks": 2},
+        "restarts",
+        ("status", "steps"),
+    ),
+    Known(
+        "a slow close in torch.save ends the writer",
+        {"condition": "slow_close", "ranks": 2, "front_end": ("plain", *TRAINERS)},
+        "restarts",
+        ("files",),
+    ),
+    Known(
+        "a slow close in torch.save ends Accelerate's writer",
+        {"condition": "slow_close", "ranks": 2, "front_end": "accelerate", "parallel": ("ddp", *ZERO)},
+        "restarts",
+        ("files",),
+    ),
+    Known("a pause that holds the GIL ends its group", {"condition": "gil_pause", "ranks": 2}, "restarts"),
+    Known(
+        "a group does not wait for a rank that loads slowly",
+        {"condition": "very_late_rank", "ranks": 2, "front_end": ("plain", *TRAINERS)},
+        "restarts",
+    ),
+    Known(
+        "a stop does not save a loop of the user's own", {"fault": "stop", "front_end": _OWN_LOOPS}, "steps"
+    ),
+    Known("a time limit saves nothing", {"fault": "time_limit"}, "steps"),
+    Known(
+        "a script that does not ask to resume starts over",
+        {"asks_to_resume": False, "fault": RESTARTS_ALL},
+        "steps",
+    ),
+    Known(
+        "a restarted group misses a hook",
+        {"hook": ("unfreeze", "attribute"), "fault": RESTARTS_ONE},
+        "weights",
+    ),
+    Known(
+        "a resumed job misses a hook",
+        {"hook": ("unfreeze", "attribute"), "fault": RESTARTS_ALL, "asks_to_resume": True},
+        "weights",
+    ),
+    Known(
+        "TorchTitan with accumulation reads other data",
+        {"front_end": "titan", "accumulate": 2, "batch": "constant"},
+        "samples",
+        ("weights",),
+    ),
+    Known(
+        "TorchTitan by default trains without a restarting group",
+        {"front_end": "titan", "batch": "unset", "fault": RESTARTS_ONE},
+        "samples",
+        ("weights",),
+    ),
+    Known(
+        "ZeRO-3 on a GPU receives its state on the CPU",
+        {"parallel": "zero3", "device": "cuda", "fault": RESTARTS_ONE, "asks_to_resume": False},
+        "restarts",
+        ("status", "recovery"),
+    ),
+]
+
+
+def known_for(case):
+    return [one for one in KNOWN if case.has(**one.when)]
+
+
+def surprises(case, failed):
+    """Return the entries of ``failed``, a result of ``judge``, that no known defect explains, and the defects that are absent."""
+    known = known_for(case)
+    excused = {name for one in known for name in (one.fails, *one.may_fail)}
+    found = {name: text for name, text in failed.items() if name not in excused}
+    return found | {
+        one.name: "it did not happen: update known.py" for one in known if one.fails not in failed
+    }

@@ -1,0 +1,156 @@
+"""Runs a case under stock torchrun and under the launcher, in the environment that its front end and device need."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import forks
+from fake_cuda import build
+from ports import free_port
+
+from differential import disturbances
+from differential.jobs import GROUPS
+from differential.judge import Record, Result, judge
+from differential.launch import Ended, Launch
+from differential.traits import FRAMEWORKS
+
+HERE = Path(__file__).parent
+_FRAMEWORKS_ON = {"cpu": ".venv-frameworks", "cuda": ".venv-frameworks-cuda"}
+
+
+class Player:
+    """``shared`` is a ``SharedRuns``."""
+
+    def __init__(self, shared):
+        self._shared = shared
+        self._tools = shared("tools of the differential test", _make_tools)
+        self._interpreter = functools.cache(self._make_interpreter)
+
+    def compare(self, case, folder):
+        """Return how our run differs from the stock job: see ``judge``."""
+        job = case.stock_job()
+        stock = self._shared(job, functools.partial(self._stock, job))
+        return judge(case, stock, self._ours(case, folder))
+
+    def _stock(self, case, folder):
+        with self._launch(case, folder / "stock", _torchrun, _stock_imports(case)) as launch:
+            launch.finish()
+        assert launch.process.returncode == 0, f"the stock job has failed:\n{describe(folder)}"
+        return Result(folder / "output", [_record(launch)])
+
+    def _ours(self, case, folder):
+        unfinished = None
+        with self._launch(case, folder / "first", _launcher, _our_imports(case)) as launch:
+            for name in (case.condition, case.fault):
+                try:
+                    getattr(disturbances, name)(launch, case)
+                except Ended:
+                    unfinished = name
+                    break
+            launch.finish()
+        records = [_record(launch)]
+        if case.has(fault=("stop", "time_limit")) and not unfinished:
+            with self._launch(case, folder / "second", _launcher, _our_imports(case)) as launch:
+                launch.finish()
+            records.append(_record(launch))
+        return Result(folder / "output", records, unfinished)
+
+    def _launch(self, case, folder, make_command, preload):
+        """All launches of a job have their folders beside its output."""
+        home = folder.parent
+        (home / "output").mkdir(parents=True, exist_ok=True)
+        folder.mkdir()
+        interpreter = self._interpreter(case.front_end in FRAMEWORKS, case.device)
+        environment = os.environ | dict(interpreter.variables) | {"SLOW_FOLDER": str(home)}
+
+        def start(address):
+            plan = {"case": vars(case), "address": address, "folder": home, "assets": self._tools}
+            (folder / "plan.json").write_text(
+                json.dumps(plan | {"run_file": folder / "run.toml"}, default=str)
+            )
+            command = make_command(case, folder, [str(HERE / "jobs/rank.py"), str(folder / "plan.json")])
+            console = folder / "console.txt"
+            return forks.Forked(command, environment, console, preload, interpreter=interpreter, cwd=home)
+
+        return contextlib.closing(Launch(folder, start))
+
+    def _make_interpreter(self, has_frameworks, device):
+        python = (
+            forks.ROOT / _FRAMEWORKS_ON[device] / "bin/python" if has_frameworks else Path(sys.executable)
+        )
+        assert python.exists(), f"{python} is missing: scripts/differential creates it"
+        variables = {"PYTHONPATH": f"{forks.ROOT}:{HERE.parent}"}
+        if device == "cuda":
+            variables = build.environment(self._tools) | {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+        variables |= {
+            "LD_PRELOAD": str(self._tools / "slow_storage.so"),
+            "DS_ACCELERATOR": device,
+            "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # Otherwise torchrun initialises the driver before it forks.
+            "HF_HUB_OFFLINE": "1",
+            "RES_OPTIONS": "timeout:1 attempts:1",
+            "GLOO_SOCKET_IFNAME": "lo",
+        }
+        return forks.Interpreter(str(python), tuple(variables.items()))
+
+
+def describe(folder):
+    """Return the end of what the launches in ``folder`` have printed."""
+    files = sorted([*folder.glob("*/console.txt"), *folder.glob("*/run/logs/replica_*.0.log")])
+    return "\n".join(f"== {file}\n{file.read_text(errors='replace')[-2500:]}" for file in files)
+
+
+def _make_tools(folder):
+    from torchft_plus.titan import assets
+
+    assets.make(folder, count=200)
+    command = ["cc", "-shared", "-fPIC", "-o", folder / "slow_storage.so", HERE / "slow_storage.c", "-ldl"]
+    subprocess.run(command, check=True, timeout=300)
+    return folder
+
+
+def _stock_imports(case):
+    if case.front_end == "titan":
+        return (*forks.TORCH, "differential.jobs.with_titan")
+    return forks.STOCK_FRAMEWORKS if case.front_end in FRAMEWORKS else forks.TORCH
+
+
+def _our_imports(case):
+    if case.front_end == "titan":
+        return (*forks.TITAN, "differential.jobs.with_titan")
+    return forks.FRAMEWORKS if case.front_end in FRAMEWORKS else forks.PLAIN
+
+
+def _torchrun(case, folder, script):
+    ranks = [f"--nproc-per-node={GROUPS * case.ranks}", "--start-method=fork"]
+    address = ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+    return ["-m", "torch.distributed.run", *ranks, *address, "--run-path", *script]
+
+
+def _launcher(case, folder, script):
+    """Every key that is not set here has its default, and no timeout is among these."""
+    keys = {
+        "launch.replicas": GROUPS,
+        "launch.ranks_per_replica": case.ranks,
+        "launch.command": ["python", *script],
+        "launch.folder": str(folder / "run"),
+        "launch.patch_trainers": case.front_end.startswith("patched_"),
+        "fault_tolerance.enable": True,
+    }
+    if case.batch != "unset" and case.front_end != "diloco":
+        keys["fault_tolerance.batch"] = case.batch
+    if case.device == "cuda":
+        keys["launch.gpus_per_rank"] = 1
+    if case.has(device="cuda", front_end="titan"):
+        keys["fault_tolerance.process_group"] = "nccl"
+    (folder / "run.toml").write_text("".join(f"{key} = {json.dumps(one)}\n" for key, one in keys.items()))
+    return [forks.LAUNCHER, "run", str(folder / "run.toml")]
+
+
+def _record(launch):
+    return Record(launch.process.returncode, launch.reports)

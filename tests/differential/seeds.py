@@ -1,0 +1,68 @@
+"""Chooses the seeds that the test plays: few, but together they have every combination that a tier asks for."""
+
+import functools
+import itertools
+
+from covering import cover
+
+from differential.known import KNOWN, known_for
+from differential.traits import RESTARTS_ONE, draw
+
+_CANDIDATES = 3_000
+
+
+@functools.cache
+def _candidates(first):
+    """Return the cases of many seeds, by the names of the known defects that they have, and then by seed."""
+    found = {}
+    for seed in range(first, first + _CANDIDATES):
+        case = draw(seed)
+        found.setdefault(tuple(one.name for one in known_for(case)), {})[seed] = case
+    return found
+
+
+def waits_for_minutes(case):
+    return case.has(condition="very_late_rank") or case.has(fault="hang", batch=("wait", "unset"))
+
+
+def _essentials(case):
+    """Each value, and in each front end a recovery on each device and with each number of ranks, and a resume."""
+    found = set(vars(case).items())
+    if case.has(fault=("kill", "kills")):
+        found |= {(case.front_end, case.device), (case.front_end, case.ranks), (case.parallel, "recovers")}
+    elif not case.has(fault=("none", *RESTARTS_ONE)):
+        found.add((case.stock_job().front_end, "resumes"))
+    return found
+
+
+def _pairs(case):
+    """A case that waits for minutes counts only for the pairs that bear on its wait."""
+    if waits_for_minutes(case):
+        return {
+            (("ranks", case.ranks), ("condition", case.condition)),
+            (("batch", case.batch), ("fault", case.fault)),
+        }
+    return set(itertools.combinations(vars(case).items(), 2))
+
+
+def essential(first):
+    healthy = _candidates(first)[()]
+    return cover({seed: _essentials(case) for seed, case in healthy.items() if not waits_for_minutes(case)})
+
+
+def other_pairs(first):
+    """Return the seeds that add every pair of values to ``essential``."""
+    healthy = _candidates(first)[()]
+    covered = set().union(*(_pairs(healthy[seed]) for seed in essential(first)))
+    return cover({seed: _pairs(case) - covered for seed, case in healthy.items()})
+
+
+def expected_failures():
+    """Return the seed with the simplest case for each known defect, among those that have no other."""
+
+    def effort(cases, seed):
+        case = cases[seed]
+        return waits_for_minutes(case), case.fault == "hang", len(case.words())
+
+    drawn = (_candidates(0)[one.name,] for one in KNOWN)
+    return [min(cases, key=functools.partial(effort, cases)) for cases in drawn]

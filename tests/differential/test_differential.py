@@ -1,0 +1,49 @@
+"""Whatever fails, a job leaves what the stock job leaves."""
+
+import pytest
+from fake_cuda.build import Unavailable
+from seeding import FIRST_SEED
+
+from differential import seeds
+from differential.known import known_for, surprises
+from differential.play import Player, describe
+from differential.traits import FRAMEWORKS, draw
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+
+WITH_LOADERS = ("plain", "trainer", "accelerate", "lightning")
+
+
+def chosen_seeds():
+    in_ci = [*seeds.essential(FIRST_SEED), *seeds.expected_failures()]
+    for index, seed in enumerate([*in_ci, *seeds.other_pairs(FIRST_SEED)]):
+        case = draw(seed)
+        # A worker needs other imports for each environment and device. Most cases run on CPUs.
+        has_framework = case.has(front_end=FRAMEWORKS)
+        queue = index % 2 if case.device == "cpu" else 0
+        marks = [pytest.mark.xdist_group(f"{'frameworks' if has_framework else 'own'}-{case.device}-{queue}")]
+        if seed not in in_ci or seeds.waits_for_minutes(case):
+            marks.append(pytest.mark.long)
+        yield pytest.param(seed, id=f"{seed}-{case.front_end}-{case.condition}-{case.fault}", marks=marks)
+
+
+@pytest.fixture(scope="session")
+def player(shared):
+    return Player(shared)
+
+
+@pytest.mark.feature('`batch = "wait"`', *WITH_LOADERS)
+@pytest.mark.parametrize("seed", list(chosen_seeds()))
+def test_a_job_leaves_what_the_stock_job_leaves(seed, player, tmp_path):
+    case = draw(seed)
+    try:
+        failed = player.compare(case, tmp_path)
+    except Unavailable as error:
+        pytest.skip(str(error))
+    if found := surprises(case, failed):
+        print(describe(tmp_path))
+        lines = [f"{name}: {text}" for name, text in found.items()]
+        lines.append(" ".join(["To shrink this case: scripts/differential --shrink", *case.words()]))
+        pytest.fail("\n".join(lines), pytrace=False)
+    for defect in known_for(case):
+        pytest.xfail(defect.name)

@@ -1,0 +1,159 @@
+"""What a case consists of, and how a seed draws one.
+
+To add a trait, add a field to ``Case``, read it in ``jobs/``, and say in ``_NEEDS`` where it applies. To add a condition or a
+fault, add its name here and a function of that name to ``disturbances.py``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from dataclasses import dataclass
+
+TRAINERS = ("trainer", "patched_trainer")
+LIGHTNINGS = ("lightning", "patched_lightning")
+FRAMEWORKS = (*TRAINERS, "accelerate", *LIGHTNINGS, "fabric")
+SYNCHRONOUS = ("plain", "titan", *FRAMEWORKS)
+ZERO = ("zero1", "zero2", "zero3")
+RESTARTS_ONE = ("kill", "kills", "hang")
+RESTARTS_ALL = ("stop", "time_limit", "total_loss")
+
+
+def _trait(*values, of_stock_job=True):
+    """The first value is the simplest, to which a failure shrinks. A repeated value is drawn more often."""
+    return dataclasses.field(default=values[0], metadata={"values": values, "of_stock_job": of_stock_job})
+
+
+@dataclass(frozen=True)
+class Case:
+    """A job of two groups, and what happens to it."""
+
+    front_end: str = _trait(*SYNCHRONOUS, "diloco")
+    ranks: int = _trait(1, 2)
+    """In each group."""
+    parallel: str = _trait("ddp", "ddp", "fsdp2", "fsdp2", *ZERO)
+    precision: str = _trait("float32", "float32", "bf16")
+    accumulate: int = _trait(1, 2)
+    lora: bool = _trait(False, True)
+    workers: int = _trait(0, 1)
+    data: str = _trait("map", "stream")
+    best_model: bool = _trait(False, True)
+    buffers: bool = _trait(False, True)
+    hook: str = _trait("none", "none", "none", "none", "unfreeze", "attribute")
+    """What the script changes once, early in the run."""
+    device: str = _trait("cpu", "cpu", "cuda")
+    batch: str = _trait("constant", "constant", "wait", "unset", of_stock_job=False)
+    """The key ``fault_tolerance.batch``."""
+    condition: str = _trait(
+        *("none", "none", "slow_close", "storage_pause", "gil_pause", "late_rank", "very_late_rank"),
+        of_stock_job=False,
+    )
+    fault: str = _trait("none", *RESTARTS_ONE, *RESTARTS_ALL, of_stock_job=False)
+    asks_to_resume: bool = _trait(True, False, of_stock_job=False)
+    """Whether the script loads its newest checkpoint. If not, a restarted group has no optimizer state to receive into."""
+
+    def has(self, **traits):
+        """Return whether each trait has the given value, or one of the given tuple."""
+        return all(
+            getattr(self, name) in (wanted if isinstance(wanted, tuple) else (wanted,))
+            for name, wanted in traits.items()
+        )
+
+    def is_possible(self):
+        return all(self.has(**needed) for given, needed in _NEEDS if self.has(**given))
+
+    def stock_job(self):
+        """Return the case without the traits that only our run has."""
+        kept = {name: getattr(self, name) for name, one in _FIELDS.items() if one.metadata["of_stock_job"]}
+        return Case(**kept | {"front_end": self.front_end.removeprefix("patched_")})
+
+    def words(self):
+        """Return ``trait=value`` for each trait that is not at its simplest."""
+        return [f"{name}={value}" for name, value in vars(self).items() if value != VALUES[name][0]]
+
+    def simpler(self):
+        """Yield the possible cases in which one more trait is at its simplest."""
+        for name, value in reversed(vars(self).items()):
+            other = dataclasses.replace(self, **{name: VALUES[name][0]})
+            if value != VALUES[name][0] and other.is_possible():
+                yield other
+
+
+_FIELDS = {one.name: one for one in dataclasses.fields(Case)}
+VALUES = {name: one.metadata["values"] for name, one in _FIELDS.items()}
+
+_NEEDS = [
+    # A case with the first traits needs the second. Without a comment, the job has no such setting, or the manual refuses it.
+    # Of the traits in a row, the one that ``Case`` lists last must be possible at its simplest value.
+    (
+        {"parallel": "fsdp2"},
+        {"ranks": 2, "front_end": ("plain", "titan", *TRAINERS, "accelerate", *LIGHTNINGS)},
+    ),
+    ({"parallel": ZERO}, {"front_end": (*TRAINERS, "accelerate")}),
+    # On a single CPU, ZeRO-3's gathered weights share one storage, of which Accelerate saves only the first.
+    ({"parallel": "zero3"}, {"ranks": 2}),
+    ({"workers": 1}, {"front_end": ("plain", *FRAMEWORKS)}),
+    ({"data": "stream"}, {"front_end": ("plain", "titan", *TRAINERS, "accelerate", *LIGHTNINGS)}),
+    ({"best_model": True}, {"front_end": (*TRAINERS, *LIGHTNINGS)}),
+    ({"buffers": True}, {"front_end": ("plain", *FRAMEWORKS)}),
+    ({"buffers": True, "parallel": ("fsdp2", *ZERO)}, {"precision": "float32"}),
+    # Under FSDP2 each rank has its own buffers, and a sharded checkpoint takes each from any rank.
+    ({"buffers": True, "parallel": "fsdp2"}, {"front_end": ("plain", *TRAINERS)}),
+    ({"hook": "unfreeze"}, {"front_end": ("plain", *FRAMEWORKS), "parallel": "ddp", "lora": False}),
+    ({"batch": "wait"}, {"front_end": ("plain", *FRAMEWORKS)}),
+    # A loop of the user's own skips the batches of an absent group, unless it is ported to one of the other modes.
+    ({"batch": "unset"}, {"front_end": ("titan", *TRAINERS, *LIGHTNINGS, "fabric")}),
+    # Whether a short pause costs this mode a batch depends on the timing.
+    ({"batch": "unset", "front_end": "titan"}, {"condition": ("none", "late_rank")}),
+    # DiLoCo promises no result for a sync that lacks a group.
+    ({"front_end": "diloco"}, {"condition": ("none", "late_rank"), "fault": ("none", *RESTARTS_ALL)}),
+    (
+        {"asks_to_resume": False},
+        {"front_end": ("plain", *FRAMEWORKS), "fault": (*RESTARTS_ONE, *RESTARTS_ALL)},
+    ),
+    ({"asks_to_resume": False, "fault": RESTARTS_ALL}, {"front_end": (*TRAINERS, *LIGHTNINGS)}),
+]
+
+
+def draw(seed):
+    """Each trait has its own generator, so a new trait does not change the others of a seed."""
+    traits = {}
+    for name, values in VALUES.items():
+        for value in random.Random(f"{seed} {name}").sample(values, len(values)):
+            traits[name] = value
+            if value == values[0] or Case(**traits).is_possible():
+                break
+    return Case(**traits)
+
+
+def parse(words):
+    """The inverse of ``Case.words``. Raises ValueError."""
+    traits = {}
+    for word in words:
+        name, _, text = word.partition("=")
+        if name not in VALUES:
+            raise ValueError(f"{name!r} is not a trait: use one of {', '.join(VALUES)}")
+        values = {str(one): one for one in VALUES[name]}
+        if text not in values:
+            raise ValueError(f"{name} cannot be {text!r}: use one of {', '.join(values)}")
+        traits[name] = values[text]
+    case = Case(**traits)
+    for given, needed in _NEEDS:
+        if case.has(**given) and not case.has(**needed):
+            raise ValueError(f"{given} needs {needed}")
+    return case
+
+
+def shrink(case, fails):
+    """Return a case that ``fails``, and from which no single trait can be removed."""
+    needed = set()
+    """The traits whose removal has once made the case pass. They are tried last."""
+    while True:
+        removals = {(set(case.words()) - set(one.words())).pop(): one for one in case.simpler()}
+        for word in sorted(removals, key=needed.__contains__):
+            if fails(removals[word]):
+                case = removals[word]
+                break
+            needed.add(word)
+        else:
+            return case
