@@ -36,6 +36,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"torchft-plus: {note}", file=sys.stderr)
         # Imported late: these import torch, and configuration errors should be reported first.
         from torchft_plus.manager import survivor
+        from torchft_plus.manager.job import single_use
         from torchft_plus.titan.seam import prepare_backend
 
         def train() -> None:
@@ -43,6 +44,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             again = config if unused else _read(sys.argv[1:] if arguments is None else arguments)[0]
             adapter.train(again, unused.pop() if unused else adapter.settings(again))
 
+        if config.fault_tolerance.enable:
+            single_use.refuse_second_training(config.fault_tolerance.job_id, config.replica_name)
         prepare_backend(config)
         survivor.run(train)
     except ConfigError as error:

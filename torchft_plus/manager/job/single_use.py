@@ -14,7 +14,19 @@ def refuse_second_manager(settings: Settings) -> None:
 
     The Lighthouse admits an incarnation once, and a restart would repeat the script from its first Manager.
     """
-    if _identity(settings) in _trained:
+    _refuse(_identity(settings))
+
+
+def refuse_second_training(job_id: str, replica_id: str) -> None:
+    """Like ``refuse_second_manager``, for a caller that must know before it initialises ``torch.distributed`` again.
+
+    torch would read the first training's addresses from the store, and might wait for them until its timeout.
+    """
+    _refuse((job_id, replica_id, os.environ.get("TORCHFT_PLUS_INCARNATION", "")))
+
+
+def _refuse(identity: tuple[str, str, str]) -> None:
+    if identity in _trained:
         raise SettingsError(
             "this script creates a second Manager or Trainer after the first has trained, but a run trains one model."
             " The first has finished, and is not repeated: launch each fold or stage as a run of its own"
