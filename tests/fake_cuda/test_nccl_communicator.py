@@ -297,6 +297,24 @@ def test_no_member_frees_its_communicator_before_the_slowest_has_stopped(make: M
     eventually(lambda: fast.fake["communicators"] == slow.fake["communicators"] == 1)
 
 
+def test_a_failed_call_whose_kernel_runs_does_not_count_as_stopped(make: Make, monkeypatch) -> None:
+    build(members := make(2, grace_ms=4_000))
+    fake, communicator = members[0].fake, members[0].communicator
+    post, resumed = communicator._post, threading.Event()
+
+    def post_and_pause(task):
+        post(task)
+        resumed.wait(60)
+
+    monkeypatch.setattr(communicator, "_post", post_and_pause)
+    fake["launch.error"] = 1
+    members[0].spin()
+    eventually(lambda: communicator.error)
+    stopped_early = communicator.stopped.wait(0.5)
+    resumed.set()
+    assert not stopped_early and communicator.stopped.wait(20)
+
+
 def test_the_fake_faults_a_peer_on_an_early_abort(make: Make) -> None:
     build(members := make(3, abort_timeout_ms=100, stuck_timeout_ms=100))
     members[1].spin()

@@ -33,7 +33,7 @@ struct ncclComm {
   std::atomic<ncclComm*> linked_child{nullptr};
   std::thread job;
   std::atomic<ncclResult_t> result{ncclSuccess}, proxy_result{ncclSuccess};
-  std::atomic<bool> stop{false}, revoked{false}, aborted{false};
+  std::atomic<bool> stop{false}, revoked{false}, aborted{false}, lost_peer{false};
   std::atomic<int> callers{0}, launched{0}, ended{0};
   double premultiplier = 1;
 
@@ -89,7 +89,7 @@ bool await(ncclComm* comm, const std::function<bool()>& step) {
     if (step()) return true;
     comm->shared->wait(seen);
     for (int peer = 0; peer < comm->size && fake::get("remote_errors"); peer++)
-      if (int pid = comm->shared->ranks[peer].pid; pid && is_dead(pid)) comm->proxy_result = ncclRemoteError;
+      if (int pid = comm->shared->ranks[peer].pid; pid && is_dead(pid)) comm->lost_peer = true;
   }
 }
 
@@ -481,6 +481,8 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* out, int size, ncclUniqueId id, 
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* result) {
   if (!comm) return ncclInvalidArgument;
   Inside inside(comm, "ncclCommGetAsyncError");
+  // The real error may also precede the last call's "success". Tests plant that order with "launch.error".
+  if (comm->lost_peer && !comm->job.joinable()) comm->proxy_result = ncclRemoteError;
   *result = state(comm);
   return ncclSuccess;
 }

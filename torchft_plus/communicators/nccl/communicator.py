@@ -275,7 +275,8 @@ class NcclCommunicator(Communicator):
                 # Operations end only with the abort, which would fault the kernels of peers that have not been notified.
                 self.spec.report_failure(str(self.error))
                 reported = True
-            if waited_s > _POST_S and not self._running:
+            # A call that has failed may have launched a kernel, which the launcher is about to hand over.
+            if waited_s > _POST_S and not self._running and handle.state is not HandleState.FAILED:
                 self.stopped.set()  # The builder aborts it as soon as the peers have stopped too.
             self.quiet.wait(_STOP_POLL_S)
         # Only a communicator whose revoke has ended can be shrunk.
