@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 import time
+import urllib.parse
 
 import trainer
 
@@ -27,6 +28,8 @@ def sample() -> dict[str, int]:
     mallinfo = ctypes.CDLL(None).mallinfo2
     mallinfo.restype = MallocInfo
     time.sleep(0.02)
+    urllib.parse.clear_cache()
+    sys._clear_type_cache()
     gc.collect()
     info = mallinfo()
     return {

@@ -12,6 +12,8 @@ from cluster import Cluster, Event, MakeCluster, started, until
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 GROUPS = ["replica_0", "replica_1", "replica_2"]
 WARM_UP = 8
+FULL_HISTORY = 1_100
+"""Up to this step, a rank's bounded records of its recent steps still grow."""
 
 
 def census(cluster: Cluster, group: str) -> Event:
@@ -49,12 +51,12 @@ def test_a_survivors_memory_does_not_grow(
             cluster.until_event(victim, "in_sync", 120, after=restarted)
         return census(cluster, survivor)
 
+    cluster.until_step(survivor, FULL_HISTORY, 600)
     early, late = kill(WARM_UP), kill(kills)
     growth = {
         name: (late[name] - early[name]) / kills
         for name in ("native_bytes", "python_blocks", "threads", "files")
     }
     print("growth for each kill:", growth)
-    # Caches of a fixed size are still filling, such as that of urllib.parse.
     assert growth["native_bytes"] < 8_000 and growth["python_blocks"] < 150
     assert growth["threads"] < 0.5 and growth["files"] < 0.9

@@ -126,7 +126,8 @@ def test_a_writer_that_fails_gives_status_8(tmp_path: Path, table: str, after: s
     run = scripted(tmp_path, table, BEFORE=never_returns, AFTER=after)
     status, output = run.finish()
     assert status == 8 and "Exit status 8: the output may be missing" in output, output
-    assert "LIFE" in after or all(spawn["life"] == 1 for spawn in run.events("spawn"))
+    dies_in_training = after.startswith("if not GROUP: die()")  # It is restarted unless the other ends first.
+    assert dies_in_training or all(spawn["life"] == 1 for spawn in run.events("spawn"))
     assert summary_lines(read_history(run.folder).summary())[-1] == output.splitlines()[-1]
 
 
