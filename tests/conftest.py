@@ -6,10 +6,11 @@ import os
 import sys
 
 import pytest
+from fork_server import FINALIZE, hide_heap
 from hypothesis import HealthCheck, settings
 from seeding import RANDOM_SEED
 
-from torchft_plus.process import heap
+import torchft_plus.process.heap  # noqa: F401 - For hide_heap().
 
 pytest_plugins = ["costs", "covering", "forbid_skips", "object_store", "parts", "pytester", "shared_runs"]
 
@@ -45,6 +46,12 @@ def close_board_links():
                 ending.close()
 
 
+@pytest.fixture
+def full_shutdown(monkeypatch):
+    """Forked processes exit as a new interpreter would."""
+    monkeypatch.setenv(FINALIZE, "1")
+
+
 def pytest_configure(config):
     """Hide the warnings that torch and torchdata give about their own code."""
     for start in (
@@ -65,8 +72,14 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
 
 
-def pytest_collection_finish():
-    heap.freeze()  # Every Manager searches the heap once, and need not search all the imports again.
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    gc.disable()  # Imports leave little garbage, and the search for it is a quarter of their time.
+    try:
+        return (yield)
+    finally:
+        hide_heap()
+        gc.enable()
 
 
 @pytest.hookimpl(trylast=True)
@@ -74,8 +87,7 @@ def pytest_runtest_teardown(item, nextitem):
     """Hide what a file's tests have imported or left behind, which would add a second to each later Manager's search."""
     if nextitem and nextitem.path != item.path:
         gc.collect()
-        gc.freeze()
-        heap._witnesses[:] = [[heap._MARK]]  # Unlike heap.freeze(), this makes no search look there again.
+        hide_heap()
 
 
 def pytest_unconfigure():

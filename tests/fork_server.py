@@ -6,6 +6,7 @@ A process is forked twice, so that whoever has ordered it becomes its parent. Th
 
 import atexit
 import builtins
+import contextlib
 import ctypes
 import gc
 import importlib
@@ -17,9 +18,12 @@ import socket
 import sys
 import threading
 import time
+import weakref
 from importlib.machinery import PathFinder, SourceFileLoader
 from types import ModuleType
 
+FINALIZE = "FORKS_FINALIZE"
+"""With this variable a fork goes through all of Python's shutdown, which copies most of the server's memory."""
 _SET_PDEATHSIG = 1
 _SET_CHILD_SUBREAPER = 36
 _GET_CHILD_SUBREAPER = 37
@@ -97,14 +101,49 @@ def serve(channel):
         with open(fields["network"], "rb") as file:
             assert _libc.setns(file.fileno(), _CLONE_NEWNET) == 0
     _repeat_start_up(inherited_paths)
-    _run(fields["arguments"])
+    with quick_exit():
+        _run(fields["arguments"])
 
 
-def exit_quickly(status):
-    """Exit as Python does, but without the time that it takes to free the imported modules."""
+def hide_heap():
+    """Hide all present objects from the collector, and from the search that each Manager makes for loaders and the like."""
+    gc.freeze()
+    if heap := sys.modules.get("torchft_plus.process.heap"):
+        heap._witnesses[:] = [
+            [heap._MARK]
+        ]  # heap.freeze() would visit each object, and so copy a fork's memory.
+
+
+def prepare_to_fork():
+    """Do once, after the imports, what each fork would otherwise repeat."""
+    if loaded_program := sys.modules.get("torchft_plus.process.loaded_program"):
+        loaded_program.note_modules()
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False  # These unregister torch's operators.
+    hide_heap()
+
+
+@contextlib.contextmanager
+def quick_exit():
+    """Unless ``FINALIZE`` is set or the block raises an error, exit after it without freeing the imported modules."""
+    if FINALIZE in os.environ:
+        yield
+        return
+    try:
+        yield
+    except SystemExit as end:
+        if not isinstance(end.code, int | None):
+            raise
+        _exit(end.code or 0)
+    _exit(0)
+
+
+def _exit(status):
     threading._shutdown()
     atexit._run_exitfuncs()
-    sys.stdout.flush()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):  # The program has closed it.
+            stream.flush()
     os._exit(status)
 
 
@@ -165,8 +204,9 @@ def _run(arguments):
 
 if __name__ == "__main__":
     own = socket.socket(fileno=os.dup(0))
+    gc.disable()
     for name in sys.argv[1:]:
         importlib.import_module(name)
-    # A collection in a fork would copy every page. The product's function also keeps its own searches short.
-    sys.modules.get("torchft_plus.process.heap", gc).freeze()
+    prepare_to_fork()
+    gc.enable()
     serve(own)

@@ -3,10 +3,12 @@
 The server does not inherit pytest's ``sys.path``, so it finds this module from the root of the checkout.
 """
 
+import gc
 import importlib
 
-from torchft_plus.process import heap
+from tests.fork_server import prepare_to_fork
 
+gc.disable()
 for name in (
     "hypothesis.strategies",
     "pytest",
@@ -15,4 +17,5 @@ for name in (
     "torchft_plus.preload",
 ):
     importlib.import_module(name)
-heap.freeze()  # As the launcher's zygote does.
+prepare_to_fork()
+gc.enable()

@@ -10,6 +10,7 @@ from torchft_plus import cli
 from torchft_plus.launch import lighthouse_keeper
 from torchft_plus.launch.host import zygote_keeper
 from torchft_plus.launch.host.process import ChildProcess
+from torchft_plus.process import heap
 
 
 def forked_child(channel, command, environment, log, stdin=None):
@@ -32,11 +33,9 @@ if __name__ == "__main__":
     if os.fork():  # Now, because the launcher will have threads.
         theirs.close()
         zygote_keeper.ChildProcess = lighthouse_keeper.ChildProcess = partial(forked_child, ours)
-        try:
-            status = cli.main(sys.argv[1:])
-        finally:
-            ours.close()
-        fork_server.exit_quickly(status)
+        with ours:
+            sys.exit(cli.main(sys.argv[1:]))
     ours.close()
     detach()
+    heap.freeze = lambda: None  # The fork server has done that, and a second pass would copy its memory.
     fork_server.serve(theirs)

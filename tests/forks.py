@@ -24,7 +24,13 @@ ROOT = Path(__file__).resolve().parents[1]
 LAUNCHER = str(ROOT / "tests/forked_launcher.py")
 """Use this script in place of ``-m torchft_plus``."""
 
-COMMANDS = ("torchft_plus.cli", "torchft_plus.launch.run", "lighthouse.cli", "lighthouse.server.threaded")
+COMMANDS = (
+    "grpc._channel",
+    "torchft_plus.cli",
+    "torchft_plus.launch.run",
+    "lighthouse.cli",
+    "lighthouse.server.threaded",
+)
 TORCH = ("torch", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.run")
 PLAIN = (*TORCH, *COMMANDS, "torchft_plus.preload")
 TITAN = (*PLAIN, "torchft_plus.titan.preload", "torchtitan.models.llama3")
@@ -44,7 +50,10 @@ FRAMEWORKS = (
 )
 _STAGES = (TORCH, PLAIN, TITAN, STOCK_FRAMEWORKS, FRAMEWORKS)
 
+KEEP_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(1 << 30)}
+"""glibc would return each large tensor to the kernel, and fault it in again in the next step."""
 _READ_AT_IMPORT = {
+    **KEEP_FREED_MEMORY,
     "PYTHONUNBUFFERED": "1",
     "OMP_NUM_THREADS": "1",
     # With these, pyarrow starts no thread, and torch counts GPUs without initialising the driver.

@@ -24,7 +24,6 @@ import contract_recipe
 import safetensors.torch
 import torch
 from contract_recipe import SAVE_EVERY, STEPS
-from fork_server import exit_quickly
 
 _CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.symlink", "os.link", "shutil.rmtree"}
 _FIRST_CHECKPOINT = re.compile(rf"(step-|checkpoint[-_]){SAVE_EVERY}\b")
@@ -323,4 +322,3 @@ if __name__ == "__main__":
     for _ in range(own.options.get("trainings", 1)):
         own.note("training")
         own.front_end.train(own)
-    exit_quickly(0)

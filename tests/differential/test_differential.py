@@ -14,14 +14,20 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 WITH_LOADERS = ("plain", "trainer", "accelerate", "lightning")
 
 
+def queue_of(case, index):
+    """The cases of a queue share a worker, and with it their imports. Half of all cases are frameworks on CPUs."""
+    if case.has(front_end=FRAMEWORKS):
+        return f"frameworks-{index % 2}" if case.device == "cpu" else "frameworks-cuda"
+    if case.device == "cuda":
+        return "cuda"
+    return "titan" if case.front_end == "titan" else "plain"
+
+
 def chosen_seeds():
     in_ci = [*seeds.essential(FIRST_SEED), *seeds.expected_failures()]
     for index, seed in enumerate([*in_ci, *seeds.other_pairs(FIRST_SEED)]):
         case = draw(seed)
-        # A worker needs other imports for each environment and device. Most cases run on CPUs.
-        has_framework = case.has(front_end=FRAMEWORKS)
-        queue = index % 2 if case.device == "cpu" else 0
-        marks = [pytest.mark.xdist_group(f"{'frameworks' if has_framework else 'own'}-{case.device}-{queue}")]
+        marks = [pytest.mark.xdist_group(queue_of(case, index))]
         if seed not in in_ci or seeds.waits_for_minutes(case):
             marks.append(pytest.mark.long)
         yield pytest.param(seed, id=f"{seed}-{case.front_end}-{case.condition}-{case.fault}", marks=marks)

@@ -11,7 +11,7 @@ import pytest
 from cluster import until
 from forks import Forked
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("full_shutdown")]
 
 SCRIPT = Path(__file__).with_name("ending_trainer.py")
 TIMEOUT_MS = 600_000

@@ -12,11 +12,10 @@ from pathlib import Path
 
 import pytest
 from cluster import ROOT, until
+from forks import KEEP_FREED_MEMORY
 
 pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(400)]
 STALLED_S = 300
-KEEP_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(1 << 30)}
-"""glibc would return each large tensor to the kernel, and fault it in again in the next step."""
 
 
 @pytest.fixture(scope="session")

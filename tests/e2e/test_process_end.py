@@ -11,7 +11,7 @@ from cluster import Cluster, MakeCluster, finish, started
 
 from lighthouse.common import exit_status
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.usefixtures("full_shutdown")]
 SCRIPT = Path(__file__).parent / "habits_trainer.py"
 GROUPS = ["replica_0", "replica_1", "replica_2"]
 

@@ -152,7 +152,9 @@ def test_a_group_leaves_on_a_signal_wherever_it_waits(make_cluster: MakeCluster,
 def test_unauthenticated_traffic_on_every_port_costs_no_step_and_blocks_no_joiner(
     make_cluster: MakeCluster, token: str
 ) -> None:
-    cluster = started(make_cluster, GROUPS, 2, security=Security(token), files=1024, timeout_ms=60_000)
+    cluster = started(
+        make_cluster, GROUPS, 2, security=Security(token), files=1024, timeout_ms=60_000, step_ms=150
+    )
     assert cluster.lighthouse is not None
     pids = [cluster.lighthouse.pid, *(process.pid for process in cluster.processes[A])]
     with attack(pids, cluster.port) as report:

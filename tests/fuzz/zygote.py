@@ -7,7 +7,7 @@ Started as ``python -m fuzz.zygote FD``; orders come over the socket FD, one JSO
     {"signal": id, "number": ...}
                                                                                 ->   {"ended": id, "status": ...}
 
-It has one thread only when it forks. A child exits through Python's normal shutdown.
+It has one thread only when it forks.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ import signal
 import socket
 import sys
 from typing import Any
+
+from fork_server import prepare_to_fork, quick_exit
 
 from torchft_plus.process.pidfd import open_pidfd
 
@@ -41,30 +43,15 @@ def imports() -> None:
     import torch.optim.swa_utils
     import torch.utils.checkpoint
 
+    import torchft_plus.preload  # noqa: F401
     from fuzz.planted import plant_from_environment
-    from torchft_plus import (
-        CommittedStream,
-        DistributedDataParallel,
-        Manager,
-        Optimizer,
-        ProcessGroupGloo,
-        heap,
-    )
-
-    del (
-        CommittedStream,
-        DistributedDataParallel,
-        Manager,
-        Optimizer,
-        ProcessGroupGloo,
-    )  # imported lazily, and so here
 
     plant_from_environment()
     torch.set_num_threads(1)
     threads = os.listdir("/proc/self/task")
     if len(threads) > 1:
         raise RuntimeError(f"there are {len(threads)} threads before the first fork: a child could hang")
-    heap.freeze()
+    prepare_to_fork()
 
 
 class Zygote:
@@ -146,4 +133,5 @@ if __name__ == "__main__":
     imports()
     given = Zygote(socket.socket(fileno=int(sys.argv[1]))).serve()
     if given is not None:
-        become(given)
+        with quick_exit():
+            become(given)

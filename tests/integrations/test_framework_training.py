@@ -54,6 +54,7 @@ def saved_weights(job, framework):
 
 
 @pytest.mark.e2e
+@pytest.mark.usefixtures("full_shutdown")
 def test_without_a_failure_the_result_is_that_of_the_frameworks_ddp(framework, tmp_path):
     stock = run(tmp_path / "stock", framework, groups=1, ranks=2, stock=True, epochs=2)
     job = run(tmp_path / "ours", framework, epochs=2)

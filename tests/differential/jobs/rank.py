@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import torch
-from fork_server import exit_quickly
 
 from differential.traits import Case
 
@@ -59,8 +58,6 @@ def main():
     if job.is_stock:
         torch.distributed.barrier()
         assert "torchft_plus.manager" not in sys.modules, "the stock job has imported the product"
-    else:
-        exit_quickly(0)
 
 
 if __name__ == "__main__":

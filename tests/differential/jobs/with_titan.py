@@ -22,6 +22,7 @@ elif "torchft_plus" not in sys.modules:
 
 import torchtitan.train
 import torchtitan.trainer
+from grain import ReadOptions
 from tiny_llama import tiny_llama
 from torchtitan.components import data
 from torchtitan.components.checkpointer import CheckpointManager
@@ -52,6 +53,7 @@ def make_config(job):
     config.hf_assets_path = str(job.assets / "tokenizer")
     texts = data.SingleDatasetConfig(source=make_source(job), processor=TextProcessor.Config())
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=texts)
+    config.dataloader.read_options = ReadOptions(num_threads=2, prefetch_buffer_size=8)
     config.training.steps = STEPS
     config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * GROUPS * case.ranks
     config.training.mixed_precision_param = "bfloat16" if case.precision == "bf16" else "float32"

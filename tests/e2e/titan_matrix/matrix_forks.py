@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import select
@@ -15,6 +14,7 @@ import traceback
 from typing import NoReturn
 
 import matrix_rank
+from fork_server import prepare_to_fork
 
 
 def become_rank(link: socket.socket) -> NoReturn:
@@ -41,7 +41,7 @@ def become_rank(link: socket.socket) -> NoReturn:
 if __name__ == "__main__":
     listener = socket.socket(fileno=int(sys.argv[1]))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    gc.freeze()  # torchtitan collects garbage, which would go through all that was imported.
+    prepare_to_fork()
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
         with listener.accept()[0] as accepted:
             _, user, _ = struct.unpack("3i", accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))

@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy
 import pytest
+from forks import KEEP_FREED_MEMORY
 from ports import free_port
 
 if importlib.util.find_spec("torchtitan") is None:
@@ -44,7 +45,8 @@ COLUMN = "{}.{}, torch {}.{}".format(
     *versions.check_installed(), *versions.numbers(versions.installed("torch") or "")
 )
 ENVIRONMENT = os.environ | {
-    "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")]),
+    "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")]),
+    **KEEP_FREED_MEMORY,
     "OMP_NUM_THREADS": "1",
     "HF_HUB_OFFLINE": "1",
 }
