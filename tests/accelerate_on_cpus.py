@@ -1,4 +1,4 @@
-"""Accelerate uses FSDP2 and DeepSpeed only on GPUs. These patches select them on CPUs, where their code runs unchanged."""
+"""Accelerate uses FSDP2 and DeepSpeed only on GPUs. These patches select them on CPUs."""
 
 import accelerate
 import torch
@@ -27,3 +27,12 @@ def use_deepspeed_on_cpus():
     state.set_device = lambda self: setattr(self, "device", torch.device("cpu"))
     transformers.training_args.is_torch_bf16_gpu_available = lambda: True
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
+    gather = deepspeed.comm.all_gather_into_tensor
+
+    def gather_in_order(*args, **kwargs):
+        """ZeRO-3 waits only for the last of several gathers. Unlike NCCL, gloo may finish an earlier one after it."""
+        if (work := gather(*args, **kwargs)) is not None:
+            work.wait()
+        return work
+
+    deepspeed.comm.all_gather_into_tensor = gather_in_order
