@@ -111,7 +111,6 @@ def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_r
 
 
 @pytest.mark.front_ends("plain", "trainer", "accelerate", ranks=(1,))
-@pytest.mark.policy
 def test_a_checkpoint_counts_as_written_if_its_writer_dies_while_removing_an_older_one(job):
     run = job.launch(Fault("kill", "prune"))
     assert run.status == 0 and run.killed_groups_returned() and NOT_WRITTEN not in run.verdict, run
@@ -137,7 +136,6 @@ def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job, tmp_
         assert '"is_world_process_zero": false' not in state.read_text(), state
 
 
-@pytest.mark.policy
 def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):
     run = job.launch(Fault("kill", "own_code"))
     assert run.status != 0 and "may be missing" in run.console, run
