@@ -125,26 +125,21 @@ def prepare_to_fork():
 
 @contextlib.contextmanager
 def quick_exit():
-    """Unless ``FINALIZE`` is set or the block raises an error, exit after it without freeing the imported modules."""
+    """Unless ``FINALIZE`` is set or the block fails, exit after it without freeing the imported modules."""
     if FINALIZE in os.environ:
         yield
         return
     try:
         yield
     except SystemExit as end:
-        if not isinstance(end.code, int | None):
+        if end.code:
             raise
-        _exit(end.code or 0)
-    _exit(0)
-
-
-def _exit(status):
     threading._shutdown()
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):  # The program has closed it.
             stream.flush()
-    os._exit(status)
+    os._exit(0)
 
 
 def _become_child_of(parent, reply, *streams):
