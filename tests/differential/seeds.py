@@ -62,7 +62,13 @@ def expected_failures():
 
     def effort(cases, seed):
         case = cases[seed]
-        return waits_for_minutes(case), case.fault == "hang", case.front_end == "titan", len(case.words())
+        return (
+            waits_for_minutes(case),
+            case.fault == "hang",
+            case.front_end == "titan",
+            case.condition != "none",
+            len(case.words()),
+        )
 
     drawn = (_candidates(0)[one.name,] for one in KNOWN)
     return [min(cases, key=functools.partial(effort, cases)) for cases in drawn]
