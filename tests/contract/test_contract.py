@@ -79,7 +79,7 @@ def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_t
 def test_a_url_as_the_folder_works_or_is_refused(job):
     run = job.launch(url=job.output.as_uri())
     assert not list(job.folder.rglob("file:")), run
-    if job.name not in ("trainer", "accelerate"):
+    if job.name not in ("trainer", "accelerate", "lightning"):  # ModelCheckpoint misreads file://.
         assert run.status == 0, run
         job.assert_right_output()
     else:
