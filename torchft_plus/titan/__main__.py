@@ -44,7 +44,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             again = config if unused else _read(sys.argv[1:] if arguments is None else arguments)[0]
             adapter.train(again, unused.pop() if unused else adapter.settings(again))
 
-        if config.fault_tolerance.enable:
+        # A single rank cannot hang, and may only be writing a seed checkpoint, which needs no Manager.
+        if config.fault_tolerance.enable and int(os.environ["WORLD_SIZE"]) > 1:
             single_use.refuse_second_training(config.fault_tolerance.job_id, config.replica_name)
         prepare_backend(config)
         survivor.run(train)
