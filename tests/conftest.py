@@ -48,7 +48,7 @@ def close_board_links():
 
 @pytest.fixture
 def full_shutdown(monkeypatch):
-    """Forked processes exit as a new interpreter would."""
+    """Forked processes go through the interpreter's teardown when they exit."""
     monkeypatch.setenv(FINALIZE, "1")
 
 

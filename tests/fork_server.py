@@ -106,12 +106,11 @@ def serve(channel):
 
 
 def hide_heap():
-    """Hide all present objects from the collector, and from the search that each Manager makes for loaders and the like."""
+    """Hide all present objects from the collector, and from the search that each Manager makes for schedulers."""
     gc.freeze()
     if heap := sys.modules.get("torchft_plus.process.heap"):
-        heap._witnesses[:] = [
-            [heap._MARK]
-        ]  # heap.freeze() would visit each object, and so copy a fork's memory.
+        # heap.freeze() would visit each object, and so copy a fork's memory.
+        heap._witnesses[:] = [[heap._MARK]]
 
 
 def prepare_to_fork():

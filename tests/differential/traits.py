@@ -105,7 +105,7 @@ _NEEDS = [
     ({"batch": "unset"}, {"front_end": ("titan", *TRAINERS, *LIGHTNINGS, "fabric")}),
     # Whether a short pause costs this mode a batch depends on the timing.
     ({"batch": "unset", "front_end": "titan"}, {"condition": ("none", "late_rank")}),
-    # The job has too few steps for three returns, if a late writer is first given no batches for a while.
+    # After a slow save the writer gets no batches for about ten steps, which leaves too few for two kills.
     ({"front_end": LIGHTNINGS, "condition": "slow_close", "fault": "kills"}, {"batch": "wait"}),
     # DiLoCo promises no result for a sync that lacks a group.
     ({"front_end": "diloco"}, {"condition": ("none", "late_rank"), "fault": ("none", *RESTARTS_ALL)}),
