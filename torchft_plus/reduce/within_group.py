@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import threading
@@ -11,7 +12,7 @@ from operator import attrgetter
 from typing import Any, NoReturn, cast
 
 import torch
-from torch.distributed import PrefixStore, ReduceOp, Store
+from torch.distributed import DistError, PrefixStore, ReduceOp, Store
 
 from torchft_plus.communicators.backends import backend, gpu_backend
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
@@ -51,14 +52,15 @@ class WithinGroup:
         """Return the JSON values of all ranks. It goes through the store, so it is for rare events."""
         keys = [f"{topic}/{rank}" for rank in range(self._ranks)]
         self._store.set(keys[self._rank], json.dumps(value))
-        started_s = time.monotonic()
-        while not self._store.check(keys):
-            self._check("")
-            waited_s = time.monotonic() - started_s
-            if 1000 * waited_s > self._timeout_ms:
-                self._fail(f"not all ranks reached the same step within {self._timeout_ms} ms")
-            time.sleep(min(_LOOK_S, max(_POLL_S, waited_s / 10)))
-        return [json.loads(text) for text in self._store.multi_get(keys)]
+        self._wait_for(keys)
+        values = [json.loads(text) for text in self._store.multi_get(keys)]
+        # Rank 0 may serve the store and exit right after this call, so it returns last.
+        if self._rank:
+            with contextlib.suppress(DistError):
+                self._store.set(f"{keys[self._rank]}/read", "")
+        else:
+            self._wait_for([f"{key}/read" for key in keys[1:]])
+        return values
 
     def connect(self, device: torch.device) -> Communicator:
         """Return the communicator for ``device``, which the first call builds."""
@@ -130,6 +132,15 @@ class WithinGroup:
             if wait:
                 _ending(communicator.allreduce(torch.zeros(1, device=device))).wait(_CLOSE_S)
             communicator.retire()
+
+    def _wait_for(self, keys: list[str]) -> None:
+        started_s = time.monotonic()
+        while not self._store.check(keys):
+            self._check("")
+            waited_s = time.monotonic() - started_s
+            if 1000 * waited_s > self._timeout_ms:
+                self._fail(f"not all ranks reached the same step within {self._timeout_ms} ms")
+            time.sleep(min(_LOOK_S, max(_POLL_S, waited_s / 10)))
 
     def _mean(self, flat: torch.Tensor) -> None:
         """Each rank adds up one part in rank order. An all-reduce may round differently on another group's hardware."""

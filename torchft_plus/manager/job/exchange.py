@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from typing import Any
 
@@ -37,18 +36,10 @@ class GroupExchange:
         if settings.group_world_size == 1:
             return [value]
         self._calls += 1
-        topic, store = f"{self._name} {self._calls}", self._connect()
         try:
-            values = self.collectives(timeout_ms).exchange(topic, value)
+            return self.collectives(timeout_ms).exchange(f"{self._name} {self._calls}", value)
         except CommunicatorError as error:
             raise ManagerError(str(error)) from error
-        # Rank 0 may serve the store, so it must not exit before the others have read.
-        if settings.group_rank:
-            with contextlib.suppress(dist.DistError):
-                store.set(f"{topic}/read/{settings.group_rank}", "")
-        elif not self.agent_runs:
-            store.wait([f"{topic}/read/{rank}" for rank in range(1, settings.group_world_size)])
-        return values
 
     def collectives(self, timeout_ms: int | None = None) -> WithinGroup:
         """Return new collectives on the group's store, whose waits have the limit of an exchange."""

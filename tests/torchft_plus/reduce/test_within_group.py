@@ -1,0 +1,30 @@
+"""Exchanges among the ranks of a group, through a real store."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from torch.distributed import TCPStore
+
+from torchft_plus.reduce.within_group import WithinGroup
+
+
+def test_rank_0_may_end_the_store_as_soon_as_its_exchange_returns():
+    served = [TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)]
+    port = served[0].port
+    paused, may_go_on = threading.Event(), threading.Event()
+
+    def exchange(rank, while_waiting):
+        group = WithinGroup(TCPStore("127.0.0.1", port), rank, 2, "127.0.0.1", 60_000, while_waiting)
+        return group.exchange("last", 10 + rank)
+
+    def pause(failure):
+        paused.set()
+        may_go_on.wait(60)
+
+    with ThreadPoolExecutor() as pool:
+        second = pool.submit(exchange, 1, pause)
+        assert paused.wait(60)
+        first = exchange(0, lambda failure: may_go_on.set())
+        served.clear()
+        may_go_on.set()
+        assert first == second.result(60) == [10, 11]
