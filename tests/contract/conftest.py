@@ -42,7 +42,7 @@ def pytest_generate_tests(metafunc):
 
 
 def _rotated(choices, name, offset=0):
-    return choices[(zlib.crc32(name.encode()) + FIRST_SEED + offset) % len(choices)]
+    return choices[(zlib.crc32(name.encode(), FIRST_SEED) + offset) % len(choices)]
 
 
 def pytest_collection_modifyitems(items):
