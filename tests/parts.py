@@ -1,11 +1,17 @@
-"""Adds ``--part=K/N`` to pytest, which runs one of N disjoint parts of the selected tests, of about equal cost."""
+"""Adds two options to pytest that divide the selected tests.
+
+``--part=K/N`` runs one of N disjoint parts, of about equal cost. With ``--turn=K/N``, N environments take turns at the
+tests that are both ``long`` and ``e2e``. The run's seed decides whose turn it is.
+"""
 
 import argparse
+import random
 import re
 from collections import Counter
 
 import pytest
 from costs import seconds_of
+from seeding import FIRST_SEED
 
 
 def parse_part(text):
@@ -17,6 +23,7 @@ def parse_part(text):
 
 def pytest_addoption(parser):
     parser.addoption("--part", type=parse_part, metavar="K/N", help="run the K-th of N parts of the tests")
+    parser.addoption("--turn", type=parse_part, metavar="K/N", help="run one in N long end-to-end tests")
 
 
 def unit_of(item):
@@ -38,14 +45,25 @@ def divide(seconds, count):
     return parts
 
 
+def _has_turn(item, number, count):
+    if not (item.get_closest_marker("long") and item.get_closest_marker("e2e")):
+        return True
+    return random.Random(f"{FIRST_SEED} {unit_of(item)}").randint(1, count) == number
+
+
+def _keep(config, items, is_chosen):
+    config.hook.pytest_deselected(items=[item for item in items if not is_chosen(item)])
+    items[:] = filter(is_chosen, items)
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
+    if turn := config.getoption("turn"):
+        _keep(config, items, lambda item: _has_turn(item, *turn))
     if part := config.getoption("part"):
         number, count = part
         seconds = Counter()
         for item in items:
             seconds[unit_of(item)] += seconds_of(item)
         own = divide(seconds, count)[number - 1]
-        chosen = {item for item in items if unit_of(item) in own}
-        config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
-        items[:] = [item for item in items if item in chosen]
+        _keep(config, items, lambda item: unit_of(item) in own)

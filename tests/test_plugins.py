@@ -79,6 +79,14 @@ def test_few_variants_cover_all_combinations_and_those_of_ci_remain(pytester, si
     assert len(variants(pytester, "--all-variants")) == len(variants(pytester, f"{file}::test_it")) == 27
 
 
+def test_environments_take_turns_only_at_long_end_to_end_tests(pytester):
+    pytester.makepyfile(VARIANTS.replace("covering({size})", "e2e"))
+    options = ("-p", "parts", "-o", "markers=long\ne2e")
+    first, second = (variants(pytester, *options, f"--turn={turn}/2") for turn in (1, 2))
+    assert first & second == {(one, "a", "a") for one in "abc"}
+    assert len(first | second) == 27 > max(len(first), len(second))
+
+
 def test_parts_have_equal_costs():
     assert divide({"a": 1, "b": 6, "c": 2, "d": 3}, 2) == [{"b"}, {"a", "c", "d"}]
 

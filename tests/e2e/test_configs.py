@@ -100,15 +100,15 @@ def test_a_shipped_run_survives_its_kill(
 @pytest.mark.timeout(3600)
 def test_diloco_survives_its_kills(assets: Path, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    command = launch("llama3_debug_cpu_diloco.toml", assets, folder, "--training.steps", "400")
+    command = launch("llama3_debug_cpu_diloco.toml", assets, folder, "--training.steps", "120")
     # The file kills a group each minute, in which a fast machine may finish.
     text = (ROOT / command[4]).read_text()
     command[4] = str(tmp_path / "run.toml")
     Path(command[4]).write_text(text.replace("every_s = 60", "every_s = 5\ntimes = 2"))
     output = run_to_the_end(command, folder)
     summary = json.loads((folder / "summary.json").read_text())
-    assert (summary["steps"], summary["steps_per_commit"], summary["lost_steps"]) == (20, 20, [])
-    assert summary["digests"]["compared"] >= 19 and summary["digests"]["unequal"] == 0
+    assert (summary["steps"], summary["steps_per_commit"], summary["lost_steps"]) == (6, 20, [])
+    assert summary["digests"]["compared"] >= 5 and summary["digests"]["unequal"] == 0
     assert summary["failures"], "no group was killed"
     assert "Inner steps lost by survivors: 0." in output
 

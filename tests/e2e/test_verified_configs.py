@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster import ROOT
+from forks import KEEP_FREED_MEMORY
 from test_configs import assets  # noqa: F401
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -19,7 +20,7 @@ def verify(config: str, folder: Path, *options: str) -> tuple[int, str]:
     done = subprocess.run(
         [*command, "--launch.replicas=2", *options],
         cwd=folder,
-        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        env=os.environ | KEEP_FREED_MEMORY | {"PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=1700,
