@@ -13,7 +13,8 @@ from torchft_plus.manager.agent.transport import FrameConnection
 @pytest.fixture
 def connected(monkeypatch):
     """The socket of a FrameConnection whose event loop never reports its end."""
-    monkeypatch.setattr("lighthouse.common.forks._ports", set())  # An earlier Lighthouse may have had this port.
+    # An earlier test's Lighthouse may have had this port.
+    monkeypatch.setattr("lighthouse.common.forks._ports", set())
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as own,
