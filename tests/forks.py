@@ -23,6 +23,7 @@ import fork_server
 ROOT = Path(__file__).resolve().parents[1]
 LAUNCHER = str(ROOT / "tests/forked_launcher.py")
 """Use this script in place of ``-m torchft_plus``."""
+TORCHRUN = str(ROOT / "tests/forked_torchrun.py")
 
 COMMANDS = (
     "grpc._channel",

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from contract_rig import preload_for, without_noise
-from forks import LAUNCHER, Forked
+from forks import LAUNCHER, TORCHRUN, Forked
 from ports import free_port
 
 HERE = Path(__file__).parent
@@ -36,8 +36,8 @@ def run_python(arguments, folder, deadline_s=300):
 
 def run_torchrun(script, world_size, options, folder, deadline_s=300):
     """Run ``script`` under torchrun. If it fails, show the end of its output, which names the exception."""
-    torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={world_size}", "--start-method=fork"]
-    torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--run-path"]
+    torchrun = [TORCHRUN, f"--nproc-per-node={world_size}"]
+    torchrun += ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
     arguments = [*torchrun, HERE / script, json.dumps(options | {"folder": str(folder)})]
     if status := run_python(arguments, folder, deadline_s):
         lines = [line.strip() for line in without_noise(folder / "console.txt").splitlines()]

@@ -127,9 +127,8 @@ def _our_imports(case):
 
 
 def _torchrun(case, folder, script):
-    ranks = [f"--nproc-per-node={GROUPS * case.ranks}", "--start-method=fork"]
     address = ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
-    return ["-m", "torch.distributed.run", *ranks, *address, "--run-path", *script]
+    return [forks.TORCHRUN, f"--nproc-per-node={GROUPS * case.ranks}", *address, *script]
 
 
 def _launcher(case, folder, script):
