@@ -27,11 +27,14 @@ def pytest_addoption(parser):
 
 
 def unit_of(item):
-    """Name the tests that stay in one part: those that share a run of a module's parametrized fixture."""
+    """Name the tests that stay in one part: those that share a run of a module's fixture."""
     indices = item.callspec.indices if hasattr(item, "callspec") else {}
     fixtures = item._fixtureinfo.name2fixturedefs
     shared = [(name, index) for name, index in indices.items() if fixtures[name][-1].scope == "module"]
-    return f"{item.path.name} {shared or item.name}"
+    group = item.get_closest_marker("xdist_group")
+    if shared or (group and group.args == (item.path.stem,)):  # conftest.py gives such tests this group.
+        return f"{item.path.name} {shared}"
+    return f"{item.path.name} {item.name}"
 
 
 def divide(seconds, count):
