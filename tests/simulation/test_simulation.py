@@ -19,8 +19,8 @@ pytestmark = pytest.mark.timeout(600)
 
 SEEDS_OF_A_PROFILE = 40
 SEEDS = [
-    pytest.param(range(2), id="quick"),
-    pytest.param(range(2, 6), id="ci", marks=pytest.mark.slow),
+    pytest.param(range(1), id="quick"),
+    pytest.param(range(1, 6), id="ci", marks=pytest.mark.slow),
     pytest.param(range(6, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),
 ]
 

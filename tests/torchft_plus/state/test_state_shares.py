@@ -50,6 +50,7 @@ def _replica(filled: bool) -> tuple[StateRegistry, dict[str, torch.Tensor]]:
     return registry, tensors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dead", "completes"), [((), True), ((1,), True), ((0, 2), True), ((1, 2), False)])
 def test_four_donors_copy_half_of_the_state_each(
     monkeypatch: pytest.MonkeyPatch, dead: tuple[int, ...], completes: bool
