@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -51,6 +52,14 @@ def why_no_slurm() -> str:
         if missing
         else why_impossible()
     )
+
+
+def _start_order(pid: int) -> tuple[int, int]:
+    """Process ids alone would not do, because they wrap around."""
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]), pid
+    except OSError:  # It has just ended.
+        return 0, pid
 
 
 class SlurmCluster:
@@ -114,8 +123,14 @@ class SlurmCluster:
         )
 
     def kill_node(self, node: str) -> float:
-        """Kill all processes of the node at once, and return the time."""
-        return kill(self.processes_on(node))
+        """Kill all processes of the node at once, and return the time.
+
+        None may notice another's end: a child of srun would cancel its step. So parents stop first, and die last.
+        """
+        oldest_first = sorted(self.processes_on(node), key=_start_order)
+        since = kill(oldest_first, signal.SIGSTOP)
+        kill(oldest_first[::-1])
+        return since
 
     def close(self) -> None:
         for host in (CONTROLLER, *NODES):
