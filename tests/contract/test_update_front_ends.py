@@ -101,6 +101,10 @@ VARIABLES = {
 
 def prepare(folder, name, ranks, keys=""):
     folder.mkdir()
+    if name == "titan":
+        from torchft_plus.titan import assets
+
+        assets.make(folder.parent / "assets", count=4)
     run = ClusterRun(folder, 3)
     run.environment |= VARIABLES
     command = TITAN_KEYS if name == "titan" else 'launch.command = ["python", "program.py"]'
@@ -160,10 +164,6 @@ def print_gaps(run):
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, shared, name, ranks, way):
-    if name == "titan":
-        from torchft_plus.titan import assets
-
-        assets.make(tmp_path / "assets", count=4)
     run = prepare(tmp_path / "updated", name, ranks, WAYS[way])
     launcher = None
     try:
