@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from contract_rig import preload_for, without_noise
+from event_logs import events_in
 from forks import LAUNCHER, TORCHRUN, Forked
 from ports import free_port
 
@@ -88,7 +89,7 @@ class Run:
         return f"status {self.status} in {self.folder}\n{self.console[-2000:]}\n{self.logs[-3000:]}"
 
     def events(self, kind):
-        rows = (row for file in self.folder.glob("run/events/*.jsonl") for row in read_lines(file))
+        rows = (row for file in self.folder.glob("run/events/*.jsonl") for row in events_in(file))
         return [row for row in rows if row["kind"] == kind]
 
     def difference(self, expected):

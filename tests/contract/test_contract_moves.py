@@ -1,8 +1,9 @@
 """A group that leaves on request loses no checkpoint. With spare hosts, it leaves no step short of a group either."""
 
 import pytest
-from contract_probe import Fault, launcher_events, read_rows
+from contract_probe import Fault, launcher_events
 from contract_recipe import SAVE_EVERY, STEPS
+from event_logs import events_in
 
 KEYS = """
 launch.gpus_per_rank = 1
@@ -22,7 +23,7 @@ def check_moves(job, *faults):
     moved = {one["replica_id"] for one in launcher_events(run.folder, "moved")}
     assert moved == {f"replica_{one.group}" for one in faults}, run
     for name in moved:
-        events = read_rows(run.folder / "run/events", f"{name}.0")
+        events = events_in(run.folder / f"run/events/{name}.0.jsonl")
         commits = [one for one in events if one["kind"] == "commit"]
         assert {one["contributors"] for one in commits} == {2} and commits[-1]["step"] == STEPS, run
         kinds = [one["kind"] for one in events]
@@ -44,7 +45,7 @@ def test_successors_take_over_from_a_drained_group_and_from_one_with_a_notice(jo
 def test_a_writer_that_leaves_after_a_step_saves_that_steps_checkpoint(job):
     run = job.launch(Fault("terminate", "step", SAVE_EVERY - 1, group=0))
     assert run.status == 0 and "not written" not in run.verdict, run
-    events = read_rows(run.folder / "run/events", "replica_0.0")
+    events = events_in(run.folder / "run/events/replica_0.0.jsonl")
     first_steps = [next(one["step"] for one in events if one["kind"] == kind) for kind in ("saved", "end")]
     assert first_steps == [SAVE_EVERY, SAVE_EVERY], run
     job.assert_right_output()

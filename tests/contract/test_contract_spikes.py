@@ -5,7 +5,8 @@ import pytest
 import torch
 from contract_probe import Fault
 from contract_rig import ENVIRONMENT
-from same_result_rig import Run, read_lines, stock_results
+from event_logs import events_in
+from same_result_rig import Run, stock_results
 
 AFTER = 13
 SKIP = 'fault_tolerance.on_spike = "skip"\n'
@@ -28,7 +29,7 @@ def spikes(run):
     return [
         (file.name.partition(".")[0], one["step"], one["action"])
         for file in sorted(run.folder.glob("run/events/replica_*.jsonl"))
-        for one in read_lines(file)
+        for one in events_in(file)
         if one["kind"] == "spike"
     ]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import os
 import signal
 import subprocess
@@ -14,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from event_logs import parse_events
 from forks import COMMANDS, Forked
 from netns import Network
 from ports import free_port
@@ -47,17 +47,6 @@ def clusters(folder: Path, make_one: Callable[..., Cluster]) -> Iterator[MakeClu
     for cluster in made:
         cluster.close()
         print(cluster.logs())  # pytest shows it only on failure
-
-
-def parse_events(text: str) -> list[Event]:
-    """Parse an event log. A kill may cut a line short, but must not damage the next writer's first line."""
-    found = []
-    for line in text.split("\n")[:-1]:
-        try:
-            found.append(json.loads(line))
-        except ValueError:
-            assert '{"time": ' not in line[1:], f"two events share a line: {line}"
-    return found
 
 
 class Timeout(AssertionError):

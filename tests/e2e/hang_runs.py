@@ -14,6 +14,7 @@ from typing import Any
 import forks
 import hanging_trainer
 import torch
+from event_logs import events_in
 
 ROOT = Path(__file__).parents[2]
 GROUPS = ("replica_0", "replica_1")
@@ -61,8 +62,7 @@ class HangRun:
 
     def events(self, log: str, kind: str, since_s: float = 0.0) -> list[dict[str, Any]]:
         path = self.folder / "events" / f"{log}.jsonl"
-        events = map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
-        return [one for one in events if one["kind"] == kind and one["time"] > since_s]
+        return [one for one in events_in(path) if one["kind"] == kind and one["time"] > since_s]
 
     def until(self, condition: Callable[[], Any], what: str) -> Any:
         deadline_s = time.monotonic() + _DEADLINE_S

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import forks
 import pytest
-from cluster import ROOT, parse_events
+from cluster import ROOT
+from event_logs import parse_events
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 

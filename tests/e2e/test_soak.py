@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from cluster import ROOT, parse_events, until
+from cluster import ROOT, until
+from event_logs import parse_events
 
 pytestmark = pytest.mark.e2e
 RUN = """

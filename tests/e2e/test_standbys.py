@@ -15,6 +15,7 @@ from typing import Any
 import forks
 import pytest
 from cluster import ROOT, until
+from event_logs import events_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 SCRIPT = """
@@ -58,8 +59,7 @@ class Run:
 
     def events(self, log: str, kind: str, **fields: object) -> list[dict[str, Any]]:
         path = self.folder / "run" / "events" / f"{log}.jsonl"
-        found = map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
-        return [one for one in found if one["kind"] == kind and fields.items() <= one.items()]
+        return [one for one in events_in(path) if one["kind"] == kind and fields.items() <= one.items()]
 
     def last(self, kind: str, name: str) -> dict[str, Any]:
         return ([{}, *self.events("launcher", kind, replica_id=name)])[-1]

@@ -10,6 +10,7 @@ from typing import Any
 import forks
 import pytest
 from cluster import ROOT
+from event_logs import events_in
 
 from torchft_plus.titan import assets
 
@@ -53,7 +54,7 @@ def train(
     assert [failure["healed"] for failure in summary["failures"]] == [True] * len(deaths.split())
     events: dict[str, list[dict[str, Any]]] = {}
     for path in [folder / "run/events/launcher.jsonl", *folder.glob("run/events/replica_1.*.jsonl")]:
-        for event in map(json.loads, path.read_text().splitlines()):
+        for event in events_in(path):
             if event.get("replica_id", "replica_1") == "replica_1":
                 events.setdefault(event["kind"], []).append(event)
     lives = events["spawn"]

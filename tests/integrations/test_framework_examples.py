@@ -8,6 +8,7 @@ from pathlib import Path
 
 import forks
 import pytest
+from event_logs import events_in
 from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
@@ -18,8 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.parametriz
 
 
 def events(folder, group, kind):
-    lines = (folder / f"replica_{group}.0.jsonl").read_text().splitlines()
-    return [event for event in map(json.loads, lines) if event["kind"] == kind]
+    return [event for event in events_in(folder / f"replica_{group}.0.jsonl") if event["kind"] == kind]
 
 
 def test_the_example_survives_a_kill_under_the_launcher(example, tmp_path):

@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy
 import pytest
+from event_logs import events_in
 from forks import KEEP_FREED_MEMORY
 from ports import free_port
 
@@ -147,7 +148,9 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     ]
     assert sorted(spawns) == ["lighthouse", "replica_0", "replica_1", "replica_1"], said
     for rank in range(row.ranks):
-        survivor, victim = (lines(folder / "events" / f"replica_{group}.{rank}.jsonl") for group in (0, 1))
+        survivor, victim = (
+            events_in(folder / "events" / f"replica_{group}.{rank}.jsonl") for group in (0, 1)
+        )
         ours, theirs = (
             {one["step"]: one["digest"] for one in events if one["kind"] == "digest"}
             for events in (survivor, victim)

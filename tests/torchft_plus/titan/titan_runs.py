@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from event_logs import events_in
 from forks import COMMANDS, TITAN, Forked
 from ports import free_port
 from wandb_server import WandbServer
@@ -124,9 +125,7 @@ class Runs:
 
     def events(self, replica: str, kind: str) -> list[dict[str, Any]]:
         path = self.folder / "events" / f"{replica}.0.jsonl"
-        lines = path.read_text().splitlines(keepends=True) if path.exists() else []
-        events = [json.loads(line) for line in lines if line.endswith("\n")]
-        return [event for event in events if event["kind"] == kind]
+        return [event for event in events_in(path) if event["kind"] == kind]
 
     def metrics(self) -> dict[str, dict[int, float]]:
         """What TensorBoard shows for the single expected run, by tag and step."""
