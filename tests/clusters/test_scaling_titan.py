@@ -14,7 +14,7 @@ from cluster_run import ROOT, ClusterRun, kill
 
 from torchft_plus.titan import assets
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.titan, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 
 RECORDER = '''
 """Runs the plugin, and writes down the tokens of each micro-batch whose step this group committed."""

@@ -14,7 +14,7 @@ import pytest
 from cluster import ROOT, until
 from forks import KEEP_FREED_MEMORY
 
-pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 STALLED_S = 300
 
 
@@ -65,16 +65,20 @@ def run_to_the_end(command: list[str], folder: Path) -> str:
 @pytest.mark.parametrize(
     ("config", "steps", "start", "more"),
     [
-        pytest.param("llama3_debug_cpu.toml", 30, "zygote", "", marks=pytest.mark.smoke),
+        pytest.param("llama3_debug_cpu.toml", 30, "zygote", "", marks=[pytest.mark.smoke, pytest.mark.titan]),
         pytest.param(
-            "llama3_debug_cpu_fsdp.toml", 20, "standby", "--launch.standbys 1", marks=pytest.mark.long
+            "llama3_debug_cpu_fsdp.toml",
+            20,
+            "standby",
+            "--launch.standbys 1",
+            marks=[pytest.mark.long, pytest.mark.titan],
         ),
         pytest.param(
             "llama3_debug_cpu_fsdp.toml",
             30,
             "standby",
             "--launch.standbys 1 --launch.standby_memory none",
-            marks=pytest.mark.long,
+            marks=[pytest.mark.long, pytest.mark.titan],
         ),
         pytest.param(
             "llama3_debug_cpu_fsdp.toml", 100, "cold", "--launch.zygote false", marks=pytest.mark.long

@@ -29,7 +29,6 @@ def verify(config: str, folder: Path, *options: str) -> tuple[int, str]:
     return done.returncode, done.stdout.splitlines()[-1]
 
 
-@pytest.mark.titan
 @pytest.mark.parametrize(
     ("config", "options", "status", "text"),
     [
