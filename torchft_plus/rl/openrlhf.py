@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.integrations.support import check_version
 from torchft_plus.integrations.zero_partitions import ZeroPartitions
@@ -31,7 +32,7 @@ UNSUPPORTED_OPTIONS = (
     "ds.deepcompile",
     "vllm.enable_sleep",
 )
-_PULL_S = 600.0
+_PULL_S = deadlines.WEIGHTS_NEEDED.s
 
 
 class ReplicatedEngine:

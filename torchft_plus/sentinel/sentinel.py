@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.cadence import Cadence
@@ -34,8 +35,8 @@ logger = logging.getLogger(__name__)
 KEPT_DIGESTS = 4
 """Each block repeats this many digests, so that one that was ready late is still compared."""
 PROPOSE_EVERY = 16
-DRAIN_S = 30.0
-"""How long an update waits for a digest in progress."""
+DRAIN_S = deadlines.DIGEST.s
+"""How long an update waits for a digest in progress. It is long, because a pause of the process counts too."""
 
 
 class Sentinel:
@@ -173,7 +174,7 @@ class Sentinel:
 
     def close(self) -> None:
         """End the thread."""
-        self._hasher.close(DRAIN_S)
+        self._hasher.close(deadlines.THREADS.s)
 
     # --- internals-----------------------------------------------------------------------------------------------
 

@@ -11,5 +11,9 @@ class UnsupportedStateError(StateError):
     """Registered state holds something that cannot be sent. A restart would not help, so the process exits with status 2."""
 
 
+class StalledError(StateError):
+    """A fetch failed after a donor had exceeded a time limit, so it may succeed with a longer one."""
+
+
 class DisplacedError(StateError):
     """A tensor was modified during the step, so its value at the step boundary is no longer available."""

@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 
 import lighthouse.server.threaded
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import Security
 from lighthouse.pb import torchft_pb2 as pb
 from lighthouse.rpc import Login, open_channel, target_of
@@ -153,7 +154,9 @@ class LighthouseClient:
             answer.quorum_id, [_member(participant) for participant in answer.participants], created
         )
 
-    def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=5)) -> None:
+    def heartbeat(
+        self, replica_id: str, timeout: timedelta = timedelta(seconds=deadlines.CLIENT_HEARTBEAT.s)
+    ) -> None:
         """Report that this replica is alive.
 
         Args:

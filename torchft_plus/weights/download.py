@@ -87,7 +87,7 @@ class Download:
                     return self._connect(address).manifest(digest)
                 except (OSError, DonorRefusal) as error:
                     if not _is_not_yet(error):
-                        self.errors[address] = str(error)
+                        self.errors[address] = self._describe(error)
         raise Incomplete
 
     def fill(self, parts: Sequence[Part], shelf: Shelf) -> None:
@@ -122,6 +122,11 @@ class Download:
             thread.join()  # Each of its waits has a deadline.
         for connection in self._connections.values():
             connection.close()
+
+    def _describe(self, error: Exception) -> str:
+        return (
+            f"{error} (timeout_s is {self._timeout_s:g})" if isinstance(error, TimeoutError) else str(error)
+        )
 
     def _connect(self, address: str) -> _Source:
         if address not in self._connections:
@@ -159,7 +164,7 @@ class Download:
                     return
                 self._receive(address, source, asked)
         except (OSError, DonorRefusal) as error:
-            reason = str(error)
+            reason = self._describe(error)
         finally:
             with self._changed:
                 if not self._closed:

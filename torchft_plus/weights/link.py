@@ -11,6 +11,7 @@ from dataclasses import asdict
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, exchange_weights
 from lighthouse.common.addresses import candidates
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import Security
 from lighthouse.core.weights import REPORT_EVERY_MS
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -18,8 +19,7 @@ from torchft_plus.weights.manifest import Version
 
 logger = logging.getLogger(__name__)
 
-RETRY_S = 0.2
-_LEAVE_S = 0.5
+RETRY_PAUSE_S = 0.2
 
 
 def held(version: Version, published_s: float) -> pb.WeightsHeld:
@@ -88,7 +88,7 @@ class Link:
         """Say goodbye, waiting at most a second. Without a goodbye, the Lighthouse notices the silence."""
         self._closed = True
         self._wake.set()
-        self._thread.join(2 * _LEAVE_S)
+        self._thread.join(2 * deadlines.GOODBYE.s)
 
     def _run(self) -> None:
         self._wake.wait()
@@ -102,9 +102,11 @@ class Link:
                     logger.warning("%s", error)
                 refused, self.is_down = True, False
             if not self._closed:
-                self._wake.wait(RETRY_S if self.is_down else REPORT_EVERY_MS / 1000)
+                self._wake.wait(RETRY_PAUSE_S if self.is_down else REPORT_EVERY_MS / 1000)
         if self._answered and not self.is_down:
             request = self._report()
             request.leaving = True
             with contextlib.suppress(LighthouseUnreachable, LighthouseRefused, ValueError):
-                exchange_weights(self._answered, request, timeout_s=_LEAVE_S, security=self._security)
+                exchange_weights(
+                    self._answered, request, timeout_s=deadlines.GOODBYE.s, security=self._security
+                )

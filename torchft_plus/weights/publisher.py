@@ -12,6 +12,7 @@ import torch
 import xxhash
 
 from lighthouse.common.addresses import NAME_RULE, is_name
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -21,8 +22,6 @@ from torchft_plus.weights.link import Link, held
 from torchft_plus.weights.manifest import Manifest, Version, digest_of, identity
 from torchft_plus.weights.server import Part, Shelf, WeightServer, allocate
 from torchft_plus.weights.tensors import Tensors, lay_out
-
-_CALL_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +84,9 @@ class Publisher:
         self._hashing: threading.Thread | None = None
         self._shelf = Shelf()
         self._server = WeightServer(self._shelf, learner.host, learner.security)
-        self._link = Link(learner.lighthouse_address, learner.security, _CALL_S, self._report)
+        self._link = Link(
+            learner.lighthouse_address, learner.security, deadlines.WEIGHTS_SOURCE.s, self._report
+        )
 
     @property
     def version(self) -> Version | None:

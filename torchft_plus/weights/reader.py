@@ -28,13 +28,14 @@ from lighthouse.common.addresses import (
     parse_address,
     route_to,
 )
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.state.errors import StateError, UnsupportedStateError
 from torchft_plus.state.model.memory import is_expanded, local_tensor
 from torchft_plus.weights.download import Download, Incomplete
-from torchft_plus.weights.link import RETRY_S, Link, held
+from torchft_plus.weights.link import RETRY_PAUSE_S, Link, held
 from torchft_plus.weights.manifest import (
     Manifest,
     Version,
@@ -135,7 +136,7 @@ class WeightReader:
         worker: str | None = None,
         security: Security | None = None,
         serve: bool = True,
-        timeout_s: float = 5.0,
+        timeout_s: float = deadlines.WEIGHTS_SOURCE.s,
     ) -> None:
         self.name, self._target, self._pid = name, target, os.getpid()
         self._lighthouse = lighthouse_addr or os.environ.get("TORCHFT_LIGHTHOUSE", "")
@@ -302,7 +303,7 @@ class WeightReader:
                 if (left_s := end_s - time.monotonic()) <= 0:
                     return None
                 if reply is None:
-                    time.sleep(min(RETRY_S, left_s))
+                    time.sleep(min(RETRY_PAUSE_S, left_s))
         finally:
             self._shelf.offer()
 

@@ -31,8 +31,8 @@ from torchft_plus.weights.manifest import Manifest
 
 PATH = "/v1/weights/"
 _REMEMBERED = 1024
-_WAIT_S = 0.2
-"""How long a request waits for a piece that is still being downloaded."""
+_POLL_S = 0.2
+"""How long a request waits for a piece that is still being downloaded. The reader then asks again."""
 
 
 def allocate(size_bytes: int) -> torch.Tensor:
@@ -92,7 +92,7 @@ class Shelf:
             return self._more_coming and (digest in self._parts or digest not in self._withdrawn)
 
         with self.changed:
-            self.changed.wait_for(lambda: ready() or not coming(), _WAIT_S)
+            self.changed.wait_for(lambda: ready() or not coming(), _POLL_S)
             if not ready():
                 return 503 if coming() else 404
             self._parts[digest].sessions.add(session)

@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+import torch
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Head
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.manager.training import fetcher
-from torchft_plus.state import StateError, StateRegistry
+from torchft_plus.state import StateError, StateRegistry, StateServer
+from torchft_plus.state.errors import StalledError
+from torchft_plus.state.joiner.fetch import FetchReport
+from torchft_plus.state.transport.pieces import HttpChannel
 
 
 class _Fetches:
@@ -84,8 +91,12 @@ def test_a_fetch_that_does_not_stop_is_reported_and_no_second_fetch_starts(
     assert rank.woken.acquire(timeout=10)
     assert rank.reasons == ["the previous fetch did not stop"]
     assert rank.fetcher.failed
+    rank.fetcher.start(Head(3, 2), ["b"])  # The second thread has ended, but the first one still writes.
+    assert rank.woken.acquire(timeout=10)
     assert len(fetches.begun) == 1
     fetches.may_end.set()
+    rank.fetcher.start(Head(4, 2), ["b"])
+    fetches.wait_for(2)
     rank.fetcher.close(1_000)
 
 
@@ -116,6 +127,41 @@ def test_both_addresses_of_a_donor_are_tried_with_the_reachable_one_first(
     assert [donors for _, donors in fetches.begun] == [("only", near), ("only", "far")][
         :: 1 if answers else -1
     ]
+
+
+def test_the_stall_limit_doubles_after_each_stall_until_a_fetch_succeeds(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    stall, report = StalledError("silent"), FetchReport(Head(1, 1), 0, 0.0, (), 0, (), Mock())
+    results = [StateError("dead"), *[stall] * 5, report, stall]
+    monkeypatch.setattr(fetcher.SYSTEM, "fetch_state", fetch := Mock(side_effect=results))
+    rank = _Rank(tmp_path, stall_ms=15_000)
+    for step in range(len(results)):
+        rank.fetcher.reset()
+        rank.fetcher.start(Head(step, 1), ["a"])
+        assert rank.woken.acquire(timeout=10)
+    assert [call.kwargs["_patience"] for call in fetch.call_args_list] == [1, 1, 2, 4, 8, 8, 8, 1]
+    assert rank.reasons[0] == "dead"
+    assert "the stall limit was 30 s: raise timeout_ms" in rank.reasons[2]
+
+
+def test_a_donor_that_is_always_slower_than_the_first_limit_is_read_in_the_end(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    send, donor, received = HttpChannel.send, StateRegistry(), torch.zeros(4)
+    monkeypatch.setattr(HttpChannel, "send", lambda *arguments: time.sleep(0.45) or send(*arguments))
+    weights = torch.ones(4)
+    donor.register_tensors("x", lambda: {"a": weights})
+    rank = _Rank(tmp_path, stall_ms=250)
+    rank.fetcher._registry.register_tensors("x", lambda: {"a": received})
+    with closing(StateServer(donor)) as server:
+        server.pin(Head(1, 1))
+        server.publish(Head(1, 1))
+        while rank.fetcher.report is None and len(rank.reasons) < 4:
+            rank.fetcher.start(Head(1, 1), [server.address])
+            assert rank.woken.acquire(timeout=30)
+    assert rank.fetcher.report is not None and received.tolist() == [1] * 4
+    assert all("raise timeout_ms" in reason for reason in rank.reasons)
 
 
 def test_any_exception_in_a_fetch_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import pytest
@@ -137,6 +138,24 @@ def test_weights_that_are_moved_while_they_are_read_are_not_compared(monkeypatch
     monkeypatch.undo()
     rank.train(1)
     assert rank.last() is not None
+    rank.sentinel.close()
+
+
+def test_a_pause_during_a_digest_does_not_end_the_divergence_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Time runs 1,000 times as fast for the wait, so the digest takes 150 s."""
+    from torchft_plus.sentinel import hasher
+
+    digest, drain = hasher.host_digest, hasher.Hasher.drain
+    rank = Rank(width=700)
+    with monkeypatch.context() as patch:
+        patch.setattr(hasher.Hasher, "drain", lambda self, limit_s: drain(self, limit_s / 1000))
+        pauses = [0.15]
+        patch.setattr(
+            hasher, "host_digest", lambda data: time.sleep(pauses.pop() if pauses else 0) or digest(data)
+        )
+        rank.train(1)
+        rank.sentinel.before_update()
+    assert not pauses and [kind for kind, _ in rank.events] == ["digest"]
     rank.sentinel.close()
 
 

@@ -13,9 +13,11 @@ import torch
 from state_replicas import InBackground, apply, head_at, serve, until
 
 from torchft_plus.state import StateError, StateRegistry, StateServer
+from torchft_plus.state.errors import StalledError
 from torchft_plus.state.joiner import fetch as module
 from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal
 from torchft_plus.state.joiner.fetch_worker import FetchWorker
+from torchft_plus.state.transport.http import Stream
 
 HEAD = head_at(3)
 DEADLINE_S = 30.0
@@ -120,6 +122,37 @@ def test_a_fetch_reports_what_it_did_and_returns_without_waiting_for_a_poll(rig:
     assert roles == ["state"] and not rig.registry.holds_state
     apply(rig.registry, report)
     assert rig.tensor.tolist() == [1.0] * 16
+
+
+@pytest.mark.parametrize("call", ["manifest", "ask"])
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        (TimeoutError(), StalledError),
+        (DonorRefusal(503, "not yet"), StalledError),
+        (DonorRefusal(404, "gone"), StateError),
+        (ConnectionRefusedError(), StateError),
+    ],
+)
+def test_a_failed_fetch_says_whether_more_time_might_help(
+    rig: Rig, call: str, error: Exception, kind: type
+) -> None:
+    rig.before(DonorConnection, call, raising(error))
+    with pytest.raises(StateError) as failure:
+        rig.fetch(rig.donor(), wait_ms=0)
+    assert failure.type is kind
+
+
+@pytest.mark.parametrize("patience", [None, 4])
+def test_patience_lengthens_the_waits_for_a_donor_but_not_connecting_or_keeping_alive(
+    rig: Rig, patience: int | None
+) -> None:
+    limits, renewals = [], rig.calls(module, "_kept_alive")
+    rig.before(Stream, "connect", lambda stream, _: limits.append(stream._timeout_s))
+    rig.before(DonorConnection, "manifest", lambda one, _: limits.append(one._stream._timeout_s))
+    rig.fetch(rig.donor(), transfer_stall_ms=10_000, _patience=patience)
+    factor = patience or 1
+    assert (limits, rig.host._wait_ms, renewals) == ([10, 10 * factor], 40_000 * factor, [5])
 
 
 def test_a_fetch_without_donors_fails_immediately() -> None:

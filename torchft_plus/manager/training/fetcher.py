@@ -9,21 +9,23 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from lighthouse.common.addresses import parse_address
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.device.threads import become_helper
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.settings import SharedTimeouts
-from torchft_plus.state.errors import StateError
+from torchft_plus.state.errors import StalledError, StateError
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.transport.pieces import PieceTransport
 
 logger = logging.getLogger(__name__)
 
-PROBE_S = 1.0
 PROGRESS_EVERY_S = 1.0
+_MAX_PATIENCE = 8
+"""Donors keep a version for eight times ``transfer_stall_ms`` without a request."""
 
 
 class Fetcher:
@@ -31,7 +33,8 @@ class Fetcher:
 
     Args:
         registry: Receives the state.
-        timeouts: A donor that sends nothing for ``transfer_stall_ms`` has stalled.
+        timeouts: A donor that sends nothing for ``transfer_stall_ms`` has stalled. That limit doubles after each
+            fetch that fails for it, until one succeeds.
         events: The event log.
         report_failure: Called with the reason when no donor can provide the state (fetch thread).
         wake: Called when a fetch has succeeded or failed (fetch thread).
@@ -64,7 +67,9 @@ class Fetcher:
         self._donors: list[str] = []
         self._siblings: Sequence[str] = ()
         self._cancel = self._system.event()
-        self._thread: threading.Thread | None = None
+        self._threads: list[threading.Thread] = []
+        """The thread of the last fetch, and those of earlier ones that had not ended when it began."""
+        self._patience = 1
         self.report: FetchReport | None = None
         """The finished fetch of the wanted head."""
         self.failed = False
@@ -83,11 +88,11 @@ class Fetcher:
             self._donors, self._siblings = donors, siblings
             if self._head == head:
                 return
-            before = self._thread
+            before = [thread for thread in self._threads if thread.is_alive()]
             self._cancel.set()
             self._head, self.report, self.failed = head, None, False
             cancel = self._cancel = self._system.event()
-            self._thread = self._system.spawn("fetch", partial(self._run, head, cancel, before))
+            self._threads = [*before, self._system.spawn("fetch", partial(self._run, head, cancel, before))]
 
     def reset(self) -> None:
         """Cancel the running fetch, because another head is wanted or the group is in sync."""
@@ -99,39 +104,43 @@ class Fetcher:
     def close(self, timeout_ms: int) -> None:
         """Cancel and wait for the thread."""
         self.reset()
-        if self._thread is not None:
-            self._thread.join(timeout_ms / 1000)
+        if self._threads:
+            self._threads[-1].join(timeout_ms / 1000)
 
-    def _run(self, head: Head, cancel: threading.Event, before: threading.Thread | None) -> None:
+    def _run(self, head: Head, cancel: threading.Event, before: list[threading.Thread]) -> None:
         become_helper("state")
         tried: list[str] | None = None
-        reason = ""
-        if before is not None:
-            # The cancelled fetch writes into the same tensors until its thread ends.
-            before.join(2 * self._timeouts.current.transfer_stall_ms / 1000)
-            if before.is_alive():
-                tried, reason = self._donors, "the previous fetch did not stop"
+        # A cancelled fetch writes into the same tensors until its thread ends.
+        is_alone = all(map(self._wait_for_end, before))
+        reason = "" if is_alone else "the previous fetch did not stop"
         while True:
             with self._lock:
                 if cancel.is_set():
                     return
                 donors = list(self._donors)
-                if donors == tried:
+                if donors == tried or not is_alone:
                     self._head, self.failed = None, True
-            if donors == tried:
-                self._report_failure(reason)
-                self._wake()
-                return
+                    break
             tried = donors
             for addresses in _networks(donors):
                 try:
                     self._fetch(head, addresses, cancel)
                     return
+                except StalledError as error:
+                    limit_s = self._patience * self._timeouts.current.transfer_stall_ms / 1000
+                    reason = f"{error} (the stall limit was {limit_s:g} s: raise timeout_ms to start with a longer one)"
+                    self._patience = min(2 * self._patience, _MAX_PATIENCE)
                 except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
                     reason = str(error) if isinstance(error, StateError) else repr(error)
-                    logger.warning("could not fetch the state of step %d: %s", head.step, reason)
+                logger.warning("could not fetch the state of step %d: %s", head.step, reason)
                 if cancel.is_set():
                     return
+        self._report_failure(reason)
+        self._wake()
+
+    def _wait_for_end(self, thread: threading.Thread) -> bool:
+        thread.join(2 * self._timeouts.current.transfer_stall_ms / 1000)
+        return not thread.is_alive()
 
     def _count_bytes(self, count: int) -> None:
         self.received_bytes += count
@@ -161,7 +170,9 @@ class Fetcher:
             security=self._security,
             transport=self._transport,
             _siblings=self._siblings,
+            _patience=self._patience,
         )
+        self._patience = 1
         with self._lock:
             if cancel.is_set():
                 return
@@ -189,7 +200,7 @@ def _networks(donors: list[str]) -> list[list[str]]:
     if probed is None:
         return [near]
     try:
-        socket.create_connection(parse_address(probed), PROBE_S).close()
+        socket.create_connection(parse_address(probed), deadlines.NEAR_NETWORK.s).close()
     except ConnectionRefusedError:
         pass  # That donor has died, but its network is reachable.
     except (OSError, ValueError) as error:

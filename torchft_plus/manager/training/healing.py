@@ -263,7 +263,7 @@ class Healing:
         self._recording = not self._catch_up.abandoned and self._take_values()
         if not (self._recording or self._catch_up.abandoned or self._fetcher.failed):
             # The fetch could still succeed, and its replay would then lack this step.
-            self._start_over("a step was committed, and no donor sent its manifest in time to record it")
+            self._start_over("a step was committed, and no donor sent its manifest within timeout_ms")
 
     def record(
         self, optimizers: Sequence[Optimizer], container: Optimizer | None = None, *, averaged: bool = False

@@ -7,6 +7,7 @@ from typing import Any, NoReturn
 from torchrl.collectors import Collector
 from torchrl.weight_update import WeightSyncScheme
 
+from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.rl.torchrl.moments import policy_tensors
 from torchft_plus.weights.manifest import Version
 from torchft_plus.weights.reader import WeightReader
@@ -28,7 +29,9 @@ class CommittedWeights(WeightSyncScheme):
         options: Further arguments of ``WeightReader``.
     """
 
-    def __init__(self, name: str = "policy", *, first_wait_s: float = 1800.0, **options: Any) -> None:
+    def __init__(
+        self, name: str = "policy", *, first_wait_s: float = deadlines.WEIGHTS_NEEDED.s, **options: Any
+    ) -> None:
         super().__init__()
         self.reader: WeightReader | None = None
         self._name, self._first_wait_s, self._options = name, first_wait_s, options

@@ -35,6 +35,7 @@ from torchft_plus.state.transport.http import (
 from torchft_plus.state.transport.listener import Listener
 
 _MAX_READERS = 64
+_ACCEPT_PAUSE_S = 0.05
 _log = logging.getLogger(__name__)
 
 
@@ -103,7 +104,7 @@ class Gate:
             except OSError as error:
                 # Out of file descriptors, or the reader disconnected immediately: serve the next one. Closing the
                 # listener also ends up here.
-                if self._closed.wait(0.05):
+                if self._closed.wait(_ACCEPT_PAUSE_S):
                     return
                 self._refusals.add(f"it could not be accepted: {error}")
                 continue

@@ -8,6 +8,7 @@ from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.security import (
     Security,
 )
+from lighthouse.common.timeouts import Timeouts
 from torchft_plus.state.donor.gate import Gate
 from torchft_plus.state.donor.relay import RelaySession, relay_of
 from torchft_plus.state.donor.session import ReaderSession
@@ -17,7 +18,7 @@ from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.transport.listener import Listener
 from torchft_plus.state.transport.pieces import PieceTransport
 
-DEFAULT_TRANSFER_STALL_MS = 15_000
+DEFAULT_TRANSFER_STALL_MS = Timeouts().transfer_stall_ms
 _LINGER_STALLS = 8
 
 

@@ -18,6 +18,7 @@ from threading import Condition
 
 import torch
 
+from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.device.threads import training_stream
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.copies import batches, copy_on_device, copy_on_host, has_headroom, written
@@ -29,7 +30,7 @@ from torchft_plus.state.model.staging import Bytes, Span, copy_through_ring, cop
 
 _ACCELERATOR_BATCH_BYTES = 64 << 20
 """Enough to keep all buffers of the ring busy."""
-IN_HAND_DEADLINE_S = 30.0
+IN_HAND_DEADLINE_S = deadlines.COPY.s
 """How long ``detach`` waits for the batch (at most 64 MiB, or one tensor) that ``copy_ahead`` is copying."""
 
 

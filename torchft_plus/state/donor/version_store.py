@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 import torch
 
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.device.threads import become_helper
 from torchft_plus.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
@@ -21,7 +22,6 @@ from torchft_plus.state.model.registry import StateRegistry
 
 _MAX_PINS = 16
 _MAX_COPIES = 2
-_CLOSE_DEADLINE_S = 30.0
 _KEEPING_S = 60.0
 """After a version was lost because tensors changed within the step, every boundary is captured for this long."""
 _log = logging.getLogger(__name__)
@@ -171,7 +171,7 @@ class VersionStore:
         self.withdraw()
         with self.changed:
             helpers = list(self._helpers)
-        deadline = time.monotonic() + _CLOSE_DEADLINE_S
+        deadline = time.monotonic() + deadlines.THREADS.s
         for helper in helpers:
             helper.join(max(0.0, deadline - time.monotonic()))
 

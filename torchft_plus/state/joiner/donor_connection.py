@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 import xxhash
 
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.state.model.manifest import PIECE_BYTES, TORN, TRAILER_BYTES, head_name, trailer
@@ -25,7 +26,6 @@ from torchft_plus.state.transport.http import (
 from torchft_plus.state.transport.pieces import TRANSPORT_PATH, HttpChannel, PieceChannel, PieceTransport
 from torchft_plus.state.transport.stripes import pieces_between
 
-_RELEASE_S = 0.5
 _MAX_OFFER_BYTES = 1 << 20
 _log = logging.getLogger(__name__)
 
@@ -68,6 +68,7 @@ class DonorConnection(Connection):
         reader: The name under which the donor tracks what this joiner has received.
         stall_ms: Timeout for connecting and for every wait for data.
         security: The credentials to present to the donor.
+        patience: See ``Connection``.
 
     Raises:
         ValueError: ``address`` is malformed.
@@ -77,9 +78,15 @@ class DonorConnection(Connection):
     _ROOT = "/v1/state/"
 
     def __init__(
-        self, address: str, head: Head, reader: str, stall_ms: int, security: Security | None = None
+        self,
+        address: str,
+        head: Head,
+        reader: str,
+        stall_ms: int,
+        security: Security | None = None,
+        patience: int = 1,
     ) -> None:
-        super().__init__(address, stall_ms, security)
+        super().__init__(address, stall_ms, security, patience)
         self._path = self._ROOT + head_name(head)
         self._reader = f"reader={quote(reader)}"
         self._asked: deque[_Asked] = deque()
@@ -205,7 +212,7 @@ class DonorConnection(Connection):
 
     def release(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Report byte ranges that the donor no longer needs to keep, with a short timeout. Raises OSError."""
-        self._stream.limit(min(self._stall_s, _RELEASE_S))
+        self._stream.limit(min(self._stall_s, deadlines.GOODBYE.s))
         requests = [self._request("POST", f"/release?{self._reader}&start={a}&end={b}") for a, b in ranges]
         self._stream.write([b"".join(requests)])
         for _ in ranges:

@@ -17,12 +17,13 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.device.threads import become_helper, training_stream
 from torchft_plus.state.donor.relay import Offer, relay_of
-from torchft_plus.state.errors import StateError
+from torchft_plus.state.donor.server import DEFAULT_TRANSFER_STALL_MS
+from torchft_plus.state.errors import StalledError, StateError
 from torchft_plus.state.joiner import kept, siblings
 from torchft_plus.state.joiner.donor_choice import CHOICE_GRACE_S, DonorChoice
 from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal
 from torchft_plus.state.joiner.fetch_worker import FetchWorker, describe, is_too_slow
-from torchft_plus.state.joiner.retries import Retries
+from torchft_plus.state.joiner.retries import Retries, is_stall
 from torchft_plus.state.joiner.shares import Share, is_replaceable, shares_of
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import Manifest, head_name, parse_manifest
@@ -61,7 +62,7 @@ def fetch_state(
     head: Head,
     donors: Sequence[str],
     *,
-    transfer_stall_ms: int = 15_000,
+    transfer_stall_ms: int = DEFAULT_TRANSFER_STALL_MS,
     wait_ms: int | None = None,
     cancel: threading.Event | None = None,
     on_progress: Callable[[int, int], None] | None = None,
@@ -71,6 +72,7 @@ def fetch_state(
     only_differing: bool = True,
     on_bytes: Callable[[int], None] = lambda count: None,
     _siblings: Sequence[str] = (),
+    _patience: int = 1,
 ) -> FetchReport:
     """Receive version ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
 
@@ -103,6 +105,8 @@ def fetch_state(
         only_differing: Skip the tensors that already have the donors' checksum here, such as a frozen base model.
         on_bytes: Called on the fetch's threads with the size of each chunk that arrives or is compared.
         _siblings: Internal. The state servers of this rank and then of its ``siblings``.
+        _patience: Internal. Multiplies the waits for donors. The other limits must stay within those of the donors,
+            which close idle connections and let pins expire.
 
     Raises:
         StateError: The donors could not provide the whole version, it does not match the registered state, or the
@@ -115,7 +119,8 @@ def fetch_state(
         head,
         list(dict.fromkeys(donors)),
         stall_ms=transfer_stall_ms,
-        wait_ms=4 * transfer_stall_ms if wait_ms is None else wait_ms,
+        patience=_patience,
+        wait_ms=4 * _patience * transfer_stall_ms if wait_ms is None else wait_ms,
         connections=connections_per_donor or (2 if len(donors) == 1 and (os.cpu_count() or 2) > 2 else 1),
         on_progress=on_progress or (lambda _done, _total: None),
         security=security,
@@ -174,6 +179,7 @@ class _Fetch:
         donors: list[str],
         *,
         stall_ms: int,
+        patience: int,
         wait_ms: int,
         connections: int,
         on_progress: Callable[[int, int], None],
@@ -185,6 +191,8 @@ class _Fetch:
     ) -> None:
         self._host_ranks, self._relay = host_ranks, relay_of(registry)
         self._sibling_bytes = 0
+        self._patience = patience
+        self._stalled_donors: set[str] = set()
         self._only_differing = only_differing
         self.stall_s = stall_ms / 1000
         self.width = connections * len(donors)
@@ -221,7 +229,8 @@ class _Fetch:
         if self._error is not None:
             raise self._error
         if not self._is_complete():
-            raise StateError(self._why_not(cancel.is_set()))
+            failure = StalledError if self._stalled_donors else StateError
+            raise failure(self._why_not(cancel.is_set()))
         assert self._load is not None
         plan, stripes = self._load.plan, self._load.stripes
         plan.finish()
@@ -307,7 +316,9 @@ class _Fetch:
         return self._connect(address, self._transport)
 
     def _connect(self, address: str, transport: PieceTransport | None) -> DonorConnection:
-        connection = DonorConnection(address, self._head, self._reader, self._stall_ms, self._security)
+        connection = DonorConnection(
+            address, self._head, self._reader, self._stall_ms, self._security, self._patience
+        )
         self._open_connection(connection, transport)
         return connection
 
@@ -337,6 +348,8 @@ class _Fetch:
         except (OSError, ValueError, StateError) as error:
             if not self.stopped:
                 self.note(f"donor {address}: {describe(error)}")
+            if is_stall(error):
+                self._stalled_donors.add(address)
             self._choice.failed(address)
             return
         for _ in range(self._connections - 1):
@@ -417,6 +430,8 @@ class _Fetch:
         with self._changed:
             self._workers.append(worker)
         worker.run()
+        if worker.has_stalled:
+            self._stalled_donors.add(address)
         with self._changed:
             self._workers.remove(worker)
             self._ended_workers += 1

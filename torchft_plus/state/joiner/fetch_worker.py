@@ -9,10 +9,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
+from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import describe_tls_error
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.donor_connection import DonorConnection, Verdict
-from torchft_plus.state.joiner.retries import Retries
+from torchft_plus.state.joiner.retries import Retries, is_stall
 from torchft_plus.state.joiner.shares import Share
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import PIECE_BYTES
@@ -26,7 +27,7 @@ _FIRST_PIECES = 2
 _MOST_SECONDS = 0.5
 _LEAST_SECONDS = 0.01
 """Bounds on the duration of a stripe. Below the minimum, the requests cost more than the transfer."""
-_GRACE_SECONDS = 0.5
+_GRACE_SECONDS = deadlines.SLOW_DONOR.s
 _LATE_SECONDS = 1.0
 _LATE_FACTOR = 4.0
 
@@ -124,6 +125,8 @@ class FetchWorker:
         self._last_bytes_per_s = 0.0
         self.best_bytes_per_s = 0.0
         """Highest speed of a stripe."""
+        self.has_stalled = False
+        """Whether the donor has exceeded a time limit."""
 
     def run(self) -> None:
         """Fetch stripes until none are left or this donor is dropped."""
@@ -238,6 +241,7 @@ class FetchWorker:
         elif not self._host.stopped:
             self._note(describe(error))
         self._give_back()
+        self.has_stalled |= is_stall(error)
         pause_s = self._retries.failed(error, time.monotonic())
         if pause_s is None:
             self._left_out = True

@@ -58,7 +58,12 @@ class Retries:
         )
 
 
-def _is_not_yet(error: StateError) -> bool:
+def is_stall(error: Exception) -> bool:
+    """Return whether more time might have avoided ``error``."""
+    return isinstance(error, TimeoutError) or _is_not_yet(error)
+
+
+def _is_not_yet(error: Exception) -> bool:
     return isinstance(error, DonorRefusal) and error.status == _NOT_YET
 
 

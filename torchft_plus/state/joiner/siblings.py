@@ -14,6 +14,7 @@ from itertools import groupby
 
 import xxhash
 
+from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.state.donor.ranges import RangeSet
 from torchft_plus.state.donor.relay import RELAY_PATH
 from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal, Verdict
@@ -24,7 +25,7 @@ from torchft_plus.state.transport.stripes import Stripes
 LEAST_BYTES = 64 << 20
 """A smaller download is not shared, because waiting for the siblings would take longer than it saves."""
 BLOCK_PIECES = 2
-MEETING_S = 5.0
+MEETING_S = deadlines.SIBLINGS_MEET.s
 """How long a rank waits for its siblings to receive their manifests."""
 
 Block = tuple[int, int]

@@ -39,19 +39,23 @@ class Connection:
         address: "host:port" of the server.
         stall_ms: Timeout for connecting and for every wait for data.
         security: The credentials to present.
+        patience: Multiplies the timeout for data. The kernel accepts a connection even for a paused server, so a
+            longer wait for that would only hide an unreachable one.
 
     Raises:
         ValueError: ``address`` is malformed.
         OSError: The host cannot be resolved.
     """
 
-    def __init__(self, address: str, stall_ms: int, security: Security | None = None) -> None:
+    def __init__(
+        self, address: str, stall_ms: int, security: Security | None = None, patience: int = 1
+    ) -> None:
         self._security = security or Security()
-        self._stall_s = stall_ms / 1000
+        self._stall_s = patience * stall_ms / 1000
         self._host = address
         host, port = parse_address(address)
         family, _, _, _, self._target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        self._stream = Stream(socket.socket(family, socket.SOCK_STREAM), self._stall_s)
+        self._stream = Stream(socket.socket(family, socket.SOCK_STREAM), stall_ms / 1000)
 
     def open(self) -> None:
         """Connect and authenticate both sides. Raises OSError or DonorRefusal."""
@@ -60,7 +64,7 @@ class Connection:
         if tls is not None:
             self._stream.limit(min(self._stall_s, HANDSHAKE_DEADLINE_S))
             self._stream.start_tls(client_context(tls), tls.name)
-            self._stream.limit(self._stall_s)
+        self._stream.limit(self._stall_s)
         if self._security.token:
             self._stream.write([request_head("GET", CHALLENGE_PATH, self._host)])
             response = respond(self._security.token, self._host, bytes(self._answer(_MAX_SENTENCE_BYTES)))

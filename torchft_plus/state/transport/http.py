@@ -24,6 +24,7 @@ from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl, urlsplit
 
+from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.state.model.memory import CACHE_LINE_BYTES
 
 CHALLENGE_PATH, LOGIN_PATH = "/v1/challenge", "/v1/login"
@@ -35,7 +36,7 @@ _MAX_VECTORS = 256
 _TICK_S = 0.1
 _LOW_WATER_BYTES = 1 << 20
 _TLS_BATCH_BYTES = 128 << 10
-_LINGER_S, _LINGER_READS = 1.0, 16
+_LINGER_READS = 16
 _T = TypeVar("_T")
 _REASONS = {
     200: "OK",
@@ -335,7 +336,7 @@ class Stream:
         Raises OSError.
         """
         socket.socket.shutdown(self.socket, socket.SHUT_WR)
-        self.socket.settimeout(_LINGER_S)
+        self.socket.settimeout(deadlines.REFUSED_READER.s)
         for _ in range(_LINGER_READS):
             if not socket.socket.recv(self.socket, MAX_HEAD_BYTES):
                 break

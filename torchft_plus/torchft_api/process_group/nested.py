@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, cast
 
+from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.communicators.works import FinishedWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
@@ -22,7 +23,11 @@ class ProcessGroupWrapper(ProcessGroup):
         pg: the inner group.
     """
 
-    def __init__(self, timeout: timedelta = timedelta(seconds=60), pg: ProcessGroup | None = None) -> None:
+    def __init__(
+        self,
+        timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP.s),
+        pg: ProcessGroup | None = None,
+    ) -> None:
         super().__init__(timeout)
         if pg is None:
             raise ValueError("pg is None: pass the process group to be wrapped")

@@ -27,6 +27,7 @@ from torch._C._distributed_c10d import (
 from torch.distributed import ReduceOp
 
 from lighthouse.common.addresses import parse_address
+from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.communicators.backends import backend
 from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.communicators.bind import bind_address
@@ -54,7 +55,9 @@ class ProcessGroup(Registrable):
     backend_name = ""
     supports_reconfigure = True
 
-    def __init__(self, timeout: timedelta = timedelta(seconds=60), *, backend_name: str = "") -> None:
+    def __init__(
+        self, timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP.s), *, backend_name: str = ""
+    ) -> None:
         super().__init__()
         self.backend_name = backend_name or self.backend_name
         self.set_timeout(timeout)
@@ -393,7 +396,11 @@ def create_store_client(store_addr: str, timeout: timedelta) -> PrefixStore:
 
 
 def reconfigure_with_store(
-    pg: Any, store_addr: str, rank: int, world_size: int, timeout: timedelta = timedelta(seconds=60)
+    pg: Any,
+    store_addr: str,
+    rank: int,
+    world_size: int,
+    timeout: timedelta = timedelta(seconds=deadlines.PROCESS_GROUP.s),
 ) -> None:
     """Exchange handles through a store and call ``pg.reconfigure``, for a group that is used without a Manager.
 
