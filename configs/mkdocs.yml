@@ -46,6 +46,7 @@ nav:
   - Look up:
       - API: api.md
       - Configuration: configuration.md
+      - Deadlines: deadlines.md
       - Events: events.md
       - Changelog: changelog.md
   - Evaluate:
