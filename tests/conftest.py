@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, settings
 from seeding import RANDOM_SEED
 
 import torchft_plus.process.heap  # noqa: F401 - For hide_heap().
+from lighthouse.common import spool
 
 pytest_plugins = ["costs", "covering", "forbid_skips", "object_store", "parts", "pytester", "shared_runs"]
 
@@ -31,6 +32,9 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 # With more, the threads of small operations spin while the other workers need the cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# Tests read logs right after the fact, and log far more in a second than a run does.
+spool.WAIT_SHARE = 100.0
 
 # A test process has one fork server, whose imports save each of its hundreds of children four seconds.
 multiprocessing.set_forkserver_preload(["tests.fork_server_imports"])

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import sys
 from typing import NoReturn
+
+from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.queued_logging import say
+from lighthouse.common.spool import flush_all
 
 REFUSED = 2
 """The configuration, token or certificate is wrong, so a restart would fail the same way."""
@@ -25,6 +27,6 @@ NOT_REPRODUCIBLE = 80
 
 def end_now(message: str, status: int = TRY_AGAIN) -> NoReturn:
     """Print a message and exit without unwinding, because other threads may be stuck in native code."""
-    with contextlib.suppress(OSError):
-        print(f"torchft-plus: {message}", file=sys.stderr, flush=True)
+    say(f"torchft-plus: {message}")
+    flush_all(LOG_CLOSE.s)
     os._exit(status)

@@ -5,7 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+
+from lighthouse.common.spool import Spool
 
 LIMIT_VARIABLE = "TORCHFT_PLUS_LOG_FILE_BYTES"
 DEFAULT_LIMIT_BYTES = 64 << 20
@@ -32,7 +36,7 @@ class LogFile:
         """The reason for the most recent failed write."""
         self._limit_bytes = limit_bytes
         self._descriptor: int | None = None
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._torn = False
         """Whether this writer's last write was cut short."""
         self._separator = b"\n" if _ends_within_line(path) else b""
@@ -43,19 +47,21 @@ class LogFile:
         """Write ``data``. Return False if it was not written completely."""
         data = b" [torn]\n" + data if self._torn else self._separator + data
         try:
-            if self._size_bytes and self._size_bytes + len(data) > self._limit_bytes:
+            if self.size_bytes and self.size_bytes + len(data) > self._limit_bytes:
                 self.close()
                 with contextlib.suppress(FileNotFoundError):
                     self.path.replace(f"{self.path}.1")
             if self._descriptor is None:
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 self._descriptor = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
-                self._size_bytes = os.fstat(self._descriptor).st_size
+                self.size_bytes = os.fstat(self._descriptor).st_size
             written = os.write(self._descriptor, data)
         except OSError as error:
             self.error = error.strerror or str(error)
             return False
-        self._size_bytes += written
+        if written:
+            with contextlib.suppress(OSError):  # The position includes what other processes have appended.
+                self.size_bytes = os.lseek(self._descriptor, 0, os.SEEK_CUR)
         self._torn, self._separator = written < len(data), b""
         self.error = "No space left on device" if self._torn else self.error
         return not self._torn
@@ -66,6 +72,86 @@ class LogFile:
         if descriptor is not None:
             with contextlib.suppress(OSError):
                 os.close(descriptor)
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """Data that is missing from a log."""
+
+    lines: int = 0
+    size_bytes: int = 0
+    reason: str = ""
+
+    @classmethod
+    def of(cls, data: bytes, reason: str) -> Gap:
+        """Return the gap that the loss of ``data`` leaves."""
+        return cls(data.count(b"\n"), len(data), reason)
+
+    def __add__(self, later: Gap) -> Gap:
+        return Gap(self.lines + later.lines, self.size_bytes + later.size_bytes, later.reason or self.reason)
+
+
+class QueuedLog:
+    """A ``LogFile`` that only the thread of ``spool`` touches, from the first ``append`` on. Not thread-safe.
+
+    Data that finds no room in the queue or on the disk is counted, and a line in its place says so.
+    """
+
+    def __init__(self, path: Path, limit_bytes: int, spool: Spool) -> None:
+        self.path = path
+        self._limit_bytes, self._spool = limit_bytes, spool
+        self._is_used = False
+        self._unqueued = Gap()
+        # These two belong to the spool's thread.
+        self._file: LogFile | None = None
+        self._unwritten = Gap()
+
+    def append(self, data: bytes) -> None:
+        """Queue ``data``."""
+        self._is_used = True
+        if self._spool.submit(partial(self._write, self._unqueued, data), len(data)):
+            self._unqueued = Gap()
+        else:
+            self._unqueued += Gap.of(data, "the disk did not keep up")
+
+    def close(self) -> None:
+        """Close the file after what is queued. A later ``append`` opens it again."""
+        if self._is_used:
+            self._spool.submit(partial(self._close, self._unqueued), always=True)
+            self._is_used, self._unqueued = False, Gap()
+
+    def _describe(self, gap: Gap) -> bytes:
+        return f"--- {gap.size_bytes} bytes were dropped: {gap.reason}\n".encode()
+
+    def _on_gap(self, gap: Gap) -> None:
+        """Called when a gap begins. Like the next two methods, it runs on the spool's thread."""
+
+    def _on_gap_closed(self, description: bytes) -> None:
+        """Called when the line about a gap has been written."""
+
+    def _on_size(self, size_bytes: int) -> None:
+        """Called with the file's size after each write."""
+
+    def _write(self, before: Gap, data: bytes) -> None:
+        file = self._file = self._file or LogFile(self.path, self._limit_bytes)
+        self._widen_gap(before)
+        if self._unwritten.size_bytes and file.append(description := self._describe(self._unwritten)):
+            self._unwritten = Gap()
+            self._on_gap_closed(description)
+        if data and (self._unwritten.size_bytes or not file.append(data)):
+            self._widen_gap(Gap.of(data, file.error))
+        self._on_size(file.size_bytes)
+
+    def _widen_gap(self, more: Gap) -> None:
+        if more.size_bytes:
+            if not self._unwritten.size_bytes:
+                self._on_gap(more)
+            self._unwritten += more
+
+    def _close(self, before: Gap) -> None:
+        self._write(before, b"")
+        if self._file is not None:
+            self._file.close()
 
 
 def _ends_within_line(path: Path) -> bool:

@@ -39,7 +39,7 @@ def next_launcher():
     run, backlog = RunFile.load(Path("run.toml")), Backlog(FOLDER)
     check_adoptable(run, backlog.history, FOLDER)
     doubles = dict.fromkeys(
-        ("LighthouseKeeper", "LighthouseProbe", "LighthouseReporter", "EventLog"), mock.DEFAULT
+        ("LighthouseKeeper", "LighthouseProbe", "LighthouseReporter", "EventFollower"), mock.DEFAULT
     )
     fleet = mock.Mock(hosts=HOSTS, can_grow=False)
     with mock.patch.multiple(supervisor, make_fleet=lambda *_: fleet, **doubles):

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
+from lighthouse.common.spool import Spool
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.launch.event_folder import events_so_far, read_history
 
 SLICE_S = 0.02
-"""How long one call of ``work`` may delay the supervisor."""
+"""How long the reading thread competes with the supervisor after one call of ``work``."""
 
 
 class Backlog:
@@ -28,10 +32,12 @@ class Backlog:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._old = events_so_far(folder)
+        self._old: Iterator[Event] | None = events_so_far(folder)
+        """None once it has been read to its end."""
         self.history = read_history(folder, skim=True)
         self._full: RunHistory | None = RunHistory()
         self._new: deque[Event] = deque()
+        self._reader = Spool("backlog reader")
 
     def add(self, event: Event) -> None:
         """Receive an event that the caller has added to ``history``."""
@@ -39,11 +45,27 @@ class Backlog:
             self._new.append(event)
 
     def work(self, for_s: float = SLICE_S) -> None:
-        """Read on for a while. With ``math.inf``, complete ``history``."""
+        """Let a thread read on for a while. With ``math.inf``, wait until ``history`` is complete, as the verdict must."""
+        if for_s == math.inf:
+            self._reader.flush(math.inf)
+        if self._full is None or not self._reader.is_idle:
+            return
+        if self._old is not None:
+            self._reader.submit(partial(self._read, self._full, for_s))
+            if for_s < math.inf:
+                return
+            self._reader.flush(math.inf)
         until_s = time.monotonic() + for_s
-        while self._full is not None and time.monotonic() < until_s:
-            if (event := next(self._old, None)) is not None or self._new:
-                self._full.add(event or self._new.popleft())
-            else:
-                self.history.take_past(self._full)
-                self._full = None
+        while self._new and time.monotonic() < until_s:
+            self._full.add(self._new.popleft())
+        if not self._new:
+            self.history.take_past(self._full)
+            self._full = None
+
+    def _read(self, full: RunHistory, for_s: float) -> None:
+        until_s = time.monotonic() + for_s
+        for event in self._old or ():
+            full.add(event)
+            if time.monotonic() >= until_s:
+                return
+        self._old = None

@@ -54,7 +54,7 @@ KINDS = {
     "slow": Kind("slow", None),
     "slow_compute": Kind("slow_compute", False),
     "lossy": Kind("lossy", None),
-    "full_disk": Kind("full_disk", False, "dropped"),
+    "full_disk": Kind("full_disk", False),
     "corrupt": Kind("kill", True, "refetched"),
     "clock": Kind("clock", False),
     "nan": Kind("nan", False, "nonfinite"),

@@ -1,84 +1,191 @@
-"""Follows the event logs of a run: the only channel from training processes to the launcher."""
+"""Receives the events of a host's processes, which are their only channel to the launcher, and writes them to the logs."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection
+import select
+import socket
+import time
+import uuid
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
-from lighthouse.common.events import OVERFLOW
+from lighthouse.common import event_link
+from lighthouse.common.deadlines.service import LOGS_AT_EXIT
+from lighthouse.common.events import EventLog, event_line
+from lighthouse.common.log_file import Gap, QueuedLog, limit_of
+from lighthouse.common.spool import Spool, flush_all
 from lighthouse.history.event import Event, parse_event, source_of
+from torchft_plus.launch.foreign_logs import ForeignLogs
+
+SEARCH_EVERY_S = 1.0
+_QUEUE_BYTES = 256 << 20
+_BLOCK_BYTES = 1 << 16
+_MOST_BLOCKS = 256
+"""More than a socket holds. It only stops a sender that is faster than this reader."""
+
+
+@dataclass(slots=True)
+class _Sender:
+    connection: socket.socket
+    rest: bytes = b""
+    logs: set[str] = field(default_factory=set[str])
 
 
 class EventFollower:
-    """Follows the ``*.jsonl`` files of a folder, and the pipe for events that could not be written to disk.
+    """The other end of ``event_link``. Only the constructor and ``close`` wait for the disk.
 
     Args:
-        folder: an existing folder.
-        only: the names of the logs to follow; by default all.
+        folder: the folder of the logs. What they already hold is not read.
+        environment: this process's environment.
+        has_ranks: whether ranks log into this folder. Some of them may need ``ForeignLogs``.
     """
 
-    def __init__(self, folder: Path, only: Collection[str] = ()) -> None:
-        self._folder = folder
-        self._only = [f"{name}.jsonl" for name in only]
-        self._files: dict[str, int] = {}
-        self._rest: dict[int, bytes] = {}
-        self._overflow: int | None = None
-        with contextlib.suppress(OSError):  # Not every file system has pipes.
-            (folder / OVERFLOW).unlink(missing_ok=True)  # Left behind by a reader that was killed.
-            os.mkfifo(folder / OVERFLOW, 0o600)
-            self._overflow = os.open(folder / OVERFLOW, os.O_RDONLY | os.O_NONBLOCK)
+    def __init__(
+        self, folder: Path, environment: Mapping[str, str] = os.environ, has_ranks: bool = True
+    ) -> None:
+        self._folder, self._limit_bytes = folder, limit_of(environment)
+        name = f"torchft-plus-events-{uuid.uuid4().hex}"
+        self.environment = {**environment, event_link.VARIABLE: f"{name}:{folder}"}
+        """The environment for child processes, with which their events come here."""
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(f"\0{name}")
+        self._listener.listen(socket.SOMAXCONN)
+        self._listener.setblocking(False)
+        self._senders: list[_Sender] = []
+        self._own_logs: set[str] = set()
+        self._own_lines: deque[tuple[str, bytes]] = deque()
+        self._spool = Spool("event writer", _QUEUE_BYTES)
+        self._files: dict[str, _File] = {}
+        self._foreign = ForeignLogs(folder)
+        self._search_at_s = 0.0 if has_ranks else float("inf")
+
+    def open_log(self, log: str, process: str) -> EventLog:
+        """Return a log for this process's own events. The next ``read`` includes them."""
+        events, file = EventLog(None, process), self._file(log)
+
+        def take(line: bytes) -> None:
+            self._own_lines.append((log, line.rstrip()))
+            file.append(line)
+            self._spool.wait_briefly()
+
+        self._own_logs.add(log)
+        events.share = take
+        return events
 
     def read(self) -> list[Event]:
-        """Return the new events of all files, oldest first."""
+        """Return the new events of all logs, oldest first."""
         events = (parse_event(*source_of(log), line) for log, line in self.read_lines())
         return sorted((event for event in events if event is not None), key=lambda event: event.time)
 
     def read_lines(self) -> list[tuple[str, bytes]]:
-        """Return the new lines, each with the name of its log."""
-        lines: list[tuple[str, bytes]] = []
-        with contextlib.suppress(OSError):
-            for name in os.listdir(self._folder):
-                if name in self._only or (name.endswith(".jsonl") and not self._only):
-                    lines += [(name, line) for line in self._open(name)]
-        lines += [
-            (name, line) for name, descriptor in self._files.items() for line in self._lines(descriptor)
-        ]
-        if self._overflow is not None:
-            for line in self._lines(self._overflow):
-                name, _, line = line.partition(b" ")
-                lines.append((name.decode(errors="replace"), line))
-        return [(name.removesuffix(".jsonl"), line) for name, line in lines]
+        """Return the new lines, each with the name of its log. Logs in subfolders are only written."""
+        self._accept()
+        received = [line for sender in self._readable() for line in self._receive(sender)]
+        linked = self._own_logs.union((log for log, _ in received), *(one.logs for one in self._senders))
+        lines = self._foreign.read_lines(linked)
+        if time.monotonic() >= self._search_at_s and self._spool.is_idle:
+            self._search_at_s = time.monotonic() + SEARCH_EVERY_S
+            self._spool.submit(partial(self._foreign.search, linked))
+        for log, line in received:
+            self.write(log, line + b"\n")
+        own = [self._own_lines.popleft() for _ in range(len(self._own_lines))]
+        return [(log, line) for log, line in lines + own + received if "/" not in log]
+
+    def write(self, log: str, line: bytes) -> None:
+        """Append a line to a log. ``read`` does not return it."""
+        self._file(log).append(line)
+
+    def after_writes(self, callback: Callable[[], None]) -> None:
+        """Call back on another thread when the lines so far have been written, unless the queue is full."""
+        self._spool.submit(callback)
 
     def close(self) -> None:
-        """Close the files."""
-        for descriptor in self._files.values():
-            os.close(descriptor)
-        self._files.clear()
-        if self._overflow is not None:
-            os.close(self._overflow)
-            self._overflow = None
-            with contextlib.suppress(OSError):
-                (self._folder / OVERFLOW).unlink()
+        """Take the last lines, and wait until all of this process's logs are written."""
+        self.read_lines()
+        self._listener.close()
+        while self._senders:
+            self._senders.pop().connection.close()
+        self._foreign.close()
+        for file in self._files.values():
+            file.close()
+        flush_all(LOGS_AT_EXIT.s)
 
-    def _open(self, name: str) -> list[bytes]:
-        """Open the file that currently has this name. If the previous one was rotated, return its last lines."""
-        old, path = self._files.get(name), os.path.join(self._folder, name)
-        if old is not None and os.path.samestat(os.fstat(old), os.stat(path)):
-            return []
-        self._files[name] = os.open(path, os.O_RDONLY)
-        if old is None:
-            return []
-        lines = self._lines(old)
-        del self._rest[old]
-        os.close(old)
-        return lines
+    def _file(self, log: str) -> _File:
+        if log not in self._files:
+            self._files[log] = _File(
+                self._folder / f"{log}.jsonl",
+                self._limit_bytes,
+                self._spool,
+                lambda line: self._own_lines.append((log, line.rstrip())),
+                partial(self._foreign.note_own_write, log),
+            )
+        return self._files[log]
 
-    def _lines(self, descriptor: int) -> list[bytes]:
-        chunks = [self._rest.get(descriptor, b"")]
+    def _accept(self) -> None:
         with contextlib.suppress(OSError):
-            while chunk := os.read(descriptor, 1 << 16):
-                chunks.append(chunk)
-        *lines, self._rest[descriptor] = b"".join(chunks).split(b"\n")
+            for _ in range(socket.SOMAXCONN):
+                connection, _ = self._listener.accept()
+                if event_link.is_same_user(connection):
+                    connection.setblocking(False)
+                    self._senders.append(_Sender(connection))
+                else:
+                    connection.close()
+
+    def _readable(self) -> list[_Sender]:
+        """Oldest first, so that a process's last lines precede those of its successor."""
+        poller = select.poll()
+        for sender in self._senders:
+            poller.register(sender.connection, select.POLLIN)
+        ready = dict(poller.poll(0))
+        return [sender for sender in self._senders if sender.connection.fileno() in ready]
+
+    def _receive(self, sender: _Sender) -> list[tuple[str, bytes]]:
+        blocks = [sender.rest]
+        with contextlib.suppress(OSError):
+            for _ in range(_MOST_BLOCKS):
+                blocks.append(sender.connection.recv(_BLOCK_BYTES))
+                if not blocks[-1]:
+                    self._senders.remove(sender)
+                    sender.connection.close()
+                    break
+        *whole, sender.rest = b"".join(blocks).split(b"\n")
+        parts = (line.partition(b"\0") for line in whole)
+        lines = [(os.fsdecode(log), line) for log, _, line in parts if line and _is_within_folder(log)]
+        sender.logs.update(log for log, _ in lines)
         return lines
+
+
+def _is_within_folder(log: bytes) -> bool:
+    return {b"", b".."}.isdisjoint(log.split(b"/"))
+
+
+class _File(QueuedLog):
+    """A log whose lines the launcher has seen, even if they cannot be written."""
+
+    def __init__(
+        self,
+        path: Path,
+        limit_bytes: int,
+        spool: Spool,
+        report: Callable[[bytes], None],
+        note_size: Callable[[int], None],
+    ) -> None:
+        super().__init__(path, limit_bytes, spool)
+        self._report, self._note_size = report, note_size
+
+    def _describe(self, gap: Gap) -> bytes:
+        return event_line(self.path.stem, "dropped", lines=gap.lines, unseen=0)
+
+    def _on_gap(self, gap: Gap) -> None:
+        self._report(event_line(self.path.stem, "warning", text=f"logs could not be written: {gap.reason}"))
+
+    def _on_gap_closed(self, description: bytes) -> None:
+        self._report(description)
+
+    def _on_size(self, size_bytes: int) -> None:
+        self._note_size(size_bytes)

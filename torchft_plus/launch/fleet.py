@@ -129,13 +129,21 @@ class LocalFleet:
         folder: the run folder.
         environment: the environment that the ranks inherit.
         events: the launcher's event log.
+        follower: receives the events of this machine.
     """
 
-    def __init__(self, run: RunFile, folder: Path, environment: Mapping[str, str], events: EventLog) -> None:
+    def __init__(
+        self,
+        run: RunFile,
+        folder: Path,
+        environment: Mapping[str, str],
+        events: EventLog,
+        follower: EventFollower,
+    ) -> None:
         self.hosts = tuple(f"host_{index}" for index in range(run.launch.host_count))
         self.own_host, self.can_grow = "127.0.0.1", False
         self._agent = HostAgent(run, folder, environment, events)
-        self._follower = EventFollower(folder / "events")
+        self._follower = follower
         self._host_of: dict[str, str] = {}
         self._is_up = False
         self._notices = NoticeWatch(run, self.hosts, folder / "logs", environment, events)
@@ -201,5 +209,4 @@ class LocalFleet:
         return []
 
     def close(self, keep_ranks: bool = False) -> bool:
-        self._follower.close()
         return self._notices.close() & self._agent.close()

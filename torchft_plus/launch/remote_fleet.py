@@ -7,10 +7,10 @@ import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from lighthouse.common.addresses import IN_FILE, is_name, join_address, parse_address, publish, route_to
-from lighthouse.common.log_file import LogFile, limit_of
 from lighthouse.common.security import Security
 from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, line_of, parse_event, source_of
@@ -37,6 +37,16 @@ class Superseded(RuntimeError):
 
 
 @dataclass(slots=True)
+class _Receipt:
+    """How many of an agent's lines are on the disk. The agent keeps the others, in case this launcher dies."""
+
+    lines: int = 0
+
+    def advance(self, lines: int) -> None:
+        self.lines = lines
+
+
+@dataclass(slots=True)
 class _Agent:
     """The launcher's view of one host's agent."""
 
@@ -52,6 +62,7 @@ class _Agent:
     certain: bool = True
     """Whether all earlier agents of this host since the last ``Arrival`` are known to be dead."""
     lines_taken: int = 0
+    receipt: _Receipt = field(default_factory=_Receipt)
     answered_s: float = 0.0
     clock: ClockOffset = field(default_factory=ClockOffset)
 
@@ -65,6 +76,7 @@ class RemoteFleet:
         environment: the launcher's environment.
         security: the credentials that agents must present.
         backend: starts the agents.
+        follower: receives the events of the launcher and its Lighthouse, and writes the copies.
         earlier_hosts: the hosts that an earlier launcher of this run used.
 
     Raises:
@@ -78,6 +90,7 @@ class RemoteFleet:
         environment: Mapping[str, str],
         security: Security,
         backend: Backend,
+        follower: EventFollower,
         earlier_hosts: Sequence[str] = (),
     ) -> None:
         self.hosts = tuple(dict.fromkeys([*earlier_hosts, *backend.hosts]))
@@ -96,11 +109,7 @@ class RemoteFleet:
         self._command = AgentCommand(
             run, folder, self._address, f"{IN_FILE}{folder / ADDRESS_FILE}", environment
         )
-        self._follower = EventFollower(folder / "events", OWN_LOGS)
-        if earlier_hosts:
-            self._follower.read_lines()  # These are in the history that was adopted.
-        self._copies: dict[str, LogFile] = {}
-        self._limit_bytes = limit_of(environment)
+        self._follower = follower
         self._agents: dict[str, _Agent] = {}
         self._host_of: dict[Stream, str] = {}
         self._state = pb.LauncherState()
@@ -192,10 +201,7 @@ class RemoteFleet:
         if is_leaving and now_s < self._leave_by_s:
             return False
         self._server.close()
-        self._follower.close()
         self._backend.close(keep_ranks)
-        for copy in self._copies.values():
-            copy.close()
         return True
 
     def _add_hosts(self, now_s: float, updates: Updates) -> None:
@@ -250,7 +256,7 @@ class RemoteFleet:
             updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain))
             agent.certain, agent.delay_s = True, _FIRST_DELAY_S
         if report.HasField("hello") or now_s - agent.answered_s >= HEARTBEAT_S / 2:
-            agent.answered_s, self._state.lines_taken = now_s, agent.lines_taken
+            agent.answered_s, self._state.lines_taken = now_s, agent.receipt.lines
             stream.send(pb.HostOrder(state=self._state))
 
     def _greet(self, stream: Stream, hello: pb.HostHello) -> None:
@@ -272,7 +278,7 @@ class RemoteFleet:
         elif agent.hello.session != hello.session:
             agent.replaced_sessions.add(agent.hello.session)
             agent.certain &= agent.hello.machine == hello.machine
-            agent.lines_taken, agent.clock = 0, ClockOffset()
+            agent.lines_taken, agent.receipt, agent.clock = 0, _Receipt(), ClockOffset()
         agent.stream, agent.hello, self._host_of[stream] = stream, hello, hello.host
 
     def _take_lines(self, agent: _Agent, report: pb.HostReport, counts: Callable[[str], bool]) -> list[Event]:
@@ -293,11 +299,10 @@ class RemoteFleet:
                 and (counts(event.replica_id) or event.kind in succession.OUTLASTING)
             ):
                 events.append(event := replace(event, time=event.time + agent.clock.offset_s))
-                if line.log not in self._copies:
-                    path = self._folder / "events" / f"{line.log}.jsonl"
-                    self._copies[line.log] = LogFile(path, self._limit_bytes)
-                self._copies[line.log].append(line_of(event))
+                self._follower.write(line.log, line_of(event))
         agent.lines_taken = max(agent.lines_taken, report.first_line + len(report.lines))
+        if agent.receipt.lines < agent.lines_taken:
+            self._follower.after_writes(partial(agent.receipt.advance, agent.lines_taken))
         return events
 
 

@@ -19,7 +19,6 @@ from types import FrameType
 from typing import Protocol
 
 from lighthouse.common.addresses import candidates, is_wildcard, join_address, parse_address, publish
-from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
 from lighthouse.history.faults import is_crash_while_leaving
@@ -33,6 +32,7 @@ from torchft_plus.launch import versions
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.backlog import Backlog
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
+from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.exit_cause import cause_of
 from torchft_plus.launch.finish_watch import FinishWatch
 from torchft_plus.launch.fleet import Arrival
@@ -153,7 +153,8 @@ class Supervisor:
     ) -> None:
         history = self._history = backlog.history
         self._run, self._observer, self._backlog = run, observer, backlog
-        self._log = EventLog(folder / "events" / "launcher.jsonl", "launcher", environment)
+        self._follower = EventFollower(folder / "events", environment, has_ranks=run.launch.is_local)
+        self._log = self._follower.open_log("launcher", "launcher")
         self._address_file = folder / ADDRESS_FILE
         self._folder, saved = folder, read_handover(folder, history)
         if run.launch.copy_code and not history.spawns:
@@ -161,9 +162,9 @@ class Supervisor:
                 folder / versions.FOLDER / "1", ignore_errors=True
             )  # From a start that was refused.
             versions.create(folder / versions.FOLDER, 1, run)
-        self._fleet = make_fleet(run, folder, environment, security, self._log, history.hosts)
+        self._fleet = make_fleet(run, folder, environment, security, self._log, self._follower, history.hosts)
         external = run.fault_tolerance.lighthouse
-        self._keeper = None if external else LighthouseKeeper(run, folder, environment)
+        self._keeper = None if external else LighthouseKeeper(run, folder, self._follower.environment)
         job_id = run.fault_tolerance.job_id
         self._reporter = LighthouseReporter(self._lighthouse_address, job_id, security)
         self._probe = LighthouseProbe(
@@ -283,6 +284,7 @@ class Supervisor:
             self._log.close()
             for number, handler in previous.items():
                 signal.signal(number, handler)
+            self._follower.close()
 
     def _log_run(self) -> None:
         run = self._run

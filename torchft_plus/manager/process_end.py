@@ -28,6 +28,8 @@ from types import FrameType
 from typing import Any, NoReturn, Protocol
 
 from lighthouse.common import exit_status
+from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.spool import flush_all
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.process import last_words
@@ -143,6 +145,7 @@ def _exit(error: BaseException) -> NoReturn:
     for child in multiprocessing.active_children():
         if child.daemon:  # as multiprocessing would
             child.terminate()
+    flush_all(LOG_CLOSE.s)
     logging.shutdown()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):

@@ -85,6 +85,11 @@ def report_overdue(events: EventLog, step: int) -> None:
         events.emit("stacks", **event_fields([stack], "overdue", step, reason), flight_recorder=folder)
 
 
+def all_threads_text() -> str:
+    """Format the stacks of the other threads. faulthandler would hold the GIL for as long as its output blocks."""
+    return traceback_text(_threads(), _own.training_thread)
+
+
 def package_homes() -> dict[str, str]:
     """Return the folders of the libraries that need not be in site-packages."""
     names = ("torchft_plus", "lighthouse", "torch", "torchtitan")

@@ -57,7 +57,8 @@ def furthest(group: str = "replica_*") -> int:
 
 
 def main() -> None:
-    plan = words(life())
+    this_life = life()
+    plan = words(this_life)
     if "refuse" in plan:
         sys.exit(2)
     if "crash_at_start" in plan or f"crash_on_gpu_{os.environ.get('CUDA_VISIBLE_DEVICES')}" in plan:
@@ -73,15 +74,15 @@ def main() -> None:
     worker = subprocess.Popen(["sleep", "600"]) if "grandchild" in plan else None
     log = EventLog(EVENTS / f"{REPLICA}.{RANK}.jsonl", f"{REPLICA}.{RANK}")
     log.emit("start", pid=os.getpid(), incarnation=os.environ["TORCHFT_PLUS_INCARNATION"], group_rank=RANK)
-    time.sleep(float(os.environ.get("FAKE_START_S", "0")) if life() > 2 else 0)
+    time.sleep(float(os.environ.get("FAKE_START_S", "0")) if this_life > 1 else 0)
     # A process that is slow to start in its first incarnation must not miss the step at which it is to misbehave.
-    is_first = life() == 2  # This incarnation's "start" line is already written.
+    is_first = this_life == 1
     awaits_5 = is_first and plan & {"die_at_5", "exit_0_at_5", "refused_step"}
     step = 0 if "from_0" in plan or awaits_5 or (is_first and TOGETHER) else furthest()
     first = step
     if RANK == 0:
         members = [f"replica_{index}" for index in range(int(os.environ["NUM_REPLICA_GROUPS"]))]
-        log.emit("quorum", quorum_id=life(), members=members, in_sync=first == 0, reason="fake")
+        log.emit("quorum", quorum_id=this_life + 1, members=members, in_sync=first == 0, reason="fake")
         if first:
             log.emit("fetched", step=first, size_bytes=5_000_000, seconds=0.01)
             log.emit("in_sync", step=first)

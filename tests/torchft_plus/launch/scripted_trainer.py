@@ -51,6 +51,7 @@ def die() -> None:
 
 exec(os.environ.get("BEFORE", ""))
 emit("start", pid=os.getpid(), incarnation=os.environ["TORCHFT_PLUS_INCARNATION"], group_rank=RANK)
+wait(lambda: seen(f"replica_{GROUP}.{RANK}", "start", pid=os.getpid()))
 LIFE = len(seen(f"replica_{GROUP}.{RANK}", "start"))
 # In place of the wait for a first quorum. A fork could otherwise finish before the launcher has logged its start.
 wait(lambda: seen("launcher", "spawn", incarnation=os.environ["TORCHFT_PLUS_INCARNATION"]))

@@ -1,15 +1,94 @@
 from __future__ import annotations
 
+import json
 import os
 import random
+import subprocess
+import sys
+import threading
+import time
 from pathlib import Path
 
 import pytest
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.log_file import LIMIT_VARIABLE
+from lighthouse.common.spool import flush_all
+from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
+from torchft_plus.launch import event_follower
 from torchft_plus.launch.event_follower import EventFollower
+
+
+@pytest.fixture(autouse=True)
+def search_at_each_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(event_follower, "SEARCH_EVERY_S", 0)
+
+
+def read_files(follower: EventFollower) -> list[Event]:
+    """Let the follower find the files that others write, and read them."""
+    return [event for _ in range(2) if flush_all(30) for event in follower.read()]
+
+
+def start_rank(follower: EventFollower, folder: Path, code: str) -> subprocess.Popen[bytes]:
+    head = "import os\nfrom lighthouse.common.events import EventLog\nlog = EventLog.from_environment('a.0', 'a')\n"
+    variables = follower.environment | {"TORCHFT_PLUS_EVENTS": str(folder)}
+    return subprocess.Popen([sys.executable, "-c", head + code], env=variables, stdout=subprocess.PIPE)
+
+
+def kinds_in(path: Path) -> list[str]:
+    return [json.loads(line)["kind"] for line in path.read_text().splitlines()]
+
+
+@pytest.mark.parametrize("end", ["os.kill(os.getpid(), 9)", "os._exit(0)"])
+def test_the_last_events_survive_a_kill_while_the_disk_pauses(tmp_path: Path, end: str) -> None:
+    follower, disk = EventFollower(tmp_path), threading.Event()
+    follower.after_writes(lambda: disk.wait(60))
+    code = f"log.emit('start')\nif os.fork(): os.wait(); log.emit('end')\nelse: log.emit('warning')\n{end}"
+    start_rank(follower, tmp_path, code).communicate(timeout=60)
+    assert [event.kind for event in follower.read()] == ["start", "warning", "end"]
+    assert not list(tmp_path.iterdir())
+    disk.set()
+    assert read_files(follower) == [], "its own writes are not read back"
+    follower.close()
+    assert sorted(kinds_in(tmp_path / "a.0.jsonl")) == ["end", "start", "warning"]
+
+
+def test_a_paused_follower_blocks_no_rank_and_every_event_arrives_or_is_counted(tmp_path: Path) -> None:
+    follower, events = EventFollower(tmp_path), list[Event]()
+    code = "for step in range(300): log.emit('commit', step=step, text='x' * 100_000)\nlog.close()\nprint(flush=True)"
+    with start_rank(follower, tmp_path, code) as rank:
+        assert rank.stdout.readline()
+        while rank.poll() is None:
+            events += follower.read()
+            time.sleep(0.005)
+    events += follower.read()
+    follower.close()
+    steps = [event.integer("step") for event in events if event.kind == "commit"]
+    assert 50 < len(steps) < 300 and steps == list(range(len(steps)))
+    assert sum(event.integer("unseen") for event in events) == 300 - len(steps)
+
+
+def test_a_process_that_outlives_its_follower_writes_the_file(tmp_path: Path) -> None:
+    follower = EventFollower(tmp_path)
+    log = EventLog(tmp_path / "a.0.jsonl", "a", follower.environment)
+    log.emit("start")
+    follower.close()
+    log.emit("end")
+    assert flush_all(30)
+    log.close()
+    start_rank(follower, tmp_path, "log.emit('crashed')").communicate(timeout=60)
+    assert kinds_in(tmp_path / "a.0.jsonl") == ["start", "end", "crashed"]
+
+
+def test_ranks_with_and_without_the_socket_take_turns_in_one_log(tmp_path: Path) -> None:
+    follower, steps = EventFollower(tmp_path), list[int]()
+    for step in range(4):
+        without = "log = EventLog(log._outlet._file.path, 'a', {})\n" * (step % 2)
+        start_rank(follower, tmp_path, f"{without}log.emit('commit', step={step})").communicate(timeout=60)
+        steps += [event.integer("step") for event in read_files(follower)]
+    follower.close()
+    assert steps == [0, 1, 2, 3]
 
 
 def test_appended_events_are_read_once_and_in_order_for_any_chunking(tmp_path: Path) -> None:
@@ -19,6 +98,7 @@ def test_appended_events_are_read_once_and_in_order_for_any_chunking(tmp_path: P
     for number in range(50):
         for name, log in logs.items():
             log.emit("commit", step=number, name=name)
+    flush_all(30)
     whole = {path.name: path.read_bytes() for path in tmp_path.glob("*.jsonl")}
     folder = tmp_path / "follow"
     folder.mkdir()
@@ -32,7 +112,7 @@ def test_appended_events_are_read_once_and_in_order_for_any_chunking(tmp_path: P
             with (folder / name).open("ab") as file:
                 file.write(data[at[name] : at[name] + size])
             at[name] += size
-        events += follower.read()
+        events += read_files(follower)
     assert follower.read() == []
     follower.close()
     by_source = {(e.replica_id, e.group_rank): [] for e in events}
@@ -45,11 +125,11 @@ def test_appended_events_are_read_once_and_in_order_for_any_chunking(tmp_path: P
 
 def test_a_torn_line_of_a_killed_process_is_skipped(tmp_path: Path) -> None:
     log = tmp_path / "replica_0.0.jsonl"
+    follower = EventFollower(tmp_path)
     log.write_bytes(
         b'{"time": 1.0, "kind": "commit", "st\n[1]\n{"kind": "x"}\n{"time": 2.0, "kind": "in_sync", "step": 3}\n'
     )
-    follower = EventFollower(tmp_path)
-    (event,) = follower.read()
+    (event,) = read_files(follower)
     assert (event.kind, event.time, event.integer("step")) == ("in_sync", 2.0, 3)
     assert (event.number("none"), event.text("step"), event.integer("kind", 5)) == (0.0, "", 5)
     follower.close()
@@ -58,13 +138,13 @@ def test_a_torn_line_of_a_killed_process_is_skipped(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("missing", "commits"), [(0, 2), (1, 2), (2, 1), (40, 1)])
 def test_a_successor_begins_on_a_new_line(missing: int, commits: int, tmp_path: Path) -> None:
     path = tmp_path / "replica_0.0.jsonl"
+    follower = EventFollower(tmp_path)
     killed = EventLog(path, "replica_0.0")
     killed.emit("commit", step=1)
     killed.emit("commit", step=2)
     killed.close()
     os.truncate(path, path.stat().st_size - missing)
-    follower = EventFollower(tmp_path)
-    events = follower.read()
+    events = read_files(follower)
     successor = EventLog(path, "replica_0.0")
     successor.emit("start")
     successor.close()
@@ -75,9 +155,9 @@ def test_a_successor_begins_on_a_new_line(missing: int, commits: int, tmp_path: 
 
 
 def test_progress_distinguishes_an_old_incarnation_from_a_new_one(tmp_path: Path) -> None:
-    launcher = EventLog(tmp_path / "launcher.jsonl", "launcher")
-    log = EventLog(tmp_path / "replica_0.0.jsonl", "replica_0.0")
     follower, progress = EventFollower(tmp_path), RunProgress({"replica_0": ReplicaProgress("replica_0")})
+    launcher = follower.open_log("launcher", "launcher")
+    log = EventLog(tmp_path / "replica_0.0.jsonl", "replica_0.0", follower.environment)
 
     def apply() -> list[bool]:
         current: list[bool] = []
@@ -119,7 +199,7 @@ def test_no_event_is_missed_when_logs_rotate(tmp_path: Path) -> None:
     steps: list[int] = []
     for step in range(200):
         log.emit("commit", step=step)
-        steps += [event.integer("step") for event in follower.read()] if step % 5 == 4 else []
+        steps += [event.integer("step") for event in read_files(follower)] if step % 5 == 4 else []
     follower.close()
     assert steps == list(range(200))
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 2000
@@ -128,12 +208,14 @@ def test_no_event_is_missed_when_logs_rotate(tmp_path: Path) -> None:
 def test_events_that_cannot_be_written_reach_the_launcher_and_are_counted(tmp_path: Path) -> None:
     path = tmp_path / "a.0.jsonl"
     path.mkdir()
-    log, follower = EventLog(path, "a"), EventFollower(tmp_path)
+    follower = EventFollower(tmp_path)
+    log = EventLog(path, "a", follower.environment)
     log.emit("commit")
     log.emit("commit", text="too long for a pipe" * 1000)
+    before = read_files(follower)
     path.rmdir()
     log.emit("left")
-    events = {event.kind: event for event in follower.read()}
+    events = {event.kind: event for event in before + read_files(follower)}
     follower.close()
     assert events.keys() == {"warning", "commit", "dropped", "left"} and events["commit"].replica_id == "a"
-    assert events["dropped"].fields == {"lines": 2, "unseen": 1}
+    assert events["dropped"].fields == {"lines": 2, "unseen": 0}

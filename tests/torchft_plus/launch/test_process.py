@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from lighthouse.common.spool import flush_all
 from torchft_plus.launch.host.ports import PortPicker, ephemeral_start
 from torchft_plus.launch.host.process import ChildProcess, parse_exiting
 
@@ -75,6 +76,7 @@ def test_output_is_appended_and_stdin_is_empty(tmp_path: Path) -> None:
         )
         wait_gone(child)
         assert child.reap()
+    assert flush_all(30)
     assert (tmp_path / "sub" / "log").read_text().split() == ["out", "err"] * 2
 
 

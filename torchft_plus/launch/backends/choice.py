@@ -14,6 +14,7 @@ from torchft_plus.launch.backends.kubernetes import RUN_VARIABLE, KubernetesBack
 from torchft_plus.launch.backends.monarch import MonarchBackend
 from torchft_plus.launch.backends.slurm import SlurmBackend
 from torchft_plus.launch.backends.ssh import SshBackend
+from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.fleet import Fleet, LocalFleet
 from torchft_plus.launch.remote_fleet import RemoteFleet
 
@@ -37,12 +38,15 @@ def make_fleet(
     environment: Mapping[str, str],
     security: Security,
     events: EventLog,
+    follower: EventFollower,
     earlier_hosts: Sequence[str],
 ) -> Fleet:
     """Create a ``LocalFleet`` or a ``RemoteFleet``. Raises ConfigError."""
     if run.launch.is_local:
-        return LocalFleet(run, folder, environment, events)
-    return RemoteFleet(run, folder, environment, security, _backend(run, environment), earlier_hosts)
+        return LocalFleet(run, folder, follower.environment, events, follower)
+    return RemoteFleet(
+        run, folder, environment, security, _backend(run, environment), follower, earlier_hosts
+    )
 
 
 def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:

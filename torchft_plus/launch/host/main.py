@@ -29,7 +29,6 @@ from lighthouse.common.addresses import (
     parse_address,
     publish,
 )
-from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
 from torchft_plus.launch.event_follower import EventFollower
@@ -116,10 +115,9 @@ class _Service:
         self._own_address = numeric(bind) if bind else ""
         self._security: Security = run.security.resolve(environment)
         self._hello = pb.HostHello(host=host, session=uuid.uuid4().hex, machine=_machine(), pid=os.getpid())
-        self._follower = EventFollower(folder / "events")
-        self._follower.read_lines()  # These belong to an earlier agent.
-        self._events = EventLog(folder / "events" / "agent.jsonl", f"agent {host}", environment)
-        self._agent = HostAgent(run, folder, environment, self._events, folder.parents[1])
+        self._follower = EventFollower(folder / "events", environment)
+        self._events = self._follower.open_log("agent", f"agent {host}")
+        self._agent = HostAgent(run, folder, self._follower.environment, self._events, folder.parents[1])
         self._address_file = folder / "lighthouse.address"
         self._lighthouse = ""
         self._notices = NoticeWatch(run, [host], folder / "logs", environment, self._events)
@@ -151,8 +149,8 @@ class _Service:
                 self._wait()
             if self._uplink is not None:
                 self._uplink.close()
-            self._follower.close()
             self._events.close()
+            self._follower.close()
 
     def _on_sigterm(self, *_: object) -> None:
         """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""

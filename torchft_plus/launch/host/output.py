@@ -7,15 +7,20 @@ import select
 import threading
 from pathlib import Path
 
-from lighthouse.common.log_file import LogFile
+from lighthouse.common.log_file import QueuedLog
+from lighthouse.common.spool import Spool
 
 _TAIL_BYTES = 1 << 15
 _PIPE_BYTES = 1 << 16
 _LOOK_MS = 1_000
+_spool = Spool("output writer", 64 << 20)
+"""One for all children, since a process and its successor write to the same log."""
 
 
 class Output:
     """Copies from a pipe to a rotating log on a separate thread, and keeps the last lines in memory.
+
+    Neither the child nor a caller ever waits for the disk.
 
     Args:
         pipe: the descriptor of the reading end. This object takes ownership of it.
@@ -28,11 +33,11 @@ class Output:
         self._pipe = pipe
         self._limit_bytes = limit_bytes
         self._lock = threading.RLock()
-        self._file = LogFile(path, limit_bytes)
+        self._file = QueuedLog(path, limit_bytes, _spool)
+        self._file.append(b"")
         self._tail = b""
         self.read_bytes = 0
         """The size of all output so far."""
-        self._dropped_bytes = 0
         self._open = True
         threading.Thread(target=self._run, name=f"output of {path.name}", daemon=True).start()
 
@@ -40,7 +45,7 @@ class Output:
         """Write ``heading`` and all further output to the log ``path``."""
         with self._lock:
             self._file.close()
-            self._file = LogFile(path, self._limit_bytes)
+            self._file = QueuedLog(path, self._limit_bytes, _spool)
             self._file.append(heading.encode())
 
     def add(self, text: str) -> None:
@@ -58,7 +63,7 @@ class Output:
         return [line for line in text.splitlines() if line.strip()][-count:]
 
     def close(self) -> None:
-        """Flush the output of a child that has exited. The thread ends within a second, even if others hold the pipe."""
+        """Take the last output of a child that has exited. The thread ends within a second, even if others hold the pipe."""
         with self._lock:
             self._copy()
             self._open = False
@@ -83,11 +88,4 @@ class Output:
                 return
             self.read_bytes += len(data)
             self._tail = (self._tail + data)[-_TAIL_BYTES:]
-            gap = (
-                f"--- {self._dropped_bytes} bytes were dropped: {self._file.error}\n"
-                if self._dropped_bytes
-                else ""
-            )
-            self._dropped_bytes = (
-                0 if self._file.append(gap.encode() + data) else self._dropped_bytes + len(data)
-            )
+            self._file.append(data)

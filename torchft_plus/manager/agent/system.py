@@ -7,7 +7,6 @@ simulator replaces both, so it can run this code unchanged.
 from __future__ import annotations
 
 import asyncio
-import faulthandler
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -21,6 +20,7 @@ from lighthouse.client import Dialer
 from lighthouse.common import exit_status
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.events import EventLog
+from lighthouse.common.queued_logging import say, vital_thread
 from torchft_plus.communicators.deadline import call_within
 from torchft_plus.manager import survivor
 from torchft_plus.manager.agent import handshake
@@ -48,7 +48,8 @@ class System:
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run an event loop on the calling thread until ``main`` has ended."""
-        asyncio.run(main)
+        with vital_thread():
+            asyncio.run(main)
 
     def open_store(self, address: str, prefix: str, timeout_ms: int, cancelled: threading.Event) -> Store:
         """Connect to the store at "host:port", and return a view of its keys under ``prefix``.
@@ -62,8 +63,8 @@ class System:
         return PrefixStore(prefix, call_within(timeout_ms, connect, "connecting", cancelled=cancelled))
 
     def dump_stacks(self) -> None:
-        """Write the stack of every thread to standard error."""
-        faulthandler.dump_traceback(2)
+        """Write the stack of every other thread to standard error. Does not block."""
+        say(own_stacks.all_threads_text())
 
     def report_overdue(self, events: EventLog, step: int) -> None:
         """Log where the training thread is, since the step after ``step`` is overdue. Does not block."""
