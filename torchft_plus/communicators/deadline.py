@@ -13,13 +13,14 @@ import weakref
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from lighthouse.common.deadlines import collectives
+
 logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
 _POLL_S = 0.01
-_EXIT_S = 0.2
-_DESTRUCTORS_S = 30
+_DESTRUCTORS_S = round(collectives.DESTRUCTORS.s)
 _abandoned: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_abandoned.clear)
 
@@ -111,7 +112,7 @@ def _park_abandoned_threads() -> None:
     The handler would also put the main thread to sleep if a C++ destructor failed there, so an alarm limits the time
     that the process may take once Python has finalized.
     """
-    threads, end_s = list(_abandoned), time.monotonic() + _EXIT_S
+    threads, end_s = list(_abandoned), time.monotonic() + collectives.ABANDONED_CALLS.s
     for thread in threads:
         thread.join(max(0.0, end_s - time.monotonic()))
     if any(thread.is_alive() for thread in threads):

@@ -29,6 +29,7 @@ import torch
 from torch._C._distributed_c10d import AllgatherOptions, AllToAllOptions, HashStore, Store
 from torch.distributed import AllreduceOptions, ProcessGroupGloo, ReduceOp
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.communicators.bind import bind_address
 from torchft_plus.communicators.deadline import Cancelled, DeadlineExceeded, call_within, run_in_background
@@ -38,20 +39,17 @@ from torchft_plus.communicators.gloo_sockets import Endpoint, GroupSockets, find
 from torchft_plus.communicators.local import LocalCommunicator
 from torchft_plus.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.communicators.posting_order import Place
+from torchft_plus.communicators.stopwatch import Standstill
 
 logger = logging.getLogger(__name__)
 
-_BUILD_GRACE_MS = 500
+_BUILD_GRACE_MS = collectives.BUILD_MARGIN.ms
 """gloo enforces the build timeout itself. The outer timeout, longer by this margin, covers a store that hangs."""
-_BROKEN_GRACE_S = 0.05
-"""How long a closed connection is tolerated: a peer that has its results may exit while this rank still reads its own."""
 _MAX_POLL_S = 0.01
 _NEVER = timedelta(days=365)
-_MAX_CHECK_MS = 5_000
+_MAX_LOOK_MS = 5_000
 _DEADLINE_CHECKS = 16
 """How often the watcher looks for progress within one timeout."""
-_EXIT_S = 2.0
-"""How long an exiting process waits for its groups to be destroyed. Destroying one takes about 10 ms."""
 
 
 class _GlooResources:
@@ -125,7 +123,7 @@ def _retire_all() -> None:
         groups = list(_live_groups)
     for group in groups:
         group.retire()
-    deadline = time.monotonic() + _EXIT_S
+    deadline = time.monotonic() + collectives.GLOO_EXIT.s
     for group in groups:
         group.destroyed.wait(max(0.0, deadline - time.monotonic()))
 
@@ -189,12 +187,12 @@ class GlooCommunicator(Communicator):
             options.timeout = _NEVER
         return options
 
-    def _check_deadline(self) -> None:
+    def _check_deadline(self, standstill: Standstill) -> None:
         """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
         progress, now_s = self.progress(), time.monotonic()
         if progress != self._moved[0] or not self._pending:
             self._moved = (progress, now_s)
-        elif 1000 * (now_s - max(self._moved[1], self.renewed_s)) >= self.spec.timeout_ms:
+        if standstill.look(max(self._moved[1], self.renewed_s)):
             self._break(
                 CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
             )
@@ -258,14 +256,14 @@ def _watch(
     communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources, keeps_deadline: bool
 ) -> None:
     """Fail the communicator when a connection breaks or an operation stalls. An abort closes them, which ends this thread."""
-    check_ms = (
-        min(_MAX_CHECK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS)) if keeps_deadline else None
-    )
-    while not group.sockets.wait_broken(check_ms):
+    look_ms = min(_MAX_LOOK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS))
+    standstill = Standstill(group.spec.timeout_ms / 1000, look_ms / 1000)
+    while not group.sockets.wait_broken(look_ms if keeps_deadline else None):
         if (communicator := communicator_reference()) is not None:
-            communicator._check_deadline()  # pyright: ignore[reportPrivateUsage]
+            communicator._check_deadline(standstill)  # pyright: ignore[reportPrivateUsage]
         del communicator  # Do not keep the communicator alive while this thread waits.
-    group.disconnected.wait(_BROKEN_GRACE_S)
+    # A peer that has its results may exit while this rank still reads its own.
+    group.disconnected.wait(collectives.LAST_RESULTS.s)
     communicator = communicator_reference()
     if communicator is not None and not group.disconnected.is_set():
         peer = group.sockets.broken_peer()

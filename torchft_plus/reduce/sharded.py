@@ -24,6 +24,7 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, Operation
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.operation import PostedOperation
@@ -37,7 +38,6 @@ from torchft_plus.reduce.within_group import WithinGroup
 
 _ALIGNMENT = 8
 """Shards begin at multiples of this many elements, which is at least 16 bytes."""
-_CLOSE_S = 1.0
 
 
 class ShardedBucket(StagedBucket):
@@ -209,7 +209,7 @@ class GroupShards:
         """End the helper thread. Close the group's collectives first, which ends a wait."""
         self._jobs.put(None)
         if self._thread is not None:
-            self._thread.join(_CLOSE_S)
+            self._thread.join(collectives.CLOSE.s)
 
     # --- the helper thread -------------------------------------------------------------------------------------------
 

@@ -5,25 +5,30 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, NoReturn, cast
 
 import torch
 from torch.distributed import DistError, PrefixStore, ReduceOp, Store
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.backends import backend, gpu_backend
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.gloo import GlooBackend
+from torchft_plus.communicators.stopwatch import Stopwatch
 from torchft_plus.reduce.layout import Bucket, TensorSpec, plan
 from torchft_plus.reduce.staging import scaled_copy
 
+logger = logging.getLogger(__name__)
+
 _POLL_S = 0.002
 _LOOK_S = 0.1
-_CLOSE_S = 1.0
+_REPORT_EVERY_S = 60.0
 _kind_of = attrgetter("shape", "dtype", "device")
 
 
@@ -52,14 +57,14 @@ class WithinGroup:
         """Return the JSON values of all ranks. It goes through the store, so it is for rare events."""
         keys = [f"{topic}/{rank}" for rank in range(self._ranks)]
         self._store.set(keys[self._rank], json.dumps(value))
-        self._wait_for(keys)
+        self._wait_for(dict(enumerate(keys)))
         values = [json.loads(text) for text in self._store.multi_get(keys)]
         # Rank 0 may serve the store and exit right after this call, so it returns last.
         if self._rank:
             with contextlib.suppress(DistError):
                 self._store.set(f"{keys[self._rank]}/read", "")
         else:
-            self._wait_for([f"{key}/read" for key in keys[1:]])
+            self._wait_for({rank: f"{key}/read" for rank, key in enumerate(keys) if rank})
         return values
 
     def connect(self, device: torch.device) -> Communicator:
@@ -130,17 +135,27 @@ class WithinGroup:
         communicators, self._communicators = self._communicators, {}
         for device, communicator in communicators.items():
             if wait:
-                _ending(communicator.allreduce(torch.zeros(1, device=device))).wait(_CLOSE_S)
+                _ending(communicator.allreduce(torch.zeros(1, device=device))).wait(collectives.CLOSE.s)
             communicator.retire()
 
-    def _wait_for(self, keys: list[str]) -> None:
-        started_s = time.monotonic()
-        while not self._store.check(keys):
+    def _wait_for(self, keys: Mapping[int, str]) -> None:
+        """Wait until each of these ranks has set its key."""
+        watch, limit_s, report_s = Stopwatch(_LOOK_S), self._timeout_ms / 1000, _REPORT_EVERY_S
+        while not self._store.check(list(keys.values())):
             self._check("")
-            waited_s = time.monotonic() - started_s
-            if 1000 * waited_s > self._timeout_ms:
-                self._fail(f"not all ranks reached the same step within {self._timeout_ms} ms")
+            waited_s = watch.tick()
+            if waited_s > min(limit_s, report_s) and (missing := self._missing(keys)):
+                if waited_s > limit_s:
+                    self._fail(
+                        f"{missing} did not reach the same step within {self._timeout_ms} ms"
+                        " (if that is expected, raise busy_timeout_ms)"
+                    )
+                logger.warning("rank %d has waited %.0f s for %s of its group", self._rank, waited_s, missing)
+                report_s *= 2
             time.sleep(min(_LOOK_S, max(_POLL_S, waited_s / 10)))
+
+    def _missing(self, keys: Mapping[int, str]) -> str:
+        return ", ".join(f"rank {rank}" for rank, key in keys.items() if not self._store.check([key]))
 
     def _mean(self, flat: torch.Tensor) -> None:
         """Each rank adds up one part in rank order. An all-reduce may round differently on another group's hardware."""

@@ -165,22 +165,23 @@ _COMM_TIMEOUTS_S = {"init_timeout_seconds": 300, "train_timeout_seconds": 100}
 
 
 def _raise_watchdog_timeouts(config: TitanConfig) -> TitanConfig:
-    """On GPUs, make torch's watchdog wait longer than the timeout of a collective between groups."""
-    table = config.fault_tolerance
-    if table.process_group not in BACKENDS or not BACKENDS[table.process_group].needs_gpu:
-        return config
-    floor_s, comm = watchdog_floor_s(2 * table.timeout_ms), config.tables.get("comm", {})
-    short = [key for key, default in _COMM_TIMEOUTS_S.items() if comm.get(key, default) < floor_s]
-    if not short:
-        return config
+    """Let torch's groups wait out a paused rank by default, and on GPUs always outlast a collective between groups."""
+    table, comm = config.fault_tolerance, config.tables.get("comm", {})
+    on_gpus = table.process_group in BACKENDS and BACKENDS[table.process_group].needs_gpu
+    floor_s = watchdog_floor_s(2 * table.timeout_ms) if on_gpus else 0
+    patient_s = max(floor_s, math.ceil((table.busy_timeout_ms + table.timeout_ms) / 1000))
+    unset = {
+        key: max(default, patient_s)
+        for key, default in _COMM_TIMEOUTS_S.items()
+        if key not in comm or (config.function and comm[key] == default)  # A function sets every key.
+    }
+    short = [key for key in _COMM_TIMEOUTS_S if key not in unset and comm[key] < floor_s]
     warnings = [
         f"comm.{key} = {comm[key]} would let torch's watchdog end every group before a stalled collective between groups"
         f" is aborted; using {floor_s}, which is twice fault_tolerance.timeout_ms plus a minute"
         for key in short
-        if key in comm
-        and not (config.function and comm[key] == _COMM_TIMEOUTS_S[key])  # A function sets every key.
     ]
-    tables = {**config.tables, "comm": {**comm, **dict.fromkeys(short, floor_s)}}
+    tables = {**config.tables, "comm": {**comm, **unset, **dict.fromkeys(short, floor_s)}}
     return replace(config, tables=tables, warnings=(*config.warnings, *warnings))
 
 

@@ -1,4 +1,4 @@
-"""On GPUs, our timeout for a collective between groups must fire before torch's watchdog ends the process."""
+"""torch's timeouts end the process, so they must outlast a paused rank and our timeout for a collective between groups."""
 
 from __future__ import annotations
 
@@ -15,22 +15,24 @@ from torchft_plus.titan.config import read
         (
             'process_group = "rccl"',
             "train_timeout_seconds = 100",
-            (None, 180),
+            (1860, 180),
             ["comm.train_timeout_seconds"],
         ),
-        ('process_group = "nccl"', "", (None, 180), []),
-        ('process_group = "nccl"', "train_timeout_seconds = 180", (None, 180), []),
+        ('process_group = "nccl"', "", (1860, 1860), []),
+        ('process_group = "gloo"', "", (1860, 1860), []),
+        ('process_group = "nccl"\nbusy_timeout_ms = 1', "", (300, 180), []),
+        ('process_group = "nccl"', "train_timeout_seconds = 180", (1860, 180), []),
         (
             'process_group = "nccl"\ntimeout_ms = 240000',
             "init_timeout_seconds = 9",
-            (540, 540),
+            (540, 2040),
             ["comm.init_timeout_seconds"],
         ),
-        ('process_group = "gloo"', "train_timeout_seconds = 100", (None, 100), []),
+        ('process_group = "gloo"', "train_timeout_seconds = 100", (1860, 100), []),
     ],
 )
 def test_a_short_torchtitan_timeout_is_raised_with_a_warning(
-    tmp_path: Path, settings: str, comm: str, expected: tuple[int | None, int], warned: list[str]
+    tmp_path: Path, settings: str, comm: str, expected: tuple[int, int], warned: list[str]
 ) -> None:
     (path := tmp_path / "run.toml").write_text(
         f"[comm]\n{comm}\n[fault_tolerance]\nenable = true\ngroup_size = 2\n{settings}\n"

@@ -3,8 +3,11 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from torch.distributed import TCPStore
+import pytest
+from torch.distributed import HashStore, TCPStore
 
+from torchft_plus.communicators.errors import CommunicatorError
+from torchft_plus.reduce import within_group
 from torchft_plus.reduce.within_group import WithinGroup
 
 
@@ -28,3 +31,11 @@ def test_rank_0_may_end_the_store_as_soon_as_its_exchange_returns():
         served.clear()
         may_go_on.set()
         assert first == second.result(60) == [10, 11]
+
+
+def test_a_wait_names_the_missing_rank_and_the_key(monkeypatch, caplog):
+    monkeypatch.setattr(within_group, "_REPORT_EVERY_S", 0.0)
+    (store := HashStore()).set("first/1", "0")
+    with pytest.raises(CommunicatorError, match=r": rank 2 did not reach .* raise busy_timeout_ms"):
+        WithinGroup(store, 0, 3, "127.0.0.1", 700, lambda failure: None).exchange("first", 0)
+    assert "for rank 2 of its group" in caplog.text

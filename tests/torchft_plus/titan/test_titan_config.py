@@ -88,7 +88,7 @@ def test_our_own_tables_are_not_passed_to_torchtitan(tmp_path: Path) -> None:
     text = "[training]\nsteps = 30\n[launch]\nreplicas = 3\n[fault_tolerance]\nenable = true\n[lighthouse]\n"
     text += '[[chaos]]\nat_step = 2\nkill = "replica_1"\n'
     config = run(tmp_path, text, "--fault_tolerance.timeout_ms", "9000", REPLICA_ID="replica_2", **LIGHTHOUSE)
-    assert config.tables.keys() == {"training", "job", "checkpoint"}
+    assert config.tables.keys() == {"training", "job", "checkpoint", "comm"}
     assert config.tables["training"] == {"steps": 30}
     assert config.native == ()
     assert (config.replica_name, config.replica_index, config.group_size) == ("replica_2", 2, 3)

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.device.runtime import is_rocm, torch_library
 
 SUCCESS, IN_PROGRESS = 0, 7
@@ -161,6 +162,6 @@ def release_id(unique_id: bytes) -> None:
     else:
         return
     with contextlib.suppress(OSError), socket.socket(family) as connection:
-        connection.settimeout(1)
+        connection.settimeout(collectives.CLOSE.s)
         connection.connect(address)
         connection.sendall(unique_id[:8] + struct.pack("=i", 1))  # 1 is ncclSocketTypeBootstrap.

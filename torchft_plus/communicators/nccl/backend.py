@@ -14,6 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.communicators.deadline import Cancelled, DeadlineExceeded, call_within
 from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
@@ -36,8 +37,6 @@ from torchft_plus.device.threads import note_training_thread
 
 logger = logging.getLogger(__name__)
 
-_BUILD_GRACE_MS = 500
-_EXIT_S = 0.5
 MAX_BLOCKED_BUILDS = 4
 """A build that stays blocked in RCCL keeps its GPU buffers and spins on a core. With more of them, a group restarts."""
 _CONTRIBUTORS_FOR_RESTART = 4
@@ -120,7 +119,11 @@ class NcclBackend:
         subject = f"the {self.name} communicator of quorum {spec.quorum_id}"
         try:
             communicator = call_within(
-                build.timeout_ms + _BUILD_GRACE_MS, build.run, "nccl build", self._discard, spec.cancelled
+                build.timeout_ms + collectives.BUILD_MARGIN.ms,
+                build.run,
+                "nccl build",
+                self._discard,
+                spec.cancelled,
             )
         except RuntimeError as error:
             if isinstance(error, DeviceError):
@@ -229,7 +232,7 @@ def _stop_all() -> None:
     for communicator in communicators:
         communicator.retire()
     for communicator in communicators:
-        communicator.quiet.wait(_EXIT_S)
+        communicator.quiet.wait(collectives.CLOSE.s)
 
 
 os.register_at_fork(after_in_child=_all_communicators.clear)

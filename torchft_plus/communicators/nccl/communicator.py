@@ -28,12 +28,13 @@ from torchft_plus.communicators.nccl.plan import BuildPlan
 from torchft_plus.communicators.nccl.settings import NcclSettings
 from torchft_plus.communicators.operation import PostedOperation, ended
 from torchft_plus.communicators.posting_order import Place
+from torchft_plus.communicators.stopwatch import Standstill, Stopwatch, wait_awake
 from torchft_plus.device.runtime import DeviceError
 from torchft_plus.device.threads import become_helper
 
 logger = logging.getLogger(__name__)
 
-_WATCH_S = 0.02
+_LOOK_S = 0.02
 _STOP_POLL_S = 0.001
 _POST_S = 0.02
 """A call that stays in progress for longer than this is assumed to be waiting for a peer to connect."""
@@ -204,7 +205,7 @@ class NcclCommunicator(Communicator):
         except NcclError as error:
             self.abort(str(error))
             if handle.aborting and handle.state is HandleState.IN_PROGRESS:
-                handle.gone.wait(self._settings.abort_timeout_ms / 1000)
+                wait_awake(handle.gone.wait, self._settings.abort_timeout_ms / 1000)
 
     # --- the waiter ---
 
@@ -240,14 +241,15 @@ class NcclCommunicator(Communicator):
     # --- the watcher ---
 
     def _watch(self) -> None:
-        while not self._broken.wait(_WATCH_S):
-            self._check_health()
+        standstill = Standstill(self.spec.timeout_ms / 1000, _LOOK_S)
+        while not self._broken.wait(_LOOK_S):
+            self._check_health(standstill)
         self._stop_kernels()
         self._wait_for_kernels()
-        if not self._claimed.wait(self.spec.timeout_ms / 1000) and self.claim():
+        if not wait_awake(self._claimed.wait, self.spec.timeout_ms / 1000) and self.claim():
             free(self._settings, [self.handle], after_grace=False)
 
-    def _check_health(self) -> None:
+    def _check_health(self, standstill: Standstill) -> None:
         with self._changed:
             oldest = next(iter(self._running), None) or self._posting or next(iter(self._queued), None)
         if oldest is None:
@@ -256,16 +258,16 @@ class NcclCommunicator(Communicator):
             self.handle.poll()
         except NcclError as error:
             self.abort(str(error))
-        if time.monotonic() > max(oldest.queued_s, self.renewed_s) + self.spec.timeout_ms / 1000:
+        if standstill.look(max(oldest.queued_s, self.renewed_s)):
             self._break(CommunicatorTimeout(f"an operation did not end within {self.spec.timeout_ms} ms"))
 
     def _stop_kernels(self) -> None:
         """Stop running kernels by a revoke if possible, else by an abort. An idle communicator stays intact, so it can grow."""
-        handle, started_s = self.handle, time.monotonic()
+        handle, watch = self.handle, Stopwatch()
         grace_s = self._settings.grace_ms / 1000 if "revoke" in self._settings.features else 0
         reported = False
         while self._in_library():
-            waited_s = time.monotonic() - started_s
+            waited_s = watch.tick()
             if waited_s >= grace_s or handle.aborting:
                 free(self._settings, [handle], after_grace=False)
                 return
@@ -281,11 +283,11 @@ class NcclCommunicator(Communicator):
             self.quiet.wait(_STOP_POLL_S)
         # Only a communicator whose revoke has ended can be shrunk.
         with suppress(NcclError):
-            handle.confirm(lambda: time.monotonic() > started_s + grace_s)
+            handle.confirm(lambda: watch.tick() > grace_s)
 
     def _wait_for_kernels(self) -> None:
         settings = self._settings
-        if not self.quiet.wait(settings.abort_timeout_ms / 1000):
+        if not wait_awake(self.quiet.wait, settings.abort_timeout_ms / 1000):
             free(settings, [self.handle], after_grace=False)
             for task in self._in_library():
                 task.operation.finish(self.error)  # The task keeps the tensors until its kernel has ended.
@@ -297,7 +299,7 @@ class NcclCommunicator(Communicator):
         limit_ms, stuck = self._settings.stuck_timeout_ms, False
         while not stuck:
             started = [task for task in self._in_library() if task.started]
-            if self.quiet.wait(limit_ms / 1000):
+            if wait_awake(self.quiet.wait, limit_ms / 1000):
                 return
             stuck = any(task in started for task in self._in_library())
         self._fatal(f"a kernel on {self._settings.device} still runs {limit_ms} ms after its abort")

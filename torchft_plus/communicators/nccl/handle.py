@@ -14,10 +14,12 @@ import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from ctypes import byref, c_int, c_void_p
+from functools import partial
 
 from torchft_plus.communicators.deadline import run_in_background
 from torchft_plus.communicators.nccl.api import IN_PROGRESS, SUCCESS, NcclError
 from torchft_plus.communicators.nccl.settings import NcclSettings
+from torchft_plus.communicators.stopwatch import wait_awake
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +106,7 @@ class Handle:
             return
         self.aborting = True
         # No new call can start now. Only the abort itself can unblock a call that is stuck in the library.
-        if self._lock.acquire(timeout=self._settings.grace_ms / 1000):
+        if wait_awake(partial(self._lock.acquire, True), self._settings.grace_ms / 1000):
             self._lock.release()
         else:
             logger.warning("an NCCL call has not returned; aborting its communicator to unblock it")
@@ -160,7 +162,8 @@ def free(settings: NcclSettings, handles: Sequence[Handle], *, after_grace: bool
     """
 
     def abort() -> None:
-        time.sleep(settings.grace_ms / 1000 if after_grace else 0)
+        if after_grace:
+            wait_awake(time.sleep, settings.grace_ms / 1000)
         settings.enter_thread()
         for handle in handles:
             handle.abort()

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.nccl.api import Nccl
 from torchft_plus.device.runtime import Priority, Runtime
 
@@ -29,12 +30,12 @@ class NcclSettings:
     """The priority of each communicator's stream."""
     shares_queues: bool = False
     """See ``Communicator.shares_queues``."""
-    grace_ms: int = 2_000
+    grace_ms: int = collectives.REVOKE.ms
     """How long to wait for peers to stop their kernels when there is no barrier, and for a library call to return."""
-    abort_timeout_ms: int = 10_000
+    abort_timeout_ms: int = collectives.KERNELS_STOP.ms
     """Operations of a failed communicator fail when their kernels end, or after this time."""
-    stuck_timeout_ms: int = 120_000
-    """The process exits if a kernel outlives its abort by this time, because any device synchronization would hang."""
+    stuck_timeout_ms: int = collectives.STUCK_KERNEL.ms
+    """The process exits if a kernel outlives its abort by this time. Until then, it may just be held up by a paused rank."""
     unused_events: deque[int] = field(default_factory=deque[int])
     """Events for reuse. Destroying one needs the device context, which the thread that fails a communicator must not wait for."""
 

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch._C import _distributed_c10d
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.communicators.deadline import Cancelled, DeadlineExceeded, call_within
 from torchft_plus.communicators.dispatch import as_process_group
@@ -23,7 +24,6 @@ from torchft_plus.communicators.reconfigurable.nccl_communicator import TorchNcc
 from torchft_plus.device.runtime import Priority
 from torchft_plus.device.threads import note_training_thread
 
-_BUILD_GRACE_MS = 500
 _NEVER = timedelta(days=7)
 """torch's own timeout for an operation. It cannot be renewed while data moves, so the communicator keeps the deadline."""
 _c10d: Any = _distributed_c10d  # A CPU build of torch, or an older one, lacks these names.
@@ -77,7 +77,7 @@ class TorchNcclBackend:
             group = as_process_group(backend, "CUSTOM", "cuda")
             return TorchNcclCommunicator(spec, group, self._device, self._priority, self._shares_queues)
 
-        timeout_ms = (spec.build_timeout_ms or spec.timeout_ms) + _BUILD_GRACE_MS
+        timeout_ms = (spec.build_timeout_ms or spec.timeout_ms) + collectives.BUILD_MARGIN.ms
         try:
             return call_within(timeout_ms, build, "nccl build", TorchNcclCommunicator.retire, spec.cancelled)
         except RuntimeError as error:

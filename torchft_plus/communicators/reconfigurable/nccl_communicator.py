@@ -14,27 +14,25 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
 from torch._C._distributed_c10d import AllgatherOptions, AllreduceOptions, AllToAllOptions
 from torch.distributed import ReduceOp
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.communicators.deadline import run_in_background
 from torchft_plus.communicators.errors import CommunicatorTimeout
 from torchft_plus.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.communicators.posting_order import Place
+from torchft_plus.communicators.stopwatch import Standstill, wait_awake
 from torchft_plus.communicators.works import OperationWork
 from torchft_plus.device.runtime import Priority, runtime
 from torchft_plus.device.threads import become_helper
 
-_WATCH_S = 0.02
-_GRACE_S = 2.0
-"""How long a call may take to return before a revoke, and how long the peers get to stop before the memory is freed."""
-_STOP_S = 10.0
-"""An operation of a failed communicator fails when its kernel has ended, or after this time."""
-_EXIT_S = 0.5
+_LOOK_S = 0.02
 _ARITHMETIC = (ReduceOp.SUM, ReduceOp.PRODUCT, ReduceOp.MIN, ReduceOp.MAX)
 _communicators: weakref.WeakSet[TorchNcclCommunicator] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_communicators.clear)
@@ -198,23 +196,24 @@ class TorchNcclCommunicator(Communicator):
 
     def _watch(self) -> None:
         timeout_ms = self.spec.timeout_ms
-        while not self._broken.wait(_WATCH_S):
+        standstill = Standstill(timeout_ms / 1000, _LOOK_S)
+        while not self._broken.wait(_LOOK_S):
             with self._changed:
                 since_s = max(self._tasks[0].queued_s, self.renewed_s) if self._tasks else time.monotonic()
-            if time.monotonic() > since_s + timeout_ms / 1000:
+            if standstill.look(since_s):
                 self._break(CommunicatorTimeout(f"an operation did not end within {timeout_ms} ms"))
         run_in_background(timeout_ms, self._revoke_and_free, "nccl abort")
-        if not self.quiet.wait(_STOP_S):
+        if not wait_awake(self.quiet.wait, collectives.KERNELS_STOP.s):
             self._fail_pending()  # The task keeps the tensors until its kernel has ended.
 
     def _revoke_and_free(self) -> None:
         torch.cuda.set_device(self._device)
         # A call that waits for a dead peer to connect returns only after the revoke.
-        if self._posting.acquire(timeout=_GRACE_S):
+        if wait_awake(partial(self._posting.acquire, True), collectives.REVOKE.s):
             self._posting.release()
         self._backend.abort()
-        if self.quiet.wait(self.spec.timeout_ms / 1000):
-            time.sleep(_GRACE_S)
+        if wait_awake(self.quiet.wait, self.spec.timeout_ms / 1000):
+            wait_awake(time.sleep, collectives.REVOKE.s)
             self._backend.shutdown()  # torch frees the communicator, and warns that it had failed.
             self._group = self._backend = None
             runtime().destroy_stream(self._stream.cuda_stream)
@@ -249,4 +248,4 @@ def _stop_all() -> None:
     for communicator in communicators:
         communicator.retire()
     for communicator in communicators:
-        communicator.quiet.wait(_EXIT_S)
+        communicator.quiet.wait(collectives.CLOSE.s)
