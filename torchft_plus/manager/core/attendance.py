@@ -6,6 +6,7 @@ from enum import Enum, auto
 
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, WAITING_PHASES, Progress
 from torchft_plus.manager.core.rank_progress import RankProgress
+from torchft_plus.manager.core.slow_work import COMPILING, SlowWork, StalledBatches
 from torchft_plus.pb import peer_pb2 as pb
 
 LEAVE_PATIENCE_MS = 400
@@ -51,6 +52,8 @@ class Attendance:
         """The activity of each busy rank, such as saving or validating."""
         self.phases: dict[int, str] = {}
         """The name of each rank's running ``Manager.phase``. The other groups wait for it."""
+        self.slow_work: SlowWork | None = None
+        self.stalled_batches = StalledBatches()
         self.replaying: dict[int, int] = {}
         """Ranks that are replaying a recorded step, each with a number that changes with every step."""
         self._replays = 0
@@ -75,7 +78,12 @@ class Attendance:
     @property
     def phase_name(self) -> str:
         """The name of the first rank's running phase; empty if no rank is in one."""
-        return next(iter(self.phases.values()), "")
+        return next(iter(self.phases.values()), COMPILING if self.slow_work is SlowWork.COMPILING else "")
+
+    @property
+    def extends_step(self) -> bool:
+        """True if the other groups are to wait for this one beyond their deadlines."""
+        return bool(self.phases or self.slow_work)
 
     def progress(self, in_force: bool) -> Progress:
         """Return the progress to report to the Lighthouse (rule M19).
@@ -99,7 +107,7 @@ class Attendance:
             return FINISHED
         if self.away:
             return AWAY
-        if self.activities or self.phases:
+        if self.activities or self.extends_step:
             return BUSY
         if behind:
             return RECOVERY_PHASE if self.ranks.recovering else self.ranks.threads[behind[0]].phase
@@ -151,6 +159,11 @@ class Attendance:
             self.phases[rank] = name
         else:
             self.phases.pop(rank, None)
+
+    def set_slow_work(self, work: SlowWork | None) -> None:
+        """Record why the group is slow, if it is. The end of a compilation is progress."""
+        self._changes += self.slow_work is SlowWork.COMPILING and work is not SlowWork.COMPILING
+        self.slow_work = work
 
     def go_away(self) -> None:
         """Mark the group as away, so that quorums form without it."""

@@ -6,11 +6,12 @@ A rank that is blocked before its first step, or before it has posted, is not wa
 from __future__ import annotations
 
 from lighthouse.common.messages import FINISHED, WAITING_PHASES, Progress
+from torchft_plus.manager.core.slow_work import COMPILING
 from torchft_plus.pb import peer_pb2 as pb
 
 NOT_WAITING = {"start": "prepare", "reduce": "post"}
 """For each waiting phase, the phase of a rank that has entered it, but is computing or blocked instead of waiting."""
-_PHASE_ORDER = {"apply": 0, "prepare": 1, "compute": 2}
+_PHASE_ORDER = {"apply": 0, "prepare": 1, "compute": 2, COMPILING: 2}
 """The order of the phases that follow a commit. All others come after these."""
 Marks = tuple[int, ...]
 """A number for each rank, which grows whenever that rank makes progress."""

@@ -36,6 +36,8 @@ class Coverage:
     """With ``policy.wait``, the shards that no in-sync member has. The round must not be voted on."""
     audits_canary: bool = False
     """Whether the next step has an audit, because a canary waits for one."""
+    postponed: frozenset[int] = frozenset()
+    """The shards that no member has computed. If the round is final, their batches may come in the next step."""
 
     @property
     def is_final(self) -> bool:
@@ -110,11 +112,14 @@ def cover(
                 counted
             )  # Nobody can stand in for a member that abstains, so all take their batches again.
         return Coverage(frozenset(excluded), {}, len(taken), own, awaited=awaited)
-    missing = set(range(policy.shards)) - taken - dropped if policy.top_up else set[int]()
+    postponed = frozenset(range(policy.shards)) - taken - dropped
+    missing = set(postponed) if policy.top_up else set[int]()
     if by_speed and any(entry.cost_us for entry in work):
         helpers = [entry for entry in work if entry.replica_rank in counted] if missing else []
         top_ups = balance.top_ups(policy, helpers, missing) if helpers else {}
-        return Coverage(frozenset(excluded), top_ups, len(taken), *balance.deal(policy, work))
+        return Coverage(
+            frozenset(excluded), top_ups, len(taken), *balance.deal(policy, work), postponed=postponed
+        )
     shares = assign(policy, counted, dropped - taken) if missing else {}
     top_ups = {
         rank: more
@@ -122,4 +127,4 @@ def cover(
         if (more := [shard for shard in share if shard not in taken])
     }
     next_step = assign(policy, {entry.replica_rank: entry.shards for entry in work})
-    return Coverage(frozenset(excluded), top_ups, len(taken), next_step)
+    return Coverage(frozenset(excluded), top_ups, len(taken), next_step, postponed=postponed)

@@ -1,19 +1,20 @@
 """Reports a group that has made no progress for the learned limit (rule M20). Pure.
 
-The group reports ``resumed`` when all its ranks move, or any rank if it only waited. ``busy`` and ``phase`` suspend the
-limit, and moving data (M18) restarts it for a group that waits.
+The group reports ``resumed`` when all its ranks move, or any rank if it only waited. ``busy``, ``phase`` and compiling
+suspend the limit, and moving data (M18) restarts it for a group that waits.
 """
 
 from __future__ import annotations
 
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.manager.core.attempt import Attempt
+from torchft_plus.manager.core.attempt import Attempt, Phase
 from torchft_plus.manager.core.attendance import Attendance, Stopwatch
 from torchft_plus.manager.core.effects import Outbox
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.rank_progress import Marks
 from torchft_plus.manager.core.replica import Replica
+from torchft_plus.manager.core.slow_work import COMPILING, SlowWork
 from torchft_plus.manager.core.step_limit import StepLimit
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -27,6 +28,9 @@ class StallWatch:
         self._member, self._replica, self._attendance, self._out = member, replica, attendance, out
         self._limit = StepLimit(member.group.limit_floor_ms)
         self._still = Stopwatch()
+        self._step_age = Stopwatch()
+        self._slow_since: tuple[int, int] | None = None
+        """The last step that had slow work, and its age when that began."""
         self._paused_ms = 0
         """How long the group's own ranks had made no progress at the last sample."""
         self._overdue: tuple[Marks, int, bool] | None = None
@@ -45,8 +49,9 @@ class StallWatch:
     def sample(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Take a sample. Call once per heartbeat interval."""
         member, replica, ranks = self._member, self._replica, self._attendance.ranks
+        self._watch_slow_work(attempt, timeouts, now_ms)
         progress = member.position().progress
-        excused = progress.phase in (BUSY, AWAY, FINISHED)
+        excused = progress.phase in (BUSY, AWAY, FINISHED) and not self._is_in_stalled_batch()
         works = not excused and progress.phase not in WAITING_PHASES
         waits = not excused and member.standing is Standing.READY and attempt.since_ms is not None
         place = (progress.counter, works or attempt.moved_ms)
@@ -67,12 +72,49 @@ class StallWatch:
             self._overdue = (ranks.marks(), now_ms - still_ms, not ranks.working())
             self._report(progress, limit_ms)
 
+    def _watch_slow_work(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
+        """Have the other groups wait for slow work, until ``busy_timeout_ms`` after its start in this step."""
+        attendance = self._attendance
+        age_ms = self._step_age.sample(attempt.step, True, now_ms, timeouts.heartbeat_timeout_ms)
+        # The step began up to an interval before its first sample, and a top-up may come before the next.
+        if age_ms + 2 * timeouts.heartbeat_interval_ms >= self._limit.least_ms(timeouts):
+            attendance.stalled_batches.step_is_late(attempt.step)
+        work = self._slow_work(attempt)
+        if work is not None:
+            if self._slow_since is None or self._slow_since[0] != attempt.step:
+                self._slow_since = (attempt.step, age_ms)
+            if age_ms - self._slow_since[1] >= self._member.group.busy_timeout_ms:
+                work = None
+        before = attendance.phase_name
+        attendance.set_slow_work(work)
+        if attendance.phase_name != before:
+            self._out.emit("phase", step=self._replica.head.step, name=attendance.phase_name)
+
+    def _slow_work(self, attempt: Attempt) -> SlowWork | None:
+        ranks = self._attendance.ranks
+        if any(thread.phase == COMPILING for thread in ranks.threads):
+            return SlowWork.COMPILING
+        computes = attempt.phase is Phase.COMPUTING and bool(ranks.working())
+        if computes and self._attendance.stalled_batches.computed_in == attempt.step:
+            return SlowWork.STALLED_BATCH
+        return None
+
+    def _is_in_stalled_batch(self) -> bool:
+        """Return True if nothing but such a batch keeps the group from being evicted."""
+        attendance = self._attendance
+        is_declared = attendance.activities or attendance.phases or attendance.away
+        return attendance.slow_work is SlowWork.STALLED_BATCH and not is_declared
+
     def _report(self, progress: Progress, limit_ms: int) -> None:
         step, behind = self._replica.head.step, self._attendance.ranks.furthest_behind()
         what = f"{_named(behind)} made no progress" if behind else "this group has waited for other groups"
         reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
+        phase = progress.phase
+        if self._is_in_stalled_batch():
+            phase = self._attendance.ranks.threads[behind[0]].phase
+            reason += ", in a batch that has stalled another group too, so it may take up to busy_timeout_ms"
         self._out.emit(
-            "overdue", step=step, ranks=behind, phase=progress.phase, limit_s=limit_ms / 1000, reason=reason
+            "overdue", step=step, ranks=behind, phase=phase, limit_s=limit_ms / 1000, reason=reason
         )
         self._out.tell(pb.Command(overdue=pb.OverdueCommand(step=step, limit_ms=limit_ms, ranks=behind)))
 

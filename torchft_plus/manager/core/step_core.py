@@ -464,7 +464,7 @@ class StepCore:
     def _extend_for_phase(self, now_ms: int) -> None:
         """Restart the step's deadlines in all groups while a rank is in a phase, as moving data does (rule M18)."""
         member = self._member
-        if self._attendance.phases and member.in_force() and now_ms >= self._extend_ms:
+        if self._attendance.extends_step and member.in_force() and now_ms >= self._extend_ms:
             self._extend_ms = now_ms + sample_interval_ms(self.timeouts)
             if member.hellos and self._renew(now_ms):
                 member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
@@ -510,7 +510,7 @@ class StepCore:
         times = (
             self._look_ms,
             self._grace_ends_ms(),
-            self._extend_ms if self._attendance.phases else None,
+            self._extend_ms if self._attendance.extends_step else None,
             self._member.configure_deadline_ms,
             self._voting.attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms),
         )
@@ -579,7 +579,8 @@ class StepCore:
         """
         replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
         oldest = min(replaying.values(), default=None)
-        hung_ms = self._replaying.sample(oldest, bool(replaying), now_ms, self.timeouts.heartbeat_timeout_ms)
+        counts = bool(replaying) and self._attendance.slow_work is None
+        hung_ms = self._replaying.sample(oldest, counts, now_ms, self.timeouts.heartbeat_timeout_ms)
         if hung_ms >= limit_ms:
             reason = (
                 f"ranks {sorted(replaying)} have been replaying one optimizer step for {limit_ms} ms. If the step"

@@ -59,7 +59,11 @@ class StepLimit:
         if not self._is_warm():
             return timeouts.timeout_ms
         pause_ms = max(self._pause_ms, self._start_up_pause_ms if self._steps < START_UP_STEPS else 0)
-        learned_ms = max(STEP_FACTOR * median_low(self._step_ms), PAUSE_FACTOR * pause_ms)
+        return min(max(self.least_ms(timeouts), PAUSE_FACTOR * pause_ms), timeouts.timeout_ms)
+
+    def least_ms(self, timeouts: Timeouts) -> int:
+        """Return the limit of a warm group that has never paused. It is about the same in all groups."""
+        learned_ms = STEP_FACTOR * median_low(self._step_ms) if self._is_warm() else 0
         # Progress travels in heartbeats, so a shorter limit could expire between two of them.
         floor_ms = max(self._floor_ms, timeouts.heartbeat_timeout_ms, timeouts.timeout_ms // 12)
         return min(max(learned_ms, floor_ms), timeouts.timeout_ms)

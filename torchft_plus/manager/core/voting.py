@@ -489,6 +489,7 @@ class Voting:
             retry.abstains |= self._member.rank in coverage.excluded
             retry.top_up.extend(coverage.top_ups.get(self._member.rank, ()))
             if retry.top_up:
+                self._attendance.stalled_batches.taken_over(self.attempt.step, self.attempt.step)
                 self._out.emit("top_up", step=self.attempt.step, shards=retry.top_up[:])
         self._out.tell(pb.Command(retry=retry))
 
@@ -588,6 +589,8 @@ class Voting:
         if coverage:
             command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
             command.shards.extend(shares.get(self._member.rank, ()))
+            if not coverage.postponed.isdisjoint(command.shards):
+                self._attendance.stalled_batches.taken_over(head.step, head.step + 1)
             self._follow_moves(coverage, command)
             if self._replica.in_sync:
                 self._member.succession.inherit(attempt.heard.complete or (), shares, command)
