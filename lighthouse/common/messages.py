@@ -105,6 +105,8 @@ BUSY = "busy"
 """The phase of a group that saves or validates: it has a limit of its own, and is never overdue (rule M9)."""
 AWAY = "away"
 """The phase of a busy group that kept the others waiting. Quorums form without it until it returns."""
+SILENT = "silent"
+"""The phase of a group in which a rank is connected but sends no heartbeats. The group is overdue meanwhile (rule M27)."""
 FINISHED = "finished"
 """The phase of a group that has finished training."""
 MAX_NAMED_RANKS = 16

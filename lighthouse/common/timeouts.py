@@ -64,6 +64,15 @@ class Timeouts:
         return self.heartbeat_override_ms or self.timeout_ms // 12
 
     @property
+    def rank_silence_ms(self) -> int:
+        """Silence after which a rank's leader reports it. A shorter heartbeat limit of the Lighthouse does not apply."""
+        return max(self.heartbeat_timeout_ms, self.timeout_ms // 12)
+
+    def long_limit_ms(self, busy_timeout_ms: int) -> int:
+        """Return how long the last holders of the state may stand still before they are ended (promise P14)."""
+        return 2 * max(busy_timeout_ms, self.timeout_ms)
+
+    @property
     def heartbeat_interval_ms(self) -> int:
         """Time between heartbeats: five of them fit into the limit.
 

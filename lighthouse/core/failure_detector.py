@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lighthouse.common.messages import AWAY, BUSY, FINISHED, WAITING_PHASES, Position, Progress
+from lighthouse.common.messages import AWAY, BUSY, FINISHED, SILENT, WAITING_PHASES, Position, Progress
 from lighthouse.core.clock import NEVER_MS
 from lighthouse.core.interface import Emit
 from lighthouse.core.peer import Liveness, Peer
@@ -82,7 +82,7 @@ class FailureDetector:
         self.on_message(peer)
         if position.progress.counter != peer.position.progress.counter:
             peer.moved_ms, peer.waiting_since_ms = self._timer.now_ms, None
-            if peer.overdue:
+            if peer.overdue and position.progress.phase != SILENT:
                 peer.overdue = False
                 fields = {
                     "replica_id": self._roster.name_of(peer.process),
@@ -91,6 +91,8 @@ class FailureDetector:
                 text = f"{peer.process} is making progress again and may rejoin"
                 self._roster.effects.append(Emit(text, "resumed", fields))
         peer.position = position
+        if peer.phase == SILENT and not peer.overdue:
+            self._evict(peer, f"heartbeats stopped{_on_ranks(peer)} at step {position.progress.step}")
         if peer.phase not in WAITING_PHASES:
             peer.waiting_since_ms = None
         elif peer.waiting_since_ms is None:
@@ -207,13 +209,12 @@ class FailureDetector:
                 self._evict_stalled(peer, learned_ms)
 
     def _evict_stalled(self, peer: Peer, limit_ms: int) -> None:
-        peer.overdue, progress = True, peer.position.progress
-        ranks = list(progress.ranks)
-        on = f" on rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
-        reason = (
-            f"training stalled{on} at step {progress.step} for {limit_ms} ms while other groups were waiting"
-        )
-        self._roster.emit_lost(peer.process, reason, stalled=True, ranks=ranks)
+        where = f"{_on_ranks(peer)} at step {peer.position.progress.step}"
+        self._evict(peer, f"training stalled{where} for {limit_ms} ms while other groups were waiting")
+
+    def _evict(self, peer: Peer, reason: str) -> None:
+        peer.overdue = True
+        self._roster.emit_lost(peer.process, reason, stalled=True, ranks=list(peer.position.progress.ranks))
 
     def _is_long_ago(self, heard_ms: int) -> bool:
         return self._timer.now_ms - heard_ms >= self._long_silence_ms
@@ -232,3 +233,8 @@ class FailureDetector:
         return (
             self._hears_no_member() and all(p and not p.lost for p in members) and not self._hears_newcomers()
         )
+
+
+def _on_ranks(peer: Peer) -> str:
+    ranks = peer.position.progress.ranks
+    return f" on rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""

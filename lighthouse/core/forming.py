@@ -43,7 +43,7 @@ class Wait:
     awaited: Sequence[Peer] = ()
     """Members whose quorum requests are needed. No quorum forms before they arrive or time out."""
     could_form: bool = False
-    """A quorum could form now, but waits briefly for a standby."""
+    """A quorum could form now, but waits briefly for a standby, or for groups that are waking from a pause."""
     release_leavers: bool = False
     """The processes that want to leave are not needed and may go, although no quorum forms."""
     total_loss: bool = False

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Any
 
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import (
     Down,
     Fault,
@@ -37,11 +38,11 @@ class CoreConfig:
     """How long a round waits for the requests of connected processes, counted from the first quorum request."""
     restart_timeout_ms: int = 60_000
     """How long to wait for all known replicas after a total loss, before continuing without the missing ones."""
-    reconnect_grace_ms: int = 100
+    reconnect_grace_ms: int = deadlines.RECONNECT.ms
     """A process that reconnects within this time after its stream broke is not lost."""
-    restart_grace_ms: int = 3_000
+    restart_grace_ms: int = deadlines.REUNION.ms
     """The reconnect grace after the Lighthouse starts or was paused. Must exceed a client's longest backoff."""
-    boundary_grace_ms: int = 200
+    boundary_grace_ms: int = deadlines.BOUNDARY.ms
     """Time from the first quorum request at a step boundary until the remaining members are revoked immediately."""
     alone_at_once: bool = False
     """Form the first quorum as soon as all connected processes have asked, even if ``min_replicas`` is 1."""

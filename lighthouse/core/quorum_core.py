@@ -1,4 +1,4 @@
-"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L11, R1-R4).
+"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L12, R1-R4).
 
 ``now_ms`` is the Lighthouse's running time (``RunningClock``), so a pause of the Lighthouse does not count as silence
 of its peers.
@@ -46,6 +46,7 @@ from lighthouse.core.interface import (
 )
 from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
 from lighthouse.core.preparation import Preparation
+from lighthouse.core.reunion import Reunion
 from lighthouse.core.roster import LEFT, Roster
 from lighthouse.core.rounds import Round
 
@@ -73,6 +74,7 @@ class QuorumCore:
         self._decisions = DecisionLog(self._roster)
         self._blame = Blame(config.timeouts.heartbeat_timeout_ms)
         self._preparation = Preparation(self._roster, self._blame)
+        self._reunion = Reunion(self._roster)
         self._round: Round | None = None
         self._fault: str | None = None
         self._highest_step = 0
@@ -346,6 +348,7 @@ class QuorumCore:
                 if request is not None:
                     self._on_request(peer, request)
         self._detector.find_overdue()
+        self._reunion.watch()
         self._adopt_reported()
         if self._reported is None:
             self._release_leavers(roster.ranks)
@@ -425,7 +428,7 @@ class QuorumCore:
         self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
 
     def _form(self, round_: Round) -> None:
-        """Form the next quorum, or record what it waits for (rules L4, L5, L8, R3)."""
+        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, R3)."""
         if self._blame.is_out(EVERYBODY, self._timer.now_ms):
             self._decisions.wait("to retry: these groups repeatedly failed to commit a step together")
             return
@@ -438,6 +441,8 @@ class QuorumCore:
             for replica_id in evicted:
                 self._blame.readmit(replica_id)
             plan = forming.decide(view, self._roster, self._blame)
+        if isinstance(plan, Plan):
+            plan = self._reunion.hold_back(plan)
         round_.awaited = set(plan.awaited) if isinstance(plan, Wait) else set()
         if isinstance(plan, Wait):
             round_.total_loss_since_ms = since_ms if plan.total_loss else NEVER_MS
@@ -496,6 +501,7 @@ class QuorumCore:
             reason = f"{round_.reason}; {reason}"
             self._previous = {before.id: {process.replica_id for process in self._roster.ranks}}
         quorum = Quorum(self._ids.take(), members, plan.base, plan.reload, reason)
+        self._reunion.quorum_ends(plan)
         self._set_last(quorum)
         self._store()
         if plan.lost_steps is not None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 from torchft_plus.manager import survivor
 
@@ -25,7 +26,7 @@ def main() -> None:
         optimizer.zero_grad()
         if is_culprit and manager.current_step() == 4 and not RAISED.exists():
             RAISED.touch()
-            atexit.register(time.sleep, 1.5 * survivor.ORDER_S)
+            atexit.register(time.sleep, 1.5 * deadlines.RESTART_ORDER.s)
             raise RuntimeError("a batch is broken")
         dist.barrier()
         model(torch.ones(4)).sum().backward()

@@ -81,12 +81,13 @@ def test_only_a_silent_rank_is_named_as_silent(
     monkeypatch.setattr(
         EventLog, "emit", lambda self, kind, **fields: kind == "fatal" and fatal.append(fields)
     )
-    run = Scripted(1, timeouts=SHORT, ranks=2)
+    run = Scripted(1, timeouts=SHORT, ranks=2, busy_timeout_ms=2_000)
 
     def strike() -> None:
         life = run.group(0).lives[rank]
+        run.group(0).view.hung = frozen
         life.pause() if frozen else run.group(0).exit(life, "killed", -9)
 
     run.once(0, "commit", strike, step=3)
-    run.play(2_000, lambda: fatal)
+    run.play(6_000, lambda: fatal)
     assert fatal[0].get("silent_rank") == (rank if frozen else None)

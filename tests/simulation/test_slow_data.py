@@ -80,10 +80,10 @@ def test_a_joiner_whose_download_stalls_is_evicted(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(
-    ("own_ms", "lighthouse_ms", "incarnations"), [(3_000, 60_000, 2), (30_000, 3_000, 3)]
+    ("own_ms", "lighthouse_ms", "is_evicted"), [(3_000, 60_000, False), (30_000, 3_000, True)]
 )
 def test_a_frozen_rank_is_judged_by_the_lighthouses_timeout(
-    own_ms: int, lighthouse_ms: int, incarnations: int, monkeypatch: pytest.MonkeyPatch
+    own_ms: int, lighthouse_ms: int, is_evicted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = Group._settings
     monkeypatch.setattr(Group, "_settings", lambda *args: replace(settings(*args), timeouts=Timeouts(own_ms)))
@@ -95,4 +95,6 @@ def test_a_frozen_rank_is_judged_by_the_lighthouses_timeout(
         run.world.scheduler.after(1_000, rank.wake)
 
     run.world.scheduler.after(4_000, freeze)
-    assert run.run().incarnations == incarnations
+    report = run.run()
+    assert report.incarnations == 2
+    assert (report.quorums > 1) == is_evicted

@@ -22,6 +22,7 @@ from datetime import timedelta
 from torch.distributed import DistError, TCPStore
 
 from lighthouse.common.addresses import join_address, parse_address, route_to
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.security import Security
 from torchft_plus.manager import group_store
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -70,9 +71,8 @@ def _agree(settings: Settings, store: TCPStore, listens_at: str) -> tuple[int, s
     prefix += f"/{store.add(f'{prefix}/count/{rank}', 1)}"
     store.set(f"{prefix}/{rank}", "" if rank else json.dumps(_serve(settings, listens_at)))
     try:
-        store.wait(
-            [f"{prefix}/{peer}" for peer in ranks], timedelta(milliseconds=2 * settings.timeouts.timeout_ms)
-        )
+        with group_store.naming_the_wait(settings, "the other ranks of its group to create their Managers"):
+            store.wait([f"{prefix}/{peer}" for peer in ranks], timedelta(seconds=deadlines.RANKS_MEET.s))
     except DistError as error:
         raise SettingsError(
             f"rank {rank} has no Lighthouse address, but not all ranks of its group have joined it in running without"

@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, tell_events_of
 from lighthouse.common import exit_status, wire
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from torchft_plus.manager import process_end
@@ -28,8 +29,6 @@ from torchft_plus.manager.settings import Settings
 from torchft_plus.process import succession
 
 logger = logging.getLogger(__name__)
-
-_SEND_S = 0.5
 
 
 class _Reporter:
@@ -73,7 +72,7 @@ def emit_after_shutdown(settings: Settings, kind: str, **fields: Any) -> None:
     batch = wire.Events(0, ((settings.group_rank, lines[0]),))
     place = (settings.lighthouse_address, settings.job_id)
     try:
-        tell_events_of(process, *place, batch, timeout_s=_SEND_S, security=settings.security)
+        tell_events_of(process, *place, batch, timeout_s=deadlines.LAST_EVENTS.s, security=settings.security)
     except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
         logger.debug("could not send the event %r to the Lighthouse: %s", kind, error)
 

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 LOSS, SLOW_BYTES_PER_S, CLOCK_JUMP_S = 0.1, 250_000, 3_600.0
 SPIKE = 10_000.0
-_SWEEP_S = 0.01
+_SWEEP_EVERY_S = 0.01
 _ATTACH_FILTER, _DETACH_FILTER, _MAX_PACING_RATE = 26, 27, 47  # socket(7)
 _LOAD_WORD, _JUMP_IF_ABOVE, _RETURN, _RANDOM, _ALL = (
     0x20,
@@ -144,10 +144,10 @@ def _on_connections(for_s: float, option: int, value: bytes, undo: tuple[int, by
     end_s = time.monotonic() + for_s
     while time.monotonic() < end_s:
         set_all(option, value)
-        time.sleep(_SWEEP_S)
+        time.sleep(_SWEEP_EVERY_S)
     for _ in range(2):  # A connection may inherit it from its listener during the first pass.
         set_all(*undo)
-        time.sleep(_SWEEP_S)
+        time.sleep(_SWEEP_EVERY_S)
 
 
 def _drop_packets(for_s: float, share: float) -> None:
@@ -179,7 +179,7 @@ def _fail_communicator(for_s: float) -> None:
         if time.monotonic() >= end_s:
             logger.warning("fail_communicator had no effect: this rank had no communicator for %g s", for_s)
             return
-        time.sleep(_SWEEP_S)
+        time.sleep(_SWEEP_EVERY_S)
     communicator.abort("injected communicator failure")
 
 

@@ -7,14 +7,21 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+import logging
 import os
 import socket
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager
 from datetime import timedelta
 
 from torch.distributed import DistError, TCPStore
 
 from lighthouse.common.addresses import parse_address
+from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus.manager.settings import Settings
+
+logger = logging.getLogger(__name__)
 
 _served: list[TCPStore] = []
 """The store that this process serves, if any. It outlives the Manager, because other ranks may already use it for the next one."""
@@ -24,19 +31,34 @@ def connect(settings: Settings) -> TCPStore:
     """Return a client of the group's store. Rank 0 starts the store if nothing serves it.
 
     Raises:
-        ConnectionError: The store did not answer within ``timeout_ms``.
+        ConnectionError: The store did not answer in time.
     """
     host, port = parse_address(settings.store_address)
-    timeout = timedelta(milliseconds=settings.timeouts.timeout_ms)
+    timeout = timedelta(seconds=deadlines.RANKS_MEET.s)
     try:
         if settings.group_rank == 0 and _is_left_to_rank_0(settings.store_address):
             _serve(host, port, timeout)
-        return TCPStore(host, port, is_master=False, timeout=timeout)
+        with naming_the_wait(settings, f"rank 0 to serve the group's store at {settings.store_address}"):
+            return TCPStore(host, port, is_master=False, timeout=timeout)
     except DistError as error:
         raise ConnectionError(
             f"rank {settings.group_rank} did not reach its group's store at {settings.store_address} within "
-            f"{settings.timeouts.timeout_ms} ms: create a Manager on every rank, and set MASTER_ADDR to the host of rank 0"
+            f"{deadlines.RANKS_MEET.s:g} s: create a Manager on every rank, and set MASTER_ADDR to the host of rank 0"
         ) from error
+
+
+@contextmanager
+def naming_the_wait(settings: Settings, awaited: str) -> Generator[None]:
+    """Log what this rank is waiting for if the block takes long. Calls of a store cannot be interrupted to do so."""
+    message = f"rank {settings.group_rank} is waiting for {awaited}, for at most {deadlines.RANKS_MEET.s:g} s"
+    timer = threading.Timer(settings.timeouts.timeout_ms / 2000, logger.warning, ["%s", message])
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        timer.join()
 
 
 def _is_left_to_rank_0(address: str) -> bool:

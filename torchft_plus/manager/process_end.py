@@ -28,6 +28,7 @@ from types import FrameType
 from typing import Any, NoReturn, Protocol
 
 from lighthouse.common import exit_status
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.deadlines.service import LOG_CLOSE
 from lighthouse.common.spool import flush_all
 from torchft_plus.manager.settings import SettingsError
@@ -40,8 +41,6 @@ logger = logging.getLogger(__name__)
 EXIT_EXCEPTION = 1
 """Python's own status after an unhandled exception."""
 _LEAVE_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
-LINGER_S = 5.0
-"""How long the script's threads may keep running after an unhandled exception."""
 
 
 class Ending(Protocol):
@@ -117,10 +116,10 @@ def _end_all() -> None:
 
 
 def _end_later(error: BaseException) -> None:
-    """Exit after ``LINGER_S``. The script's threads could keep the process alive, and so prevent its restart."""
+    """Exit soon. The script's threads could keep the process alive, and so prevent its restart."""
 
     def watch() -> None:
-        if not _ended.wait(LINGER_S):
+        if not _ended.wait(deadlines.SCRIPT_THREADS.s):
             threads = [
                 thread.name for thread in threading.enumerate() if not thread.daemon and thread.is_alive()
             ]

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 
 from lighthouse.common.addresses import join_address
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.strangers import raise_descriptor_limit
 from torchft_plus.communicators.base import Backend
@@ -44,8 +45,6 @@ from torchft_plus.state.transport.pieces import PieceTransport
 
 logger = logging.getLogger(__name__)
 
-END_MS = 500
-"""How long an exiting process waits for each of its components."""
 StateParts = tuple[EventLog, StateServer, CatchUp, Sentinel, WholeDigest, PieceTransport | None]
 
 
@@ -140,7 +139,7 @@ class Runtime:
             self.agent,
             self.timeouts,
         )
-        self.agent.start(2 * settings.timeouts.timeout_ms)
+        self.agent.start()
         self.agent.relay_events(self.unsent_events)
         transfers = TransferWatch(
             lambda: self.loop.core.head.step, self.communicators.current, lambda: self.fetcher.received_bytes
@@ -203,10 +202,10 @@ class Runtime:
         communicator = self.communicators.current()
         if communicator is not None:
             communicator.abort("the process is exiting")
-        self.agent.close(END_MS, gracefully=reason is None)
+        self.agent.close(deadlines.COMPONENT_ENDS.ms, gracefully=reason is None)
         if isinstance(self.agent, LeaderAgent):
-            self.agent.report_end(END_MS)
-        self._close(END_MS)
+            self.agent.report_end(deadlines.COMPONENT_ENDS.ms)
+        self._close(deadlines.COMPONENT_ENDS.ms)
         if survivor.is_unwinding():
             survivor.keep_shard(self._state, self.loop.core.head)
 
@@ -214,7 +213,7 @@ class Runtime:
         self.loop.close(timeout_ms)
         self.agent.close(timeout_ms)
         self.fetcher.close(timeout_ms)
-        self.readers.close(min(timeout_ms, END_MS))
+        self.readers.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.communicators.close(timeout_ms)
         self.server.close()
         self._backend.release()

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
@@ -61,6 +62,8 @@ class Settings(Options):
     timeouts: Timeouts
     """The configured timeouts. The Lighthouse's override them later: see ``SharedTimeouts``."""
     security: Security
+    has_watchdog: bool = False
+    """Whether our launcher has started this rank."""
     version: int = 0
     canary: bool = False
     """These two are set by a launcher that can update the run: see ``process.version``."""
@@ -90,7 +93,7 @@ class Settings(Options):
 
         Raises:
             SettingsError: If a setting is missing or invalid, or conflicts with another.
-            ConnectionError: If the Lighthouse's host name does not resolve within ``timeout_ms``.
+            ConnectionError: If the Lighthouse's host name does not resolve within 30 minutes.
         """
         env = os.environ if environment is None else environment
         of_a_run = {
@@ -146,13 +149,12 @@ class Settings(Options):
             group_world_size=world_size,
             store_address=f"{host}:{port}" if world_size > 1 else "",
             leader_key=f"torchft_plus/{name}/leader",
-            bind_host=_bind_host(
-                bind_host or env.get("TORCHFT_PLUS_BIND"), lighthouse_address, timeouts.timeout_ms
-            ),
+            bind_host=_bind_host(bind_host or env.get("TORCHFT_PLUS_BIND"), lighthouse_address),
             bind_was_given=bool(bind_host or env.get("TORCHFT_PLUS_BIND")),
             min_replica_size=min_replica_size,
             timeouts=timeouts,
             security=security,
+            has_watchdog=bool(env.get("TORCHFT_PLUS_LAUNCHED")),
             version=_integer(env, version.VARIABLE, 0),
             canary=bool(env.get(version.CANARY_VARIABLE)),
             predecessor=env.get(succession.VARIABLE, ""),
@@ -194,9 +196,9 @@ def _integer(env: Mapping[str, str], name: str, default: int) -> int:
         raise SettingsError(f"{name} is {text!r}: it must be a whole number") from None
 
 
-def _bind_host(wanted: str | None, lighthouse_address: str, timeout_ms: int) -> str:
+def _bind_host(wanted: str | None, lighthouse_address: str) -> str:
     if not wanted:
-        return lighthouse_address and _own_host(lighthouse_address, timeout_ms)
+        return lighthouse_address and _own_host(lighthouse_address, deadlines.NAME_RESOLVES.ms)
     try:
         return numeric(wanted)
     except ValueError as error:

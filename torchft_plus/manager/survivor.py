@@ -31,6 +31,7 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common import exit_status
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.gloo_sockets import break_connections, open_descriptors
 from torchft_plus.manager import faults, process_end
@@ -41,22 +42,6 @@ from torchft_plus.state.model.registry import StateRegistry
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-ORDER_S = 2.0
-"""How long a rank waits for the launcher's order if nothing shows that another rank has failed.
-
-The launcher detects a death within milliseconds, so if no order arrives, the exception is this rank's own.
-"""
-PEER_EXIT_S = 30.0
-"""How long a rank waits for the order once another rank has failed.
-
-A rank that raises breaks its connections at once, but the order follows only its exit: after ``ORDER_S``, its exit
-handlers, and the release of its memory.
-"""
-UNWIND_S = 60.0
-"""The deadline for unwinding.
-
-The launcher's own deadline expires first, unless the lost rank has only stalled and the launcher has not noticed.
-"""
 
 
 class _Incarnation:
@@ -67,8 +52,10 @@ class _Incarnation:
         self.lost = ""
         """Why the group has ended; empty until the agent detects it."""
         self.deadline = threading.Timer(
-            UNWIND_S,
-            lambda: exit_status.end_now(f"{self.lost}, and this rank did not unwind in {UNWIND_S:g} s"),
+            deadlines.UNWIND.s,
+            lambda: exit_status.end_now(
+                f"{self.lost}, and this rank did not unwind in {deadlines.UNWIND.s:g} s"
+            ),
         )
         self.deadline.daemon = True
 
@@ -103,7 +90,8 @@ def run(program: Callable[[], T]) -> T:
             )
             _break_connections(incarnation)
             peer_failed = bool(incarnation.lost) or _is_connection_error(error)
-            if not select.select([0], [], [], PEER_EXIT_S if peer_failed else ORDER_S)[0]:
+            limit = deadlines.RESTART_ORDER_AFTER_A_DEATH if peer_failed else deadlines.RESTART_ORDER
+            if not select.select([0], [], [], limit.s)[0]:
                 if incarnation.lost:
                     exit_status.end_now(
                         f"{incarnation.lost}; exiting so that the launcher restarts the group"

@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +103,7 @@ class PeerHello(_message.Message):
     EXACT_RECOVERY_FIELD_NUMBER: _ClassVar[int]
     AWAITS_TRIAL_FIELD_NUMBER: _ClassVar[int]
     PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
+    GROWN_BUILD_MS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -114,7 +115,8 @@ class PeerHello(_message.Message):
     exact_recovery: bool
     awaits_trial: bool
     prepared_id: int
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ...) -> None: ...
+    grown_build_ms: int
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ...) -> None: ...
 
 class SliceDigest(_message.Message):
     __slots__ = ("step", "quorum_id", "slice", "slices", "layout", "digest", "filled")
@@ -762,7 +764,7 @@ class SaveCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -774,6 +776,7 @@ class ConfigureCommand(_message.Message):
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
+    BUILD_MS_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     replica_rank: int
     replica_world_size: int
@@ -785,7 +788,8 @@ class ConfigureCommand(_message.Message):
     shards: _containers.RepeatedScalarFieldContainer[int]
     successor: bool
     prepared_id: int
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ...) -> None: ...
+    build_ms: int
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")

@@ -136,6 +136,7 @@ class Group(Processes):
             timeouts=settings.timeouts,
             security=Security(),
             busy_timeout_ms=settings.busy_timeout_ms,
+            has_watchdog=settings.watchdog,
             early_eviction=settings.early_eviction,
             version=int(settings.canaries) + (self.process in self.cluster.steps.canaries),
             canary=self.process in self.cluster.steps.canaries,

@@ -33,6 +33,9 @@ class GroupStore:
     def set(self, key: str, value: str) -> None:
         self._value = value
 
+    def check(self, keys: list[str]) -> bool:
+        return True
+
     def get(self, key: str) -> bytes:
         return self._value.encode()
 

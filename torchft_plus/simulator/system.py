@@ -14,7 +14,7 @@ from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, End, Killed, Life
 from torchft_plus.simulator.threads import Condition, Event, Thread
 
 UNWIND_MS = 10_000
-"""A rank that outlives its group and hangs is terminated after this time, as by a launcher or ``survivor.UNWIND_S``."""
+"""A rank that outlives its group and hangs is terminated after this time, as by a launcher or ``deadlines.UNWIND``."""
 
 
 class System:

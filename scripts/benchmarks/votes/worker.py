@@ -43,7 +43,7 @@ class Rank:
         self._agent = LeaderAgent(
             settings, self, events, None, "", lambda: Progress(self._step, "reduce", self._step)
         )
-        self._agent.start(60_000)
+        self._agent.start()
         self._agent.report(pb.RankFrame(ready=pb.RankReady()))
         time.sleep(900)
 

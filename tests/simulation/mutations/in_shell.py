@@ -225,4 +225,4 @@ def slice_by_a_local_counter(m: pytest.MonkeyPatch) -> None:
     schedule=schedules.the_lighthouse_is_unreachable_for_longer_than_the_outage_limit,
 )
 def outage_is_not_timed(m: pytest.MonkeyPatch) -> None:
-    m.setattr(LeaderAgent, "_now_ms", lambda self: int(1000 * self._system.now_s()))
+    m.setattr(LeaderAgent, "_advance_clock", lambda self: int(1000 * self._system.now_s()))

@@ -70,7 +70,7 @@ def acts_after_its_ask(m: pytest.MonkeyPatch) -> None:
 
     def tick_once(self: StepCore, now_ms: int):
         if self._member.requested:  # A deadline that is not cleared would fire forever.
-            self._member.configure_deadline_ms = self._voting.attempt.since_ms = None
+            self._member.configuring_since_ms = self._voting.attempt.since_ms = None
             self._voting.attempt.awaited_ms = None
         return tick(self, now_ms)
 

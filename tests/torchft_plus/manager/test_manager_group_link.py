@@ -25,7 +25,9 @@ class Group:
         self.security = security
         self.changed = asyncio.Event()
         self.world_size, self.timeouts = world_size, SharedTimeouts(Timeouts(12 * limit_ms))
-        self.hub = LeaderHub("job", "r0", world_size, self.timeouts, self._report, self._rank_lost, security)
+        self.hub = LeaderHub(
+            "job", "r0", world_size, self.timeouts, self._report, self._rank_lost, self.changed.set, security
+        )
         self.links: dict[int, RankLink] = {}
         self.address = ""
 
@@ -45,6 +47,7 @@ class Group:
             self.timeouts,
             lambda command: (self.commands[rank].append(command), self.changed.set()),
             lambda reason: (self.leader_lost.append((rank, reason)), self.changed.set()),
+            lambda silent_ms: None,
             self.security,
             progress=lambda: Progress(4, "compute", 10 + rank),
         )
@@ -170,7 +173,7 @@ def test_a_broken_link_is_reported_on_both_sides() -> None:
     run(test)
 
 
-def test_a_silent_rank_is_lost_and_one_that_sends_heartbeats_is_not() -> None:
+def test_a_silent_rank_is_named_until_it_speaks_again_and_is_not_lost() -> None:
     async def test() -> None:
         group = Group(3, limit_ms=600)
         await group.open([1, 2])
@@ -178,8 +181,10 @@ def test_a_silent_rank_is_lost_and_one_that_sends_heartbeats_is_not() -> None:
         silenced = group.links[2]._watch  # pyright: ignore[reportPrivateUsage]
         assert silenced is not None
         silenced.close()
-        await group.until(lambda: bool(group.lost))
-        assert [rank for rank, _ in group.lost] == [2] and "silent" in group.lost[0][1]
+        await group.until(lambda: group.hub.silent_ranks() == {2})
+        group.links[2].send(pb.RankFrame(bye=pb.RankBye()))
+        await group.until(lambda: bool(group.reports))
+        assert not group.hub.silent_ranks() and not group.lost and not group.leader_lost
 
     run(test)
 

@@ -39,8 +39,8 @@ def test_a_group_whose_save_ends_within_the_grace_time_stays_in_its_quorum() -> 
     assert core.deadline_ms() is None and core.tick(core.timeouts.timeout_ms) == [] and core.in_force()
 
 
-def ends_within_twice_the_limit(core: StepCore, phase: str, every_ms: int = 80) -> bool:
-    looks = range(0, 2 * core.group.busy_timeout_ms, every_ms)
+def ends_within_three_times_the_limit(core: StepCore, phase: str, every_ms: int = 80) -> bool:
+    looks = range(0, 3 * core.group.busy_timeout_ms, every_ms)
     return any(
         isinstance(effect, Exit) for now in looks for effect in core.heartbeat(Progress(0, phase, 1), now)
     )
@@ -53,16 +53,16 @@ def test_only_a_stalled_group_that_others_wait_for_exits(phase: str, wanted: boo
     core = core_of()
     if wanted:
         core.revoke(7, now=True, reason="d wants to join")
-    assert ends_within_twice_the_limit(core, phase) is ends
+    assert ends_within_three_times_the_limit(core, phase) is ends
 
 
 def test_a_hung_rank_ends_its_group_but_a_frozen_process_does_not_count_as_hung() -> None:
     core = core_of(ranks=2)
     posted(core, 0)
-    assert not ends_within_twice_the_limit(core, "reduce", every_ms=core.group.busy_timeout_ms)
+    assert not ends_within_three_times_the_limit(core, "reduce", every_ms=core.group.busy_timeout_ms)
     core = core_of(ranks=2)
     posted(core, 0)
-    assert ends_within_twice_the_limit(core, "reduce")
+    assert ends_within_three_times_the_limit(core, "reduce")
 
 
 @pytest.mark.parametrize(

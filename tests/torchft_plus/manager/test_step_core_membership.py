@@ -36,6 +36,7 @@ def test_a_quorum_is_adopted_connected_and_configured() -> None:
             members=["b", "a", "c"],
             contributors=2,
             base=from_head(BASE),
+            build_ms=TIMEOUTS.configure_ms,
         )
     }
 
@@ -91,13 +92,17 @@ def test_communicators_have_a_deadline_that_names_the_missing_ranks() -> None:
     a = Driver("", ranks=2)
     a.now_ms = 50
     a.adopt(7)
+    a.connect()
     a.rank_configured(0, pb.RankConfigured(quorum_id=7))
     due_ms = a.core.deadline_ms()
     assert due_ms == 50 + TIMEOUTS.configure_ms and a.tick(due_ms - 1) == []
     a.wait()
     assert a.core.deadline_ms() == due_ms
     assert a.tick(due_ms).of["Fault"] == Fault(
-        7, None, "ranks [1] did not build their communicators within 3000 ms"
+        7,
+        None,
+        "ranks [1] did not build their communicators within 3000 ms (build_timeout_ms);"
+        " the next attempt may take 6000 ms",
     )
     assert a.core.deadline_ms() is None and a.tick(10**6) == []
 

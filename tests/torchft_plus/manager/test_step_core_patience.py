@@ -68,31 +68,40 @@ def test_peers_are_notified_when_a_script_starts_waiting_but_not_when_it_stops()
 
 
 @pytest.mark.parametrize(
-    ("event", "phase", "ends"),
+    ("event", "phase", "limits_alone", "limits_watched"),
     [
-        (Driver.stop, "compute", True),
-        (lambda a: a.retired("it wished to", left=True), "compute", True),
-        (lambda a: a.stop(now=False), "compute", True),
-        (Driver.post, "reduce", True),
-        (lambda a: (a.post(), a.stop()), "reduce", False),
-        (lambda a: (a.post(0), a.post(1)), "reduce", False),
-        (lambda a: a.leave_wanted(idle=True), "compute", False),
+        # It may hold the only state.
+        (Driver.stop, "compute", 2, None),
+        (lambda a: a.stop(now=False), "compute", 2, None),
+        (Driver.post, "reduce", 2, None),
+        (lambda a: a.ranks_silent(frozenset({1})), "reduce", 2, None),
+        # The run does not need it.
+        (lambda a: a.revoke(8, True, "it is not in the latest quorum"), "compute", 1, None),
+        (lambda a: a.retired("it wished to", left=True), "compute", 1, 1),
+        (lambda a: (a.post(), a.block(1)), "reduce", 1, 1),
+        # It does not hang.
+        (lambda a: (a.post(), a.stop()), "reduce", None, None),
+        (lambda a: (a.post(0), a.post(1)), "reduce", None, None),
+        (lambda a: a.leave_wanted(idle=True), "compute", None, None),
     ],
 )
 @pytest.mark.parametrize(("busy_ms", "limit_ms"), [(1, TIMEOUTS.timeout_ms), (15_000, 15_000)])
 def test_a_group_that_hangs_ends_once_at_its_limit(
-    event: Event, phase: str, ends: bool, busy_ms: int, limit_ms: int
-) -> None:
-    a = Driver(ranks=2, busy_timeout_ms=busy_ms)
-    event(a)
-    exits_ms = [now for now in range(0, 20_000, 1_000) if "Exit" in a.heartbeat(Progress(3, phase), now)]
-    assert exits_ms == [limit_ms] * ends and a.tells("stalled") == ends
+    event, phase, limits_alone, limits_watched, busy_ms, limit_ms
+):
+    for has_watchdog, limits in ((False, limits_alone), (True, limits_watched)):
+        a = Driver(ranks=2, busy_timeout_ms=busy_ms, has_watchdog=has_watchdog)
+        event(a)
+        times_ms = range(0, (limits or 3) * limit_ms + 5_000, 1_000)
+        exits_ms = [now for now in times_ms if "Exit" in a.heartbeat(Progress(3, phase), now)]
+        assert exits_ms == ([limits * limit_ms] if limits else [])
+        assert a.tells("stalled") == bool(limits)
 
 
 def test_a_save_that_hangs_is_named() -> None:
     a = Driver("", busy_timeout_ms=1)
     a.busy()
-    for now_ms in range(0, 13_000, 1_000):
+    for now_ms in range(0, 25_000, 1_000):
         a.heartbeat(Progress(), now_ms)
     assert "has been saving for" in a.core.ended
 

@@ -17,13 +17,14 @@ from typing import NoReturn
 from torch.distributed import Store
 
 from lighthouse.common import exit_status
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import FINISHED, Progress
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
 from lighthouse.common.strangers import Refusals
 from lighthouse.common.wire import MAX_NUMBER
 from torchft_plus.manager.agent.dispatcher import Dispatcher
-from torchft_plus.manager.agent.event_relay import FLUSH_S, UnsentEvents
+from torchft_plus.manager.agent.event_relay import FLUSH_EVERY_S, UnsentEvents
 from torchft_plus.manager.agent.group_link import RankLink
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.transport import PeerRefused
@@ -33,7 +34,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-RENDEZVOUS_MS = 100
+RENDEZVOUS_POLL_MS = 100
 """The interval at which the leader writes its address to the group's store, and unconnected ranks read it."""
 
 
@@ -74,15 +75,20 @@ class Agent(ABC):
         """The rank whose silence has ended this group, if any."""
         self._thread: threading.Thread | None = None
 
-    def start(self, timeout_ms: int) -> None:
+    def start(self) -> None:
         """Start the thread and wait until the ranks of the group are connected.
 
         Raises:
-            RuntimeError: If they do not connect within ``timeout_ms``.
+            RuntimeError: If they do not connect in time.
         """
         self._thread = self._system.spawn("torchft_plus-agent", self._thread_main)
-        if not self._ready.wait(timeout_ms / 1000):
-            raise RuntimeError(f"the agent thread did not start within {timeout_ms} ms")
+        settings, limit_s = self._settings, deadlines.RANKS_MEET.s
+        # The thread applies the deadline.
+        while not self._ready.wait(settings.timeouts.timeout_ms / 2000):
+            logger.warning(
+                "rank %d of %s is waiting for ranks %s to create their Managers, for at most %g s",
+                *(settings.group_rank, settings.replica_id, self._missing_ranks(), limit_s),
+            )
         if self.failure is not None:
             raise RuntimeError(
                 f"the ranks of {self._settings.replica_id} did not connect: {self.failure}"
@@ -100,7 +106,7 @@ class Agent(ABC):
         """Start forwarding these events to the Lighthouse, a few times per second. Call after ``start``."""
         assert self._loop is not None
         self._unsent = unsent
-        unsent.on_first = partial(self._call, self._loop.call_later, FLUSH_S, self._flush_events)
+        unsent.on_first = partial(self._call, self._loop.call_later, FLUSH_EVERY_S, self._flush_events)
         if unsent:
             unsent.on_first()
 
@@ -225,6 +231,9 @@ class Agent(ABC):
         self._system.exit(message, status)
 
     @abstractmethod
+    def _missing_ranks(self) -> list[int]: ...
+
+    @abstractmethod
     def _report(self, frame: pb.RankFrame) -> None: ...
 
     @abstractmethod
@@ -262,6 +271,7 @@ class RankAgent(Agent):
             self._timeouts,
             self._deliver,
             self._lost,
+            self._leader_silent,
             settings.security,
             system,
             progress,
@@ -289,33 +299,45 @@ class RankAgent(Agent):
             self._closing = True
         self._link.send(frame)
 
+    def _missing_ranks(self) -> list[int]:
+        return [0]
+
     async def _open(self) -> None:
         """Connect to the leader. The store may hold the previous incarnation's address, or one an outsider wrote."""
-        loop, timeout_ms = asyncio.get_running_loop(), self._timeouts.current.timeout_ms
-        end_s, refusals = loop.time() + timeout_ms / 1000, Refusals(logger, "a leader")
-        while True:
-            stored = await loop.run_in_executor(None, self._store.get, self._settings.leader_key)
-            address = stored[:256].decode(errors="replace")
-            try:
-                await self._link.connect(address, round(1000 * HANDSHAKE_DEADLINE_S))
-                return
-            except (OSError, ValueError, OverflowError) as error:
-                if isinstance(error, PeerRefused):
-                    refusals.add(str(error), address)
-                if loop.time() >= end_s:
-                    raise TimeoutError(
-                        f"no leader (rank 0) answered at {address} within {timeout_ms} ms: {error!r}"
-                    ) from error
-            await asyncio.sleep(RENDEZVOUS_MS / 1000)
+        loop, limit_s = asyncio.get_running_loop(), deadlines.RANKS_MEET.s
+        end_s, refusals = loop.time() + limit_s, Refusals(logger, "a leader")
+        problem = "it has not created its Manager"
+        while loop.time() < end_s:
+            if address := await loop.run_in_executor(None, self._stored_address):
+                try:
+                    await self._link.connect(address, round(1000 * HANDSHAKE_DEADLINE_S))
+                    return
+                except (OSError, ValueError, OverflowError) as error:
+                    if isinstance(error, PeerRefused):
+                        refusals.add(str(error), address)
+                    problem = f"{error!r} at {address}"
+            await asyncio.sleep(RENDEZVOUS_POLL_MS / 1000)
+        raise TimeoutError(f"no leader (rank 0) answered within {limit_s:g} s: {problem}")
+
+    def _stored_address(self) -> str:
+        """Does not wait for the key, because the interpreter's exit would wait for this thread."""
+        key = self._settings.leader_key
+        return self._store.get(key)[:256].decode(errors="replace") if self._store.check([key]) else ""
 
     async def _shut(self) -> None:
         self._closing = True
         self._link.close()
 
+    def _leader_silent(self, silent_ms: int) -> None:
+        """Give up on the leader at the long limit, unless a watchdog does that (rule M27)."""
+        limit_ms = self._timeouts.current.long_limit_ms(self._settings.busy_timeout_ms)
+        if silent_ms >= limit_ms and not self._settings.has_watchdog and not self._closing:
+            self._silent_rank = 0
+            self.group_lost(f"the leader (rank 0) has been silent for {limit_ms} ms (twice busy_timeout_ms)")
+
     def _lost(self, reason: str) -> None:
         message = f"the leader (rank 0) was lost: {reason}"
         if not self._closing:
-            self._silent_rank = 0 if self._link.is_silent() else None
             self.rank_lost(message)
         elif self._failed:
             # The leader shut down after the error. A rank that is stuck never sees that error, and must still exit.

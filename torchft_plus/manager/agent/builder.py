@@ -301,13 +301,14 @@ class CommunicatorBuilder:
         # Any client can list a store's keys, so one communicator's prefix must not reveal the next one's.
         communicator = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
         prefix = hmac.digest(secret.encode(), communicator.encode(), "sha256").hex()[:32]
+        build_ms = max(command.build_ms, self._build_timeout_ms or 0, self._timeouts.current.configure_ms)
         return CommunicatorSpec(
-            store=self._system.open_store(address, prefix, self._timeouts.current.configure_ms, cancelled),
+            store=self._system.open_store(address, prefix, build_ms, cancelled),
             rank=command.replica_rank,
             world_size=command.replica_world_size,
             quorum_id=command.quorum_id,
             contributors=command.contributors,
-            build_timeout_ms=max(self._build_timeout_ms or 0, self._timeouts.current.configure_ms),
+            build_timeout_ms=build_ms,
             # The core's deadline comes first, and names the culprit.
             timeout_ms=2 * self._timeouts.current.timeout_ms,
             name=f"quorum {quorum_number(command.quorum_id)}",

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from lighthouse.client import LighthouseClient
 from lighthouse.common import wire
 
-FLUSH_S = 0.2
+FLUSH_EVERY_S = 0.2
 KEPT_LINES = 2_000
 """The most lines kept while the Lighthouse is unreachable.
 

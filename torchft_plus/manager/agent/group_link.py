@@ -1,21 +1,19 @@
 """The links between a group's leader and its other ranks: one TCP connection per rank, for reports and commands.
 
-Both sides send heartbeats, and those of a rank carry its progress. A rank is lost if its connection breaks or it is
-silent for the heartbeat timeout. The loss of a rank ends its group's incarnation (rule M7).
+Both sides send heartbeats, and those of a rank carry its progress. A rank is lost only if its connection breaks, which
+ends its group's incarnation (rule M7). Silence is reported, and may end again (rule M27).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from typing import cast
 
 from google.protobuf.message import Message
 
 from lighthouse.common.messages import Progress
 from lighthouse.common.security import Security
-from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.handshake import FrameServer
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.transport import FrameConnection
@@ -24,36 +22,35 @@ from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
 
 
-def silence_limit_ms(timeouts: Timeouts) -> int:
-    """Return how long a link may be silent.
-
-    The Lighthouse's heartbeat limit may be shorter. Missing that one only evicts a group, but a lost link ends it.
-    """
-    return max(timeouts.heartbeat_timeout_ms, timeouts.timeout_ms // 12)
-
-
 class _Watch:
-    """Sends heartbeats on one connection, and calls ``on_silent`` when the other side has been silent for too long."""
+    """Sends heartbeats on one connection, and measures the other side's silence.
+
+    ``on_silence`` gets the value of ``silent_ms`` at each heartbeat while that is not 0, and once when it returns to 0.
+    """
 
     def __init__(
         self,
         connection: FrameConnection,
         heartbeat: Callable[[], Message],
         timeouts: SharedTimeouts,
-        on_silent: Callable[[str], None],
+        on_silence: Callable[[int], None],
     ) -> None:
         self._connection = connection
         self._heartbeat = heartbeat
         self._timeouts = timeouts
-        self._limit_ms = silence_limit_ms(timeouts.current)
-        self._on_silent = on_silent
-        self.silent = False
+        self._limit_ms = timeouts.current.rank_silence_ms
+        self._on_silence = on_silence
+        self.silent_ms = 0
+        """The length of the silence so far, or 0 while it is within the limit."""
         self._loop = asyncio.get_running_loop()
         self._heard_s = self._excused_until_s = self._loop.time()
         self._schedule(self._heard_s)
 
     def heard(self) -> None:
         self._heard_s = self._loop.time()
+        if self.silent_ms:
+            self.silent_ms = 0
+            self._on_silence(0)
 
     def close(self) -> None:
         self._timer.cancel()
@@ -65,17 +62,16 @@ class _Watch:
     def _on_timer(self, due_s: float) -> None:
         now_s = self._loop.time()
         self._connection.send(self._heartbeat())
-        if (limit_ms := silence_limit_ms(self._timeouts.current)) != self._limit_ms:
+        if (limit_ms := self._timeouts.current.rank_silence_ms) != self._limit_ms:
             # The other side keeps its old interval until its next heartbeat.
             self._excused_until_s = max(self._excused_until_s, now_s + self._limit_ms / 1000)
             self._limit_ms = limit_ms
         if now_s - due_s > limit_ms / 2000:
             self._heard_s = now_s  # A pause of this process is not the other side's silence.
-        if (now_s - self._heard_s) * 1000 > limit_ms and now_s > self._excused_until_s:
-            self.silent = True
-            self._on_silent(f"silent for {limit_ms} ms")
-        else:
-            self._schedule(now_s)
+        self._schedule(now_s)
+        if (silent_ms := int(1000 * (now_s - self._heard_s))) > limit_ms and now_s > self._excused_until_s:
+            self.silent_ms = silent_ms
+            self._on_silence(silent_ms)
 
 
 class LeaderHub:
@@ -84,6 +80,7 @@ class LeaderHub:
     Args:
         on_report: Called with ``(group_rank, frame)`` for each report or heartbeat from another rank.
         on_lost: Called with ``(group_rank, reason)`` when a rank is lost.
+        on_silence: Called when ``silent_ranks`` may have changed.
         security: The credentials that ranks must present.
     """
 
@@ -95,6 +92,7 @@ class LeaderHub:
         timeouts: SharedTimeouts,
         on_report: Callable[[int, pb.RankFrame], None],
         on_lost: Callable[[int, str], None],
+        on_silence: Callable[[], None],
         security: Security | None = None,
         system: System = SYSTEM,
     ) -> None:
@@ -106,6 +104,7 @@ class LeaderHub:
         self._timeouts = timeouts
         self._on_report = on_report
         self._on_lost = on_lost
+        self._on_silence = on_silence
         self._server: FrameServer | None = None
         self._ranks: dict[int, FrameConnection] = {}
         self._by_connection: dict[FrameConnection, int] = {}
@@ -124,17 +123,21 @@ class LeaderHub:
         try:
             await asyncio.wait_for(self._complete.wait(), timeout_ms / 1000)
         except TimeoutError:
-            return sorted(set(range(1, self._group_world_size)) - set(self._ranks))
+            return self.missing_ranks()
         return []
+
+    def missing_ranks(self) -> list[int]:
+        """Return the group ranks that have not connected yet (any thread)."""
+        return [rank for rank in range(1, self._group_world_size) if rank not in self._ranks]
 
     def send(self, group_rank: int, command: pb.Command) -> None:
         """Send a command to one rank other than the leader's own."""
         if group_rank in self._ranks:
             self._ranks[group_rank].send(command)
 
-    def is_silent(self, group_rank: int) -> bool:
-        """Return True if this rank was lost because it stopped answering, and not because its connection broke."""
-        return group_rank in self._watches and self._watches[group_rank].silent
+    def silent_ranks(self) -> frozenset[int]:
+        """Return the ranks that have sent nothing for ``Timeouts.rank_silence_ms``."""
+        return frozenset(rank for rank, watch in self._watches.items() if watch.silent_ms)
 
     def close(self) -> None:
         """Stop listening, and close all links after sending what is queued."""
@@ -168,7 +171,7 @@ class LeaderHub:
             connection,
             lambda: pb.Command(heartbeat=pb.RankHeartbeat()),
             self._timeouts,
-            partial(self._on_lost, rank),
+            lambda _: self._on_silence(),
         )
         if len(self._ranks) == self._group_world_size - 1:
             self._complete.set()
@@ -196,7 +199,8 @@ class RankLink:
 
     Args:
         on_command: Called with each command from the leader.
-        on_lost: Called with the reason when the connection breaks or the leader is silent.
+        on_lost: Called with the reason when the connection breaks.
+        on_silence: Called repeatedly with the milliseconds for which the leader has been silent, and with 0 at the end.
         security: The credentials that this rank presents.
         progress: Returns the progress of this rank's training thread.
     """
@@ -207,6 +211,7 @@ class RankLink:
         timeouts: SharedTimeouts,
         on_command: Callable[[pb.Command], None],
         on_lost: Callable[[str], None],
+        on_silence: Callable[[int], None],
         security: Security | None = None,
         system: System = SYSTEM,
         progress: Callable[[], Progress] = Progress,
@@ -218,6 +223,7 @@ class RankLink:
         self._timeouts = timeouts
         self._on_command = on_command
         self._on_lost = on_lost
+        self._on_silence = on_silence
         self._connection: FrameConnection | None = None
         self._watch: _Watch | None = None
 
@@ -234,7 +240,7 @@ class RankLink:
         await asyncio.wait_for(self._system.connect(connection, address, self._security), timeout_ms / 1000)
         self._connection = connection
         connection.send(pb.RankFrame(hello=self._hello))
-        self._watch = _Watch(connection, self._heartbeat, self._timeouts, self._on_lost)
+        self._watch = _Watch(connection, self._heartbeat, self._timeouts, self._on_silence)
 
     def _heartbeat(self) -> pb.RankFrame:
         now = self._progress()
@@ -244,10 +250,6 @@ class RankLink:
         """Report to the leader."""
         if self._connection is not None:
             self._connection.send(frame)
-
-    def is_silent(self) -> bool:
-        """Return True if the leader was lost because it stopped answering, and not because its connection broke."""
-        return self._watch is not None and self._watch.silent
 
     def close(self) -> None:
         """Close the link after sending what is queued."""

@@ -13,6 +13,7 @@ from torch.distributed import Store
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events_of
 from lighthouse.client import LighthouseClient
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import (
     STANDBY,
@@ -37,7 +38,7 @@ from lighthouse.common.messages import (
 from lighthouse.common.security import TOKEN_VARIABLE
 from lighthouse.common.wire import Limits, Order
 from lighthouse.rpc import is_loopback
-from torchft_plus.manager.agent.agent import RENDEZVOUS_MS, Agent
+from torchft_plus.manager.agent.agent import RENDEZVOUS_POLL_MS, Agent
 from torchft_plus.manager.agent.alarm import Alarm
 from torchft_plus.manager.agent.dispatcher import Dispatcher
 from torchft_plus.manager.agent.event_messages import log_event
@@ -116,6 +117,8 @@ class LeaderAgent(Agent):
         self._relay = EventRelay()
         self._posted_s: dict[int, float] = {}
         """When each rank first posted its part of the current step."""
+        self._looked_ms: int | None = None
+        """When the core was last given the time, which happens at least once in each heartbeat interval."""
         self._service = PeerService(settings.job_id, self._timeouts, settings.security, system)
         self._hub = LeaderHub(
             settings.job_id,
@@ -124,6 +127,7 @@ class LeaderAgent(Agent):
             self._timeouts,
             self._on_report,
             self._rank_lost,
+            self._note_silence,
             settings.security,
             system,
         )
@@ -154,7 +158,12 @@ class LeaderAgent(Agent):
         place = (settings.lighthouse_address, settings.job_id)
         try:
             tell_events_of(
-                self.process, *place, rest, repeated=sent, timeout_s=0.5, security=settings.security
+                self.process,
+                *place,
+                rest,
+                repeated=sent,
+                timeout_s=deadlines.LAST_EVENTS.s,
+                security=settings.security,
             )
         except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
             logger.debug("the last events did not reach the Lighthouse: %s", error)
@@ -192,13 +201,15 @@ class LeaderAgent(Agent):
         self._log_address()
         if self._store is None:
             return
-        address, timeout_ms = await self._hub.listen(settings.bind_host), settings.timeouts.timeout_ms
-        missing: list[int] = []
-        for _ in range(timeout_ms // RENDEZVOUS_MS):
+        address, limit = await self._hub.listen(settings.bind_host), deadlines.RANKS_MEET
+        for _ in range(limit.ms // RENDEZVOUS_POLL_MS):
             self._store.set(settings.leader_key, address)  # Any client of the store can overwrite it.
-            if not (missing := await self._hub.wait_complete(RENDEZVOUS_MS)):
+            if not await self._hub.wait_complete(RENDEZVOUS_POLL_MS):
                 return
-        raise TimeoutError(f"group ranks {missing} did not connect within {timeout_ms} ms")
+        raise TimeoutError(f"group ranks {self._missing_ranks()} did not connect within {limit.s:g} s")
+
+    def _missing_ranks(self) -> list[int]:
+        return self._hub.missing_ranks()
 
     def _log_address(self) -> None:
         security = self._settings.security
@@ -275,6 +286,7 @@ class LeaderAgent(Agent):
             settings.min_replica_size,
             windowed=any(ready.windowed for ready in readies),
             busy_timeout_ms=settings.busy_timeout_ms,
+            has_watchdog=settings.has_watchdog,
             build_timeout_ms=settings.build_timeout_ms,
             max_nonfinite_steps=settings.max_nonfinite_steps,
             on_spike=settings.on_spike,
@@ -299,7 +311,7 @@ class LeaderAgent(Agent):
         """Let the core check the ranks' progress. The stream's heartbeats stop in an outage, and after leaving."""
         while True:
             await asyncio.sleep(self._timeouts.current.heartbeat_interval_ms / 1000)
-            self._carry_out(core.heartbeat(self._progress(), self._now_ms()))
+            self._carry_out(core.heartbeat(self._progress(), self._advance_clock()))
 
     def _greet(self) -> list[Up]:
         settings = self._settings
@@ -381,7 +393,7 @@ class LeaderAgent(Agent):
         core = self.core
         if core is None:
             return  # The Lighthouse sends a standby nothing else.
-        now = self._now_ms()
+        now = self._advance_clock()
         self._carry_out(core.heard(now))
         if isinstance(message, QuorumFormed):
             self._carry_out(core.form(message.quorum, now))
@@ -484,7 +496,7 @@ class LeaderAgent(Agent):
         elif self.core is not None:
             if body == "posted":
                 self._posted_s.setdefault(rank, self._system.now_s())
-            self._carry_out(_give_report(self.core, rank, frame, self._now_ms()))
+            self._carry_out(_give_report(self.core, rank, frame, self._advance_clock()))
 
     def _rank_finished(self, rank: int) -> None:
         """Notify the group of the first rank that finishes, unless all ranks are leaving anyway.
@@ -502,14 +514,19 @@ class LeaderAgent(Agent):
 
     def _rank_lost(self, rank: int, reason: str) -> None:
         if not self._closing and rank not in self._finished_ranks:
-            self._silent_rank = rank if self._hub.is_silent(rank) else None
             self.rank_lost(f"rank {rank} was lost: {reason}")
+
+    def _silent_ranks(self) -> frozenset[int]:
+        return self._hub.silent_ranks() - self._finished_ranks
+
+    def _note_silence(self) -> None:
+        self._with_core(lambda core: core.ranks_silent(self._silent_ranks()))
 
     def _on_peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame) -> None:
         if frame.HasField("rendezvous"):
             self._hand_down(rank, frame.rendezvous)
         elif self.core is not None:
-            self._carry_out(self.core.peer_frame(quorum_id, rank, frame, self._now_ms()))
+            self._carry_out(self.core.peer_frame(quorum_id, rank, frame, self._advance_clock()))
 
     def _share(self, group_rank: int, value: pb.RendezvousValue) -> None:
         """Send a rendezvous value to all members. It does not affect the protocol, so it bypasses the core."""
@@ -533,7 +550,7 @@ class LeaderAgent(Agent):
             self._with_core(lambda core: core.peer_lost(quorum_id, rank, reason))
 
     def _tick(self) -> None:
-        self._with_core(lambda core: core.tick(self._now_ms()))
+        self._with_core(lambda core: core.tick(self._advance_clock()))
 
     # --- effects ---------------------------------------------------------------------------------------------
 
@@ -564,6 +581,7 @@ class LeaderAgent(Agent):
             self._emit(effect)
         elif isinstance(effect, Exit):
             self._system.dump_stacks()
+            self._silent_rank = min(self._silent_ranks(), default=None)
             self.group_lost(effect.reason)
         else:
             self._connect_mesh(effect)
@@ -618,6 +636,7 @@ class LeaderAgent(Agent):
             exact_recovery=core.exact_recovery,
             awaits_trial=core.awaits_trial,
             prepared_id=prepared_id,
+            grown_build_ms=core.grown_build_ms,
         )
 
     async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:
@@ -642,11 +661,16 @@ class LeaderAgent(Agent):
         """
         return self._timeouts.current.configure_ms * 3 // 4
 
-    def _now_ms(self) -> int:
-        """Returns the monotonic time, and gives the core the send time of the newest acknowledged heartbeat (M8)."""
+    def _advance_clock(self) -> int:
+        """Return the monotonic time. First tell the core of a pause (M27), and of the last answered heartbeat (M8)."""
+        now_ms = int(1000 * self._system.now_s())
         if self.core is not None and self._client is not None:
             self.core.last_heard_ms = int(self._client.last_answered * 1000)
-        return int(1000 * self._system.now_s())
+            gap_ms = 0 if self._looked_ms is None else now_ms - self._looked_ms
+            if gap_ms > self._timeouts.current.rank_silence_ms:
+                self.core.was_paused(gap_ms)
+            self._looked_ms = now_ms
+        return now_ms
 
 
 def _enters_a_quorum(effect: Effect) -> bool:

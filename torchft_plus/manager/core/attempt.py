@@ -94,6 +94,13 @@ class Attempt:
         if self.phase is Phase.COMPUTING:
             self.since_ms = now_ms if self.scripts else None
 
+    def postpone(self, by_ms: int) -> None:
+        """Take this much time off the wait so far."""
+        if self.since_ms is not None:
+            self.since_ms += by_ms
+        if self.moved_ms is not None:
+            self.moved_ms += by_ms
+
     def deadline_ms(self, timeouts: Timeouts, longest_ms: int) -> int | None:
         """Return when the wait for the other groups times out, or None if this group is not waiting.
 

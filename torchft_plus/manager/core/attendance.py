@@ -1,21 +1,22 @@
-"""Tracks whether a group is taking steps, or is busy, hung or leaving (rules M9, M10, M16, M19, M21). Pure."""
+"""Tracks whether a group is taking steps, or is busy, hung or leaving (rules M9, M10, M16, M19, M21, M27). Pure."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
 
-from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, WAITING_PHASES, Progress
+from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, SILENT, WAITING_PHASES, Progress
 from torchft_plus.manager.core.rank_progress import RankProgress
 from torchft_plus.manager.core.slow_work import COMPILING, SlowWork, StalledBatches
 from torchft_plus.pb import peer_pb2 as pb
 
-LEAVE_PATIENCE_MS = 400
+LEAVE_PATIENCE_MS = deadlines.LEAVE_IN_A_WAIT.ms
 """How long a group that was asked to leave waits for other groups, before it leaves without their answer."""
 LOOK_MS = 100
 SCRIPT_PHASE = "reduce"
 RECOVERY_PHASE = "recover"
 """The phase of a joiner that waits for one of its own ranks. Unlike in a waiting phase, it can become overdue."""
-MAX_BUSY_GRACE_MS = 5_000
+MAX_BUSY_GRACE_MS = deadlines.BUSY_GRACE.ms
 
 
 class Intent(Enum):
@@ -83,7 +84,7 @@ class Attendance:
     @property
     def extends_step(self) -> bool:
         """True if the other groups are to wait for this one beyond their deadlines."""
-        return bool(self.phases or self.slow_work)
+        return bool(self.phases or self.slow_work) and not self.ranks.silent
 
     def progress(self, in_force: bool) -> Progress:
         """Return the progress to report to the Lighthouse (rule M19).
@@ -105,6 +106,8 @@ class Attendance:
     def _phase(self, behind: list[int]) -> str:
         if self.intent is Intent.FINISHED:
             return FINISHED
+        if self.ranks.silent:
+            return SILENT
         if self.away:
             return AWAY
         if self.activities or self.extends_step:
@@ -164,6 +167,11 @@ class Attendance:
         """Record why the group is slow, if it is. The end of a compilation is progress."""
         self._changes += self.slow_work is SlowWork.COMPILING and work is not SlowWork.COMPILING
         self.slow_work = work
+
+    def set_silent(self, ranks: frozenset[int]) -> None:
+        """Record which ranks are connected but send no heartbeats."""
+        self._changes += ranks != self.ranks.silent
+        self.ranks.set_silent(ranks)
 
     def go_away(self) -> None:
         """Mark the group as away, so that quorums form without it."""

@@ -26,8 +26,10 @@ class GroupInfo:
     """A step is a window of many inner steps. While nothing is posted, changes need not wait for a step boundary."""
     busy_timeout_ms: int = DEFAULT_BUSY_TIMEOUT_MS
     """How long the group may go without a step while other groups wait for it."""
+    has_watchdog: bool = False
+    """Our launcher has started the group, so its watchdog decides when a hang ends it (rule M9)."""
     build_timeout_ms: int | None = None
-    """The limit for building a quorum's communicators. None: ``Timeouts.configure_ms``."""
+    """The first limit for building a quorum's communicators. None: ``Timeouts.configure_ms``."""
     max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
     """The limit on consecutive steps with infinite or NaN gradients."""
     on_spike: str = "report"

@@ -68,7 +68,8 @@ class Membership:
         self.hellos: Mapping[int, pb.PeerHello] = {}
         self.unconfigured = set(range(self.group.group_world_size))
         """Group ranks that have not built their communicator yet."""
-        self.configure_deadline_ms: int | None = None
+        self.configuring_since_ms: int | None = None
+        """When the mesh began to connect; None before that, and once all ranks have their communicators."""
         self.gone: set[int] = set()
         """Replica ranks that have fenced or died: the quorum ends with the current step at the latest."""
 
@@ -109,7 +110,9 @@ class Membership:
             reload=quorum.reload,
         )
 
-    def configure(self, hellos: Mapping[int, pb.PeerHello], layout_digest: str, scale_exponent: int) -> None:
+    def configure(
+        self, hellos: Mapping[int, pb.PeerHello], layout_digest: str, scale_exponent: int, build_ms: int
+    ) -> None:
         """Check that all members have the same model, and then ask the ranks to build their communicators.
 
         Called once the mesh is connected.
@@ -136,6 +139,7 @@ class Membership:
             shards=assign(self.group.batch, dict.fromkeys(working, ())).get(self.rank),
             successor=self.succession.is_successor,
             prepared_id=_agreed_preparation(hellos),
+            build_ms=build_ms,
         )
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:
@@ -163,7 +167,7 @@ class Membership:
             return
         self.unconfigured.discard(rank)
         if not self.unconfigured:
-            self.standing, self.configure_deadline_ms = Standing.READY, None
+            self.standing, self.configuring_since_ms = Standing.READY, None
 
     def name_donors(self, base: Head) -> None:
         """Send each rank the addresses at which the donors' matching ranks serve the state of ``base``."""

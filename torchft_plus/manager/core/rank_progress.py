@@ -27,6 +27,8 @@ class RankProgress:
         """Ranks whose scripts are waiting for a result, under any quorum."""
         self.recovering: dict[int, int] = {}
         """The ``RankRecovery.Activity`` of the ranks that have one."""
+        self.silent: frozenset[int] = frozenset()
+        """Ranks that are connected but send no heartbeats. Their other entries may be out of date (rule M27)."""
         self._reports = [0] * ranks
 
     @property
@@ -46,6 +48,12 @@ class RankProgress:
         if activity:
             self.recovering[rank] = activity
 
+    def set_silent(self, ranks: frozenset[int]) -> None:
+        """Record which ranks are silent now."""
+        for rank in ranks ^ self.silent:
+            self._reports[rank] += 1
+        self.silent = ranks
+
     def marks(self) -> Marks:
         """Return the current marks."""
         return tuple(
@@ -55,8 +63,11 @@ class RankProgress:
     def working(self) -> list[int]:
         """Return the ranks that are not waiting for other groups.
 
-        If one rank's script waits, none counts as working, because they may be blocked in a collective with it.
+        If one rank's script waits, none counts as working, because they may be blocked in a collective with it. If
+        some ranks are silent, only those count, for the same reason.
         """
+        if self.silent:
+            return sorted(self.silent)
         if self.recovering:
             ranks = range(len(self.threads))
             return [rank for rank in ranks if self.recovering.get(rank) != pb.RankRecovery.WAITING]

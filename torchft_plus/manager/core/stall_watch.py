@@ -6,7 +6,7 @@ suspend the limit, and moving data (M18) restarts it for a group that waits.
 
 from __future__ import annotations
 
-from lighthouse.common.messages import AWAY, BUSY, FINISHED, WAITING_PHASES, Progress
+from lighthouse.common.messages import AWAY, BUSY, FINISHED, SILENT, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.core.attempt import Attempt, Phase
 from torchft_plus.manager.core.attendance import Attendance, Stopwatch
@@ -58,7 +58,7 @@ class StallWatch:
         still_ms = self._still.sample(place, works or waits, now_ms, timeouts.heartbeat_timeout_ms)
         if still_ms < self._paused_ms:
             self._limit.paused(self._paused_ms)
-        self._paused_ms = still_ms if works else 0
+        self._paused_ms = still_ms if works and not ranks.silent else 0
         self._limit.sample(replica.head.step if replica.in_sync else None, now_ms)
         limit_ms = self._limit.limit_ms(timeouts)
         self._attendance.limit_ms = limit_ms if replica.in_sync and self._evicts_early() else 0
@@ -68,6 +68,9 @@ class StallWatch:
             if excused or (ranks.marks() != marks if waited else ranks.all_moved(marks)):
                 self._overdue = None
                 self._out.emit("resumed", step=replica.head.step, seconds=(now_ms - since_ms) / 1000)
+        elif progress.phase == SILENT:
+            self._overdue = (ranks.marks(), now_ms - timeouts.rank_silence_ms, False)
+            self._report(progress, timeouts.rank_silence_ms)
         elif still_ms >= limit_ms:
             self._overdue = (ranks.marks(), now_ms - still_ms, not ranks.working())
             self._report(progress, limit_ms)
@@ -95,7 +98,7 @@ class StallWatch:
         if any(thread.phase == COMPILING for thread in ranks.threads):
             return SlowWork.COMPILING
         computes = attempt.phase is Phase.COMPUTING and bool(ranks.working())
-        if computes and self._attendance.stalled_batches.computed_in == attempt.step:
+        if computes and not ranks.silent and self._attendance.stalled_batches.computed_in == attempt.step:
             return SlowWork.STALLED_BATCH
         return None
 

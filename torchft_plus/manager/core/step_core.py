@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M23 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M28 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch    the learned limit, and whether the group is overdue
@@ -40,6 +40,7 @@ from torchft_plus.manager.core.attendance import (
     Intent,
     Stopwatch,
 )
+from torchft_plus.manager.core.build_limit import BuildLimit
 from torchft_plus.manager.core.control_blocks import same_head
 from torchft_plus.manager.core.effects import ConnectMesh, Effect, Exit, Outbox, SendUp, fatal
 from torchft_plus.manager.core.group_info import GroupInfo as GroupInfo
@@ -73,6 +74,7 @@ class StepCore:
         self._member = Membership(group, self._replica, self._attendance, watch, self._out)
         self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
         self._stalls = StallWatch(self._member, self._replica, self._attendance, self._out)
+        self._build_limit = BuildLimit(group)
         self._polls: dict[int, pb.RankPoll] = {}
         self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
@@ -107,6 +109,11 @@ class StepCore:
     def awaits_trial(self) -> bool:
         """True from an exact recovery until the group's first own update is checked. Also sent in the hellos."""
         return self._replica.returned_at is not None
+
+    @property
+    def grown_build_ms(self) -> int:
+        """See ``BuildLimit.grown_ms``. Also sent in the hellos."""
+        return self._build_limit.grown_ms
 
     @property
     def voted(self) -> Vote | None:
@@ -224,7 +231,7 @@ class StepCore:
                 self._pins.keep(quorum.base, joiners)
             self._pins.expect(None)
             if member.standing is Standing.CONFIGURING:
-                member.configure_deadline_ms = now_ms + self._build_ms()
+                member.configuring_since_ms = now_ms
                 self._out.add(ConnectMesh(quorum, member.topology))
         return self._out.take()
 
@@ -274,7 +281,8 @@ class StepCore:
         """Configure the quorum once all leaders are connected. ``hellos`` is by replica rank, and includes ours."""
         if self._member.acts_under(quorum_id):
             self._voting.scale_exponent = first_exponent(hello.weight for hello in hellos.values())
-            self._member.configure(hellos, layout_digest, self._voting.scale_exponent)
+            self._build_limit.raise_to(max(hello.grown_build_ms for hello in hellos.values()))
+            self._member.configure(hellos, layout_digest, self._voting.scale_exponent, self._build_ms())
         return self._out.take()
 
     def mesh_failed(self, quorum_id: int, reason: str, peer_rank: int | None) -> list[Effect]:
@@ -319,6 +327,14 @@ class StepCore:
     def rank_progress(self, rank: int, training: Progress) -> None:
         """Record the progress of another rank's training thread (rule M19)."""
         self._attendance.ranks.threads[rank] = training
+
+    def ranks_silent(self, ranks: frozenset[int]) -> list[Effect]:
+        """Record which of the ranks that still take steps are connected but send no heartbeats (rule M27)."""
+        if ranks != self._attendance.ranks.silent:
+            self._attendance.set_silent(ranks)
+            if self.ended is None:
+                self._member.update_request()
+        return self._out.take()
 
     def rank_finished(self, rank: int) -> None:
         """Record that another rank takes no more steps, so that it does not count as stuck."""
@@ -511,8 +527,8 @@ class StepCore:
             self._look_ms,
             self._grace_ends_ms(),
             self._extend_ms if self._attendance.extends_step else None,
-            self._member.configure_deadline_ms,
-            self._voting.attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms),
+            self._build_ends_ms(),
+            self._attempt_ends_ms(),
         )
         return min([time for time in times if time is not None], default=None)
 
@@ -521,12 +537,9 @@ class StepCore:
         self._step_aside(now_ms)
         self._extend_for_phase(now_ms)
         member, attempt = self._member, self._voting.attempt
-        if member.in_force() and _is_due(member.configure_deadline_ms, now_ms):
-            missing = sorted(member.unconfigured)
-            member.fail(f"ranks {missing} did not build their communicators within {self._build_ms()} ms")
-        if member.in_force() and _is_due(
-            attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms), now_ms
-        ):
+        if member.in_force() and _is_due(self._build_ends_ms(), now_ms):
+            self._give_up_build()
+        if member.in_force() and _is_due(self._attempt_ends_ms(), now_ms):
             late = attempt.late(member.topology)
             culprit = "the reduction" if late is None else member.names[late]
             reason = f"timed out in step {attempt.step} waiting for {culprit}"
@@ -539,6 +552,28 @@ class StepCore:
             if self._lingering.sample(self.head, self._only_waits(), now_ms, 2 * LOOK_MS) >= patience_ms:
                 member.leave("asked to leave while waiting for other groups")
         return self._out.take()
+
+    def was_paused(self, duration_ms: int) -> None:
+        """Postpone the deadlines that blame other groups, because this process has not run for a while (rule M27)."""
+        self._voting.attempt.postpone(duration_ms)
+        if self._member.configuring_since_ms is not None:
+            self._member.configuring_since_ms += duration_ms
+
+    def _build_ends_ms(self) -> int | None:
+        since_ms = self._member.configuring_since_ms
+        return None if since_ms is None else since_ms + self._build_ms()
+
+    def _attempt_ends_ms(self) -> int | None:
+        return self._voting.attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms)
+
+    def _give_up_build(self) -> None:
+        member, limit_ms = self._member, self._build_ms()
+        if member.hellos and not self._attendance.ranks.silent:
+            self._build_limit.expire(self.timeouts)
+        member.fail(
+            f"ranks {sorted(member.unconfigured)} did not build their communicators within {limit_ms} ms"
+            f" (build_timeout_ms); the next attempt may take {self._build_ms()} ms"
+        )
 
     def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:
         """Check the ranks' progress. Call once per heartbeat interval, whether or not the Lighthouse is connected."""
@@ -560,9 +595,10 @@ class StepCore:
         )
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
         awaited |= bool(self._attendance.phases and (attempt.heard.posted or attempt.heard.ended))
-        limit_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
+        awaited |= bool(self._attendance.ranks.silent)
+        limit_ms = self._hang_limit_ms()
         # This also applies to a group that has left: a hung training thread never reads its final command.
-        if awaited and stalled_ms >= limit_ms:
+        if awaited and limit_ms is not None and stalled_ms >= limit_ms:
             self._stalled = Stopwatch()
             doing = self._attendance.activity or self._attendance.phase_name or "stalled"
             reason = (
@@ -572,6 +608,19 @@ class StepCore:
             self._member.end(reason)
             self._out.add(Exit(reason))
 
+    def _hang_limit_ms(self) -> int | None:
+        """Return how long this group may hang before it ends itself, or None if it leaves that to the watchdog."""
+        member, heard = self._member, self._voting.attempt.heard
+        busy_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
+        holder_waits = self.in_force() and bool(heard.working & heard.posted or heard.ended)
+        if holder_waits or not self.in_sync or self.ended is not None:
+            return busy_ms
+        if self.group.has_watchdog:
+            return None
+        # A later quorum has formed without this group, which takes another holder.
+        is_left_out = member.fenced_id > member.quorum.id
+        return busy_ms if is_left_out else self.timeouts.long_limit_ms(busy_ms)
+
     def _watch_replay(self, now_ms: int) -> None:
         """End a group whose replay of one step hangs, and make later recoveries exact (rule M16).
 
@@ -579,7 +628,7 @@ class StepCore:
         """
         replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
         oldest = min(replaying.values(), default=None)
-        counts = bool(replaying) and self._attendance.slow_work is None
+        counts = bool(replaying) and self._attendance.slow_work is None and not self._attendance.ranks.silent
         hung_ms = self._replaying.sample(oldest, counts, now_ms, self.timeouts.heartbeat_timeout_ms)
         if hung_ms >= limit_ms:
             reason = (
@@ -600,7 +649,7 @@ class StepCore:
         return self._out.take()
 
     def _build_ms(self) -> int:
-        return max(self.group.build_timeout_ms or 0, self.timeouts.configure_ms)
+        return self._build_limit.ms(self.timeouts)
 
     def _in_outage(self, now_ms: int) -> bool:
         """Return True if the Lighthouse may consider this process certainly gone (rule M8)."""
