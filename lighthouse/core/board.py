@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import JobView
@@ -29,8 +30,6 @@ SCRIPT_ENDED = 2**62
 REPORT_EVERY_MS = 1_000
 MIN_ABSENCE_MS = 2_000
 """A group has at least this long to reconnect."""
-WRITER_SILENCES = 5
-"""A connected writer may be silent for this many ``timeout_ms``, because a serializer can hold the GIL for a whole file."""
 _KEPT_MEETINGS = 8
 
 
@@ -43,7 +42,7 @@ class Verdict(StrEnum):
     FAILED = "failed"
     """Every group that could write the save has failed."""
     NO_WRITER = "no writer"
-    """Before the first step, the writer has not appeared for ``timeout_ms``."""
+    """Before the first step, the writer has not appeared in time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +110,7 @@ class Board:
 
     def __init__(self, timeouts: Timeouts) -> None:
         self._timeouts = timeouts
+        self._silence_ms = deadlines.SILENCES * max(timeouts.timeout_ms, MIN_ABSENCE_MS)
         self._connections: dict[str, _Connection] = {}
         self._meetings: OrderedDict[Head | None, _Meeting] = OrderedDict()
         self._failed_writer: tuple[Attendance, int] | None = None
@@ -157,7 +157,8 @@ class Board:
             training = _training(view, report.head)
             names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
             if not self._run_continues(report.head, training):
-                present = [name for name in names if self._is_present(meeting, name, training, now_ms)]
+                alive = training.keys() | self._paused(view)
+                present = [name for name in names if self._is_present(meeting, name, alive, now_ms)]
                 decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
                 verdict, awaited = decide(meeting, report, present)
         return Answer(verdict, meeting.writer, meeting.term, meeting.previous, meeting.complete, awaited)
@@ -179,11 +180,14 @@ class Board:
         starting = {
             name: connection.report
             for name, connection in self._connections.items()
-            if connection.report.head is None and self._is_heard(meeting, name, now_ms)
+            if connection.report.head is None and self._is_heard(name, now_ms)
         }
         if meeting.writer not in starting and not self._writer_has_passed(report.barriers, now_ms):
             since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
-            overdue = now_ms - since_ms >= self._timeouts.timeout_ms
+            # A group that has failed, or was removed from a running job, may never start again.
+            is_expected = self._failed_writer is None and (view is None or view.quorum is None)
+            limit_ms = deadlines.FIRST_WRITER.ms if is_expected else self._timeouts.timeout_ms
+            overdue = now_ms - since_ms >= limit_ms
             return (Verdict.NO_WRITER if overdue else Verdict.WAIT), (meeting.writer or "the writer",)
         awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
         return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
@@ -199,20 +203,26 @@ class Board:
         """Whether others have taken further steps, so that the asking group merely leaves early."""
         return any(step > head.step for step in training.values())
 
-    def _is_heard(self, meeting: _Meeting, name: str, now_ms: int) -> bool:
+    def _is_heard(self, name: str, now_ms: int) -> bool:
         connection = self._connections.get(name)
-        limit_ms = max(self._timeouts.timeout_ms, MIN_ABSENCE_MS) * (
-            WRITER_SILENCES if name == meeting.writer else 1
-        )
-        return connection is not None and now_ms - connection.heard_ms < limit_ms
+        return connection is not None and now_ms - connection.heard_ms < self._silence_ms
 
-    def _is_present(self, meeting: _Meeting, name: str, training: Mapping[str, int], now_ms: int) -> bool:
+    def _paused(self, view: JobView | None) -> set[str]:
+        """Return the groups that were evicted for silence, perhaps before they could report to the board."""
+        return {
+            peer.process.replica_id
+            for peer in (() if view is None else view.peers)
+            if peer.connected
+            and peer.position is not None
+            and peer.position.in_sync
+            and self._timeouts.heartbeat_timeout_ms <= peer.silent_ms < self._silence_ms
+        }
+
+    def _is_present(self, meeting: _Meeting, name: str, alive: set[str], now_ms: int) -> bool:
         """Whether a group that holds the state is alive, or has been absent too briefly to tell."""
         connection, report = self._connections.get(name), meeting.reports.get(name)
-        attends = (
-            connection is not None and connection.report is report and self._is_heard(meeting, name, now_ms)
-        )
-        if attends or name in training:
+        attends = connection is not None and connection.report is report and self._is_heard(name, now_ms)
+        if attends or name in alive:
             meeting.absent_since_ms.pop(name, None)
             return True
         since_ms = meeting.absent_since_ms.setdefault(name, now_ms)

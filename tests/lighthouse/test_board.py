@@ -190,11 +190,40 @@ def test_before_the_first_step_a_live_writer_is_awaited_and_never_replaced():
     assert groups.barrier("a").verdict is groups.barrier("b").verdict is Verdict.CONTINUE
 
 
-def test_before_the_first_step_an_absent_writer_is_reported():
+@pytest.mark.parametrize(("before", "limit_ms"), [("", 1_800_000), ("failed", 60_000), ("trained", 60_000)])
+def test_before_the_first_step_an_absent_writer_is_reported(before, limit_ms):
     groups = Groups(head=None)
+    if before == "failed":
+        groups.ask("a", reached=frozenset({START}), failed=frozenset({START}))
+        groups.board.closed("a")
+    elif before == "trained":
+        groups.training("a")
+        groups.view = replace(groups.view, peers=())
     groups.barrier("b")
-    groups.now_ms += TIMEOUTS.timeout_ms
+    groups.now_ms += limit_ms - 1
+    assert groups.barrier("b").verdict is Verdict.WAIT
+    groups.now_ms += 1
     assert groups.barrier("b").verdict is Verdict.NO_WRITER
+
+
+def test_a_barrier_waits_for_a_paused_group():
+    groups = Groups()
+    groups.ask("c")
+    for _ in range(15):
+        groups.now_ms += 10_000
+        groups.barrier("b")
+        assert groups.barrier("a").awaited == ("c",)
+
+
+@pytest.mark.parametrize(("silent_ms", "verdict"), [(150_000, Verdict.WAIT), (300_000, Verdict.WRITE)])
+def test_a_writer_that_pauses_before_its_first_report_keeps_its_role(silent_ms, verdict):
+    groups = Groups()
+    groups.training("a", step=HEAD.step - 1)
+    evicted = replace(groups.view.peers[0], state="lost", silent_ms=silent_ms)
+    groups.view = replace(groups.view, peers=(evicted,))
+    groups.save("b")
+    groups.now_ms += GONE_MS
+    assert groups.save("b").verdict is verdict
 
 
 @pytest.mark.parametrize(

@@ -124,7 +124,7 @@ class Manager:
         self.events = self._runtime.events
         """This rank's event log."""
         self._data = StepData(self.events)
-        self._job = JobServices(self, self._runtime, lambda: bool(self._activity))
+        self._job = JobServices(self, self._runtime)
         self.ranks = GroupRanks(self._runtime, self._job.group)
         self._observers: list[StepObserver] = [*verify_observer.observers(self, self._job), self.ranks]
         self._generators = GlobalGenerators()

@@ -80,7 +80,7 @@ def lone_job():
         yield Job(manager)
 
 
-def run_all(script, groups=1, ranks=1):
+def run_all(script, groups=1, ranks=1, **options):
     """Run ``script(job)`` and ``shutdown`` on threads named "GROUP.RANK". Return the result or exception of each."""
     stores = [torch.distributed.TCPStore("127.0.0.1", 0, is_master=True) for _ in range(groups)]
 
@@ -97,7 +97,9 @@ def run_all(script, groups=1, ranks=1):
             return error
 
     with (
-        LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=groups) as lighthouse,
+        LighthouseServer(
+            bind="127.0.0.1:0", min_replicas=1, expected_replicas=groups, **options
+        ) as lighthouse,
         ThreadPoolExecutor(groups * ranks) as pool,
     ):
         futures = [pool.submit(run, group, rank) for group in range(groups) for rank in range(ranks)]

@@ -7,6 +7,7 @@ import os
 import shutil
 import threading
 import weakref
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -28,7 +29,7 @@ from small_loops import net
 
 from lighthouse.common.formats import FormatError
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import DiLoCo, LocalSGD, SettingsError, StateError, prepare
+from torchft_plus import DiLoCo, GracefulExit, LocalSGD, SettingsError, StateError, prepare
 from torchft_plus.manager.job.loading import peers_hold_state
 from torchft_plus.state.donor.version_memory import VersionMemory
 from torchft_plus.state.model import manifest
@@ -176,6 +177,32 @@ def test_a_run_that_resumes_from_its_last_step_still_writes_its_output(saved, tm
         job.manager.save_checkpoint(tmp_path / "final")
     assert resume(tmp_path / "final") == (6, plain_weights(8))
     assert file_of(saved, 6).stat().st_ino == before
+
+
+@pytest.mark.slow
+def test_a_save_waits_for_a_rank_that_pauses(tmp_path, caplog):
+    def script(job):
+        job.train(2)
+        while threading.current_thread().name == "0.1" and "waiting for its rank 1" not in caplog.text:
+            threading.Event().wait(0.05)
+        job.manager.save_checkpoint(tmp_path)
+        return job.train(3)
+
+    assert run_all(script, ranks=2, timeout_ms=6000, heartbeat_timeout_ms=5000) == [plain_weights(3)] * 2
+    assert file_of(tmp_path, 2, rank=1).exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("steps", [2, 3])
+def test_a_save_on_rank_0_alone_is_refused(tmp_path, steps):
+    def script(job):
+        job.train(2)
+        if job.manager.is_writer():
+            job.manager.save_checkpoint(tmp_path)
+        with suppress(GracefulExit):
+            job.train(steps)
+
+    assert "on every rank" in str(run_all(script, ranks=2, timeout_ms=6000, heartbeat_timeout_ms=5000)[0])
 
 
 # --- choosing a checkpoint ---

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ import grpc
 
 from lighthouse.common import wire
 from lighthouse.common.addresses import candidates, parse_address
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
@@ -25,8 +27,8 @@ from torchft_plus.manager.settings import Settings
 
 logger = logging.getLogger(__name__)
 
-_RETRY_S = 0.2
-_CLOSE_S = 1.0
+_RETRY_PAUSE_S = 0.2
+_SLICE_S = 1.0
 
 
 class BoardLink:
@@ -45,8 +47,11 @@ class BoardLink:
         """Versions of ``attendance``. Invariant: _answered <= _sent <= _wanted."""
         self._answer: Answer | None = None
         """The answer to version ``_answered``."""
-        self._down = False
-        """A wait for an answer has run out, and none has come since."""
+        self._unanswered_s = 0.0
+        """How long callers have waited since the last answer."""
+        self._refused_s = 0.0
+        """For how long of that time connections have kept failing. Those to a paused Lighthouse stay pending instead."""
+        self._failed_at_s = -math.inf
         self._closed = False
         self._channel: grpc.Channel | None = None
         self._thread: threading.Thread | None = None
@@ -67,14 +72,30 @@ class BoardLink:
                 self._thread.start()
                 process_end.end_with_process(self)
 
-    def ask(self, timeout_s: float, **changes: Any) -> Answer | None:
-        """Like ``update``, but return the answer. Return None during an outage, at once if that is already known."""
+    def ask(self, timeout_s: float, silence_s: float = 0.0, **changes: Any) -> Answer | None:
+        """Like ``update``, but return the answer, or None after an outage. Earlier waits in the same outage count too.
+
+        Args:
+            timeout_s: how long to wait for a Lighthouse that refuses connections.
+            silence_s: how long to wait for one that is silent, if that is longer.
+            changes: fields of ``attendance``.
+        """
         self.update(**changes)
+        limit_s, told = max(timeout_s, silence_s), False
         with self._changed:
             wanted = self._wanted
-            self._changed.wait_for(lambda: self._answered >= wanted or self._down or self._closed, timeout_s)
-            self._down = self._answered < wanted
-            return None if self._down else self._answer
+            while self._answered < wanted:
+                if self._closed or self._refused_s >= timeout_s or self._unanswered_s >= limit_s:
+                    return None
+                if not told and self._unanswered_s > deadlines.WRITERS_REPORT.s:
+                    told = True
+                    logger.warning("waiting for the Lighthouse at %s", self._settings.lighthouse_address)
+                began_s = time.monotonic()
+                # Slices are counted instead of the clock, which also runs while this process is paused.
+                if not self._changed.wait_for(lambda: self._answered >= wanted or self._closed, _SLICE_S):
+                    self._unanswered_s += _SLICE_S
+                    self._refused_s = self._refused_s + _SLICE_S if self._failed_at_s >= began_s else 0.0
+            return self._answer
 
     def close(self) -> None:
         """End the stream and its thread."""
@@ -85,7 +106,7 @@ class BoardLink:
         if channel is not None:
             channel.close()
         if thread is not None:
-            thread.join(_CLOSE_S)
+            thread.join(deadlines.BOARD_THREAD.s)
 
     def end(self, reason: str | None) -> None:
         """See ``process_end.Ending``."""
@@ -101,7 +122,8 @@ class BoardLink:
             except (grpc.RpcError, OSError, ValueError, wire.DecodeError) as error:
                 logger.debug("the Lighthouse's board is unreachable: %s", error)
             with self._changed:
-                if self._changed.wait_for(lambda: self._closed, _RETRY_S):
+                self._failed_at_s = time.monotonic()
+                if self._changed.wait_for(lambda: self._closed, _RETRY_PAUSE_S):
                     return
 
     def _one_stream(self, target: str) -> None:
@@ -150,7 +172,8 @@ class BoardLink:
             tuple(reply.awaited),
         )
         with self._changed:
-            self._answered, self._answer, self._down = self._sent, answer, False
+            self._answered, self._answer = self._sent, answer
+            self._unanswered_s = self._refused_s = 0.0
             self._changed.notify_all()
 
 

@@ -20,7 +20,6 @@ from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import cause_of, is_storage_error
 from torchft_plus.manager.settings import Settings
-from torchft_plus.manager.training.outcome import ManagerError
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +77,7 @@ class Request:
     strict: bool = False
     """A failed write raises ``OSError`` at once."""
     misuse: str = ""
-    """Advice for a script that makes the call only on rank 0. If given, that is detected within half of ``timeout``."""
+    """Advice for a script that makes the call only on rank 0. If given, that is detected once rank 1 has continued."""
 
 
 class Host(Protocol):
@@ -91,7 +90,7 @@ class Host(Protocol):
     def emit(self, kind: str, **fields: Any) -> None: ...
     def busy(self, activity: str) -> AbstractContextManager[object]: ...
     def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]: ...
-    def check_all_ranks(self) -> None: ...
+    def check_all_ranks(self, advice: str) -> None: ...
     def from_leader(self, decide: Callable[[], Any]) -> Any: ...
     def progress(self) -> dict[str, Any]: ...
     def disk_saved(self, head: Head) -> None: ...
@@ -233,12 +232,9 @@ class Checkpoints:
         call.failure, call.error, call.logged_as_saved = "", None, False
         self._emit("saving", call)
         self._mark(call, "reached")
-        if request.misuse and not request.local:
-            try:
-                host.check_all_ranks()
-            except ManagerError as error:
-                raise ManagerError(f"{error}. {request.misuse}") from error
         with host.busy("saving"):
+            if request.misuse and not request.local:
+                host.check_all_ranks(request.misuse)
             try:
                 yield save
                 if request.last and save.background is not None:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import time
+from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
 
+from lighthouse.common.deadlines import START_S
+from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.manager import group_store
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.reduce.within_group import WithinGroup
 
-_AGENT_NOTICES_S = 2.0
+logger = logging.getLogger(__name__)
+
+_PLACE_KEY = "place of rank 1"
 
 
 class GroupExchange:
@@ -23,31 +30,76 @@ class GroupExchange:
         self._runtime, self._name = runtime, name
         self._store: dist.Store | None = None
         self._calls = 0
+        self._place = 0.0
         self.agent_runs = True
         """False once the Manager has shut down. The loss of a rank then shows only as a timeout."""
 
-    def __call__(self, value: object, timeout_ms: int | None = None) -> list[Any]:
+    @property
+    def limit_ms(self) -> int:
+        """The default limit of a wait. One rank alone may be busy saving, or slow to start."""
+        runtime = self._runtime
+        limit_ms = runtime.settings.busy_timeout_ms + runtime.timeouts.current.timeout_ms
+        return max(limit_ms, round(1000 * START_S)) if runtime.loop.core.quorum is None else limit_ms
+
+    def __call__(self, value: object, timeout_ms: int | None = None, advice: str = "") -> list[Any]:
         """Return the values of all ranks.
 
+        Args:
+            value: this rank's.
+            timeout_ms: replaces ``limit_ms``.
+            advice: for a script that makes the call only on rank 0.
+
         Raises:
-            ManagerError: a rank did not make the call within ``timeout_ms``, by default ``busy_timeout`` + ``timeout``.
+            ManagerError: a rank did not make the call in time or, with ``advice``, has continued without it.
         """
         settings = self._runtime.settings
         if settings.group_world_size == 1:
             return [value]
         self._calls += 1
-        try:
-            return self.collectives(timeout_ms).exchange(f"{self._name} {self._calls}", value)
-        except CommunicatorError as error:
-            raise ManagerError(str(error)) from error
+        topic = f"{self._name} {self._calls}"
+        every_s = self._runtime.timeouts.current.timeout_ms / 2000
+        look_at_s = time.monotonic() + every_s
 
-    def collectives(self, timeout_ms: int | None = None) -> WithinGroup:
+        def check(failure: str) -> None:
+            nonlocal look_at_s
+            self._check_alive(failure)
+            if not failure and time.monotonic() >= look_at_s:
+                look_at_s = time.monotonic() + every_s
+                self._report_late_ranks(topic, advice)
+
+        try:
+            return self._collectives(timeout_ms or self.limit_ms, check).exchange(topic, value)
+        except CommunicatorError as error:
+            raise ManagerError(f"{error}. {advice}" if advice else str(error)) from error
+
+    def collectives(self) -> WithinGroup:
         """Return new collectives on the group's store, whose waits have the limit of an exchange."""
+        return self._collectives(self.limit_ms, self._check_alive)
+
+    def reach(self, place: float, publish: bool) -> None:
+        """Record how far this rank's script has come, which tells a skipped call from a pause.
+
+        With ``publish``, rank 1 sends it to the store, without waiting for an answer.
+        """
+        self._place = place
+        if publish and self._store is not None and self._runtime.settings.group_rank == 1:
+            with contextlib.suppress(dist.DistError):
+                self._store.set(_PLACE_KEY, str(place))
+
+    def _report_late_ranks(self, topic: str, advice: str) -> None:
+        store, settings = self._connect(), self._runtime.settings
+        # The place is read first, because rank 1 may make the call and continue at any time.
+        is_ahead = store.check([_PLACE_KEY]) and float(store.get(_PLACE_KEY)) > self._place
+        late = [rank for rank in range(settings.group_world_size) if not store.check([f"{topic}/{rank}"])]
+        if advice and is_ahead and 1 in late:
+            raise ManagerError(f"rank 1 of this group has continued without making this call. {advice}")
+        if late:
+            logger.warning("%s is waiting for its rank %s", settings.replica_id, ", ".join(map(str, late)))
+
+    def _collectives(self, limit_ms: int, check: Callable[[str], None]) -> WithinGroup:
         settings = self._runtime.settings
-        # One rank alone may be busy saving.
-        limit_ms = timeout_ms or settings.busy_timeout_ms + self._runtime.timeouts.current.timeout_ms
         rank, ranks = settings.group_rank, settings.group_world_size
-        return WithinGroup(self._connect(), rank, ranks, settings.bind_host, limit_ms, self._check_alive)
+        return WithinGroup(self._connect(), rank, ranks, settings.bind_host, limit_ms, check)
 
     def _connect(self) -> dist.Store:
         if self._store is None:
@@ -63,7 +115,7 @@ class GroupExchange:
         """After a ``failure`` the agent gets time to notice a death, which it reports with the right exit status."""
         if not self.agent_runs:
             return
-        agent, end_s = self._runtime.agent, time.monotonic() + _AGENT_NOTICES_S
+        agent, end_s = self._runtime.agent, time.monotonic() + deadlines.CAUSE_OF_FAILURE.s
         while failure and not agent.lost and time.monotonic() < end_s:
             time.sleep(0.01)
         if agent.lost:

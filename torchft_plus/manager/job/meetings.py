@@ -11,6 +11,7 @@ from typing import Any
 
 import xxhash
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.core.board import BARRIER, SCRIPT_ENDED, START, WRITER_BARRIER, Answer, Verdict
 from torchft_plus.manager import process_end
@@ -22,8 +23,6 @@ logger = logging.getLogger(__name__)
 
 _POLL_S = (0.005, 0.25)
 """The shortest and the longest pause between two questions."""
-_WRITER_PATIENCE_S = 3.0
-"""How long the writer waits for a Lighthouse that does not answer. Its output must not depend on one."""
 _BUSY_AFTER_MS = 1_000
 _KEPT_SAVES = 64
 
@@ -61,7 +60,7 @@ class Meetings:
         """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
         if self._link is not None and self._role.holds_state:
             if wait:
-                self._link.ask(_WRITER_PATIENCE_S, **self._state())
+                self._link.ask(deadlines.WRITERS_REPORT.s, **self._state())
             else:
                 self._link.update(**self._state())
 
@@ -127,7 +126,10 @@ class Meetings:
             self._follow_head()
             if script_ended:
                 self._barriers = SCRIPT_ENDED
-            if not self._report_failed_start():
+            if script_ended and self._role.is_writer_group and self._marks:
+                # Otherwise the others would take a writer that has finished for dead.
+                link.ask(*self._patience_s(BARRIER), **self._state())
+            elif not self._report_failed_start():
                 self.attend(wait=True)
         self._link = None
         if link is not None:
@@ -146,15 +148,15 @@ class Meetings:
         link, role, timeouts = self._link, self._role, self._timeouts.current
         if link is None or not role.holds_state:
             return None
+        limit_ms = self._settings.busy_timeout_ms
+        if role.head is None:  # The board reports an absent writer first.
+            limit_ms = max(limit_ms, deadlines.FIRST_WRITER.ms + timeouts.timeout_ms)
         began_s, told = time.monotonic(), False
         is_busy = what != WRITER_BARRIER  # The other waits are in a save, or outside training.
         with ExitStack() as stack:
             stack.callback(lambda: link.update(**self._state()))
             while True:
-                patience_s = timeouts.timeout_ms / 1000 if role.head is None else timeouts.shutdown_ms / 1000
-                if role.is_writer_group:
-                    patience_s = _WRITER_PATIENCE_S
-                answer = link.ask(max(patience_s, _WRITER_PATIENCE_S), **self._state(what))
+                answer = link.ask(*self._patience_s(what), **self._state(what))
                 if answer is None:
                     if not role.is_writer_group:
                         self._warn(f"does not wait for {label}, because the Lighthouse does not answer")
@@ -163,7 +165,7 @@ class Meetings:
                 if answer.verdict is not Verdict.WAIT:
                     return answer.verdict
                 waited_ms, names = 1000 * (time.monotonic() - began_s), ", ".join(answer.awaited[:8])
-                if waited_ms >= self._settings.busy_timeout_ms:
+                if waited_ms >= limit_ms:
                     self._warn(
                         f"no longer waits for {names} in {label}: raise busy_timeout_ms to wait longer"
                     )
@@ -175,6 +177,19 @@ class Meetings:
                     told = True
                     logger.warning("%s is waiting for %s in %s", self._settings.replica_id, names, label)
                 time.sleep(min(max(_POLL_S[0], waited_ms / 5000), _POLL_S[1]))
+
+    def _patience_s(self, what: str) -> tuple[float, float]:
+        """Return how long to wait for a Lighthouse that refuses connections, and for one that is silent."""
+        timeouts, brief_s = self._timeouts.current, deadlines.WRITERS_REPORT.s
+        silence_s = deadlines.SILENCES * timeouts.timeout_ms / 1000
+        if self._role.is_writer_group:
+            is_about_to_write = self._marks.get(what) == "reached"
+            return brief_s, brief_s if is_about_to_write else silence_s
+        if self._role.head is None:
+            return deadlines.FIRST_WRITER.s, deadlines.FIRST_WRITER.s
+        absence_s = max(timeouts.shutdown_ms / 1000, brief_s)
+        # Training continues during an outage.
+        return absence_s, absence_s if what == WRITER_BARRIER else silence_s
 
     def _adopt(self, answer: Answer) -> None:
         role = self._role

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
@@ -11,6 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.manager import exit_report
 from torchft_plus.manager.job import loading
@@ -54,11 +56,10 @@ class JobServices:
     Args:
         manager: this rank's Manager.
         runtime: its runtime.
-        is_busy: returns whether the script is in a ``busy`` block.
     """
 
-    def __init__(self, manager: Steps, runtime: Runtime, is_busy: Callable[[], bool]) -> None:
-        self._manager, self._runtime, self._is_busy = manager, runtime, is_busy
+    def __init__(self, manager: Steps, runtime: Runtime) -> None:
+        self._manager, self._runtime = manager, runtime
         self.role = Role(runtime.settings.replica_id)
         self.held_values = HeldValues()
         self.notes = Notes()
@@ -162,8 +163,9 @@ class JobServices:
         role, own = self.role, None
         if self.settings.group_rank == 0:
             own = [decide(), role.writer, role.term]
-        # Rank 0 may itself wait for busy_timeout.
-        result, role.writer, role.term = self.exchange(own, 2 * self._runtime.stall_limit_ms + 60_000)[0]
+        # Rank 0 may itself wait for other groups, and for a silent Lighthouse.
+        silence_ms = deadlines.SILENCES * self._runtime.timeouts.current.timeout_ms
+        result, role.writer, role.term = self.exchange(own, 2 * self.group.limit_ms + silence_ms)[0]
         return result
 
     def warn(self, text: str) -> None:
@@ -189,10 +191,9 @@ class JobServices:
             else contextlib.nullcontext()
         )
 
-    def check_all_ranks(self) -> None:
-        """Raise ManagerError on rank 0 unless the other ranks make this call soon."""
-        hurried = self.settings.group_rank == 0 and not self._is_busy()
-        self.exchange(None, self._runtime.timeouts.current.timeout_ms // 2 if hurried else None)
+    def check_all_ranks(self, advice: str) -> None:
+        """Wait for the other ranks. Raise ManagerError with ``advice`` if they have continued without this call."""
+        self.group(None, advice=advice)
 
     def progress(self) -> dict[str, Any]:
         """See ``Manager.progress``."""
@@ -219,6 +220,8 @@ class JobServices:
         if self.role.head is None:
             # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
             self.role.elect(core.quorum, core.head, first_of_run and not core.catching_up, committed=False)
+        # A script that saves only on rank 0 fails in its first save, so later steps need not pay for this.
+        self.group.reach(core.head.step + 1, publish=not self.checkpoints.any_written)
 
     def step_finished(self, outcome: StepOutcome) -> None:
         """Call when a step has been committed or refused."""
@@ -230,6 +233,7 @@ class JobServices:
         """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""
         done = wait and not self._runtime.loop.core.ended and sys.exception() is None
         self._settle_role()
+        self.group.reach(math.inf, publish=done)
         error = self.checkpoints.complete(hold=done) if wait else None
         if not self.finished:
             self._meetings.close(script_ended=done)

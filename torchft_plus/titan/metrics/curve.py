@@ -10,11 +10,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
+from lighthouse.common.deadlines import storage as deadlines
+
 logger = logging.getLogger(__name__)
 
 KEPT_ROWS = 1000
-CLOSE_TIMEOUT_S = 60.0
-_RETRY_S = 30.0
+CLOSE_TIMEOUT_S = deadlines.LAST_METRICS.s
+_RETRY_PAUSE_S = 30.0
 
 
 class Row(NamedTuple):
@@ -127,7 +129,12 @@ class Curve:
                 self._changed.wait_for(lambda: self._has_update)
                 self._has_update = False
                 rows, term, closing, done = self._rows, self._term, self._closing, self._done
-            if term and failed_at is not None and time.monotonic() < failed_at + _RETRY_S and not closing:
+            if (
+                term
+                and failed_at is not None
+                and time.monotonic() < failed_at + _RETRY_PAUSE_S
+                and not closing
+            ):
                 continue
             try:
                 if term is None or term != opened:

@@ -1,0 +1,91 @@
+"""Saves, loads and barriers."""
+
+from __future__ import annotations
+
+from lighthouse.common.deadlines import START_S, Configured, Cost, Deadline
+
+SILENCES = 5
+"""Outside the steps, a connected process may be silent for this many ``timeout_ms``."""
+
+OTHER_RANKS = Configured(
+    "`busy_timeout_ms` + `timeout_ms`, at least 30 min at start-up",
+    1860,
+    "The other ranks of the group, in a save, a load or a collective of TorchTitan",
+    "The rank raises an error.",
+    Cost.STATE,
+)
+LEADERS_DECISION = Configured(
+    "2 x `busy_timeout_ms` + 7 x `timeout_ms`",
+    4020,
+    "Rank 0, while it waits in a barrier or for the last save",
+    "The rank raises an error.",
+    Cost.STATE,
+)
+CAUSE_OF_FAILURE = Deadline(
+    2.0,
+    "The news of a dead rank, after a collective within the group has failed",
+    "The collective's own error is raised.",
+    Cost.REPORT,
+)
+FIRST_WRITER = Deadline(
+    START_S,
+    "Group 0 and the Lighthouse, in a barrier before the job's first step",
+    "The group warns, and passes the barrier.",
+    Cost.NOTHING,
+)
+RETURNING_WRITER = Configured(
+    "`timeout_ms`",
+    60,
+    "Group 0 in such a barrier, if it has failed to start or the job has trained before",
+    "The group warns, and passes the barrier.",
+    Cost.NOTHING,
+)
+OTHER_GROUPS = Configured(
+    "`busy_timeout_ms`",
+    1800,
+    "A live group, in a later barrier or the last save",
+    "The group warns, and continues its script.",
+    Cost.NOTHING,
+)
+SILENT_AT_END = Configured(
+    f"{SILENCES} x `timeout_ms`",
+    300,
+    "A silent group or Lighthouse, after the last step",
+    "The others continue. One takes over from a silent writer.",
+    Cost.NOTHING,
+)
+ABSENT_GROUP = Configured(
+    "`timeout_ms` / 12, at least 2 s",
+    5,
+    "A disconnected group, in a barrier or the last save",
+    "The others continue. One takes over from the writer.",
+    Cost.NOTHING,
+)
+ABSENT_LIGHTHOUSE = Configured(
+    "`timeout_ms` / 4",
+    15,
+    "The Lighthouse in a barrier between steps, or a dead one after the last step",
+    "The group warns, and does not wait for the writer.",
+    Cost.NOTHING,
+)
+WRITERS_REPORT = Deadline(
+    3.0, "The Lighthouse, before the writer's last save", "The writer saves without it.", Cost.NOTHING
+)
+BOARD_THREAD = Deadline(1.0, "The thread that reports saves, at exit", "The process exits.", Cost.NOTHING)
+BACKGROUND_WRITE = Configured(
+    "`busy_timeout_ms`",
+    1800,
+    "A background write, at shutdown or before a save that cannot be skipped",
+    "The checkpoint is reported as not written.",
+    Cost.CHECKPOINT,
+)
+UNFINISHED_FILES = Configured(
+    "`busy_timeout_ms`",
+    1800,
+    "Another group to complete its checkpoint",
+    "The next save removes its files.",
+    Cost.CHECKPOINT,
+)
+LAST_METRICS = Deadline(
+    60.0, "TensorBoard or W&B to take TorchTitan's last metrics", "They are dropped.", Cost.REPORT
+)
