@@ -20,6 +20,8 @@ class Output:
         """0 if another group named the writer, 1 if it named itself, and 2 if it took over."""
         self.resumed_at_end = False
         """A script has loaded a checkpoint and found no step left to take. Never true once ``_has_begun``."""
+        self.is_saved = False
+        """The checkpoint of the last step has been written."""
         self._has_begun = False
         """A step has begun, or may have under an earlier launcher."""
         self._step = 0
@@ -34,6 +36,9 @@ class Output:
             self.resumed_at_end = not self._has_begun
         if event.kind == "commit" and event.integer("step") > self._step:
             self.writer, self._certainty, self._step = "", 0, event.integer("step")
+            self.is_saved = False
+        elif event.kind == "saved" and event.fields.get("last"):
+            self.is_saved = True
         elif event.kind == "announce" and event.text("cause") == "total_loss":
             self._step = self._certainty = 0  # The steps that follow have been committed before.
         elif event.kind == "end" and event.fields.get("done") and (writer := event.text("writer")):

@@ -31,6 +31,8 @@ class Pulse:
 
     signs: int = 0
     """The number of events so far that show progress."""
+    held_step: int | None = 0
+    """The step of the state that it holds, or None while it catches up."""
     is_busy: bool = False
     is_in_phase: bool = False
     stuck_ranks: tuple[int, ...] = ()
@@ -66,6 +68,12 @@ class Pulse:
             case "commit":
                 self.stuck_ranks, self.waits = (), False
                 self.is_evicted = self.has_left = False
+                if self.held_step is not None or event.did_its_part:
+                    self.held_step = event.integer("step")
+            case "catching_up":
+                self.held_step = None
+            case "in_sync":
+                self.held_step = event.integer("step")
             case "quorum":
                 self.is_evicted = self.has_left = False
             case "busy":

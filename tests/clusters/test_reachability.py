@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,21 +10,41 @@ import pytest
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
+from lighthouse.history.pulse import Pulse
+from torchft_plus.config import RunFile
+from torchft_plus.launch.fleet import Arrival
+from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
-from torchft_plus.launch.reachability import Patience, lost_hosts
+from torchft_plus.launch.policy.interface import HostLost, HostUp
+from torchft_plus.launch.reachability import Patience, Silence, lost_hosts
 from torchft_plus.pb import host_pb2 as pb
 
 
-def lost(silent: str, members: str, silence_s: float = 6, ending: str = "", step: int = 5) -> str:
+def lost(
+    silent: str,
+    members: str,
+    silence_s: float = 6,
+    ending: str = "",
+    step: int = 5,
+    has_ended: bool = True,
+    writes: bool = False,
+    other: Pulse | None = None,
+) -> str:
     """Groups a and b run on hosts 1 and 2; host 3 is a spare, and host 4 has never connected."""
     progress = RunProgress({name: ReplicaProgress(name) for name in "ab"})
     progress.members, progress.step = set(members), step
     for replica in progress.replicas.values():
         replica.state, replica.committed = Activity.TRAINING, True
     incarnations = [Incarnation("a", "x", ("1",), ending=ending), Incarnation("b", "y", ("2",))]
+    progress.replicas["a"].pulse = Pulse(held_step=step)
+    progress.replicas["b"].pulse = other or Pulse(held_step=step)
+    silences = dict.fromkeys(silent, Silence(silence_s, has_ended))
     return "".join(
-        lost_hosts(dict.fromkeys(silent, silence_s), "123", incarnations, progress, Patience(300, 3_636))
+        lost_hosts(silences, incarnations, incarnations * writes, "123", progress, Patience(300, 60, 3_636))
     )
+
+
+PAUSED = {"silent": "1", "members": "b", "has_ended": False, "silence_s": 150}
 
 
 @pytest.mark.parametrize(
@@ -40,6 +61,13 @@ def lost(silent: str, members: str, silence_s: float = 6, ending: str = "", step
         ({"silent": "12", "members": "ab", "silence_s": 4_000}, "12"),
         ({"silent": "4", "members": "ab"}, ""),
         ({"silent": "4", "members": "ab", "silence_s": 301}, "4"),
+        (PAUSED, "1"),
+        (PAUSED | {"silence_s": 45}, ""),
+        (PAUSED | {"writes": True}, ""),
+        (PAUSED | {"other": Pulse(held_step=4)}, ""),
+        (PAUSED | {"other": Pulse(held_step=5, is_unheard=True)}, ""),
+        (PAUSED | {"members": "", "step": 0}, ""),
+        (PAUSED | {"members": "", "step": 0, "silence_s": 301}, "1"),
     ],
 )
 def test_a_silent_host_is_lost_only_when_the_run_continues_without_it(
@@ -58,6 +86,9 @@ class Hosts:
 
     def address_of(self, host: str) -> str:
         return host
+
+    def silences(self, now_s: float) -> dict[str, float]:
+        return {}
 
     def slot_of(self, host: str) -> int:
         return 0
@@ -136,3 +167,15 @@ def test_an_incarnation_whose_ranks_are_taken_over_has_ended_only_when_they_have
     assert hosts.reported == []
     hosts.tell(new, "2", ready=True)
     assert hosts.reported == [Process("a", old.id)]
+
+
+def test_only_the_host_of_an_unkillable_rank_is_lost_and_only_until_that_has_gone(tmp_path: Path) -> None:
+    (hosts, incarnation), told = started(), []
+    run = RunFile.from_document(tmp_path, {"launch": {"command": ["true"]}})
+    watch = HostWatch(run, hosts, hosts.incarnations, EventLog(None, ""), lambda event, _: told.append(event))
+    hosts.tell(incarnation, "1", over=True, gone=True)
+    watch.block(incarnation, 30)
+    watch.take(Arrival("2", frozenset([incarnation.id])), 40)
+    assert told == [HostLost("2")] and incarnation.is_gone and incarnation.is_over
+    watch.update("2", pb.IncarnationState(incarnation=incarnation.id, gone=True), 150)
+    assert told == [HostLost("2"), HostUp("2")]

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common.command_line import FAILED, GOOD, BadUse, Parser, seconds
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
 from torchft_plus.config import RunFile
 from torchft_plus.launch import versions
@@ -22,7 +23,8 @@ Restart the groups one at a time on the present code and run file, or on another
 If it fails, the update is reverted. Training continues. The run needs launch.copy_code."""
 _STATUSES = "exit status: 0 all groups run the new version, 1 reverted or unfinished, 2 refused"
 _MAY_CHANGE = ("command", "expand_command", "module", "env", "preload")
-_ANSWER_S, _POLL_S = 90.0, 0.1
+_ANSWER_S = deadlines.UPDATE_ANSWER.s
+_POLL_S = 0.1
 
 
 def _parser() -> Parser:

@@ -14,14 +14,13 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.rpc import SERVER_OPTIONS, server_credentials
 from lighthouse.server.guard import Context, TokenGuard
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.host.uplink import SERVICE
 from torchft_plus.pb import host_pb2 as pb
-
-_STOP_S = 1.0
 
 
 class Stream:
@@ -66,7 +65,7 @@ class AgentServer:
         )
         self._thread.start()
         try:
-            self.port = port.result(30)
+            self.port = port.result(deadlines.LISTEN.s)
         except RuntimeError as error:
             raise ConfigError(
                 f"launch.bind is {bind!r}, but the launcher cannot listen there: choose another address."
@@ -82,7 +81,7 @@ class AgentServer:
         """End all streams, and the thread."""
         if not self._stop.done():
             self._stop.set_result(None)
-            self._thread.join(5 * _STOP_S)
+            self._thread.join(deadlines.CLEAN_UP.s)
 
     async def _serve(self, bind: str, security: Security, port: concurrent.futures.Future[int]) -> None:
         guard = TokenGuard(security, SERVICE)
@@ -105,7 +104,7 @@ class AgentServer:
         await server.start()
         port.set_result(number)
         await asyncio.wrap_future(self._stop)
-        await server.stop(_STOP_S)
+        await server.stop(deadlines.CLEAN_UP.s / 5)
 
     async def _attend(self, _requests: object, context: Context) -> None:
         stream = Stream()

@@ -10,11 +10,12 @@ import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
 from torchft_plus.launch.chaos import Injection
 from torchft_plus.manager.core.spikes import WARM_UP_STEPS
 
-RECOVERY_S = 600.0
+RECOVERY_S = deadlines.CHAOS_RECOVERY.s
 """All groups must be training again within this time after a fault has ended."""
 
 

@@ -17,7 +17,7 @@ from torchft_plus.launch.policy.groups import Phase, SupervisedGroup
 from torchft_plus.launch.policy.interface import End, Finishing
 from torchft_plus.launch.policy.scaling import names_of
 
-FIRST_NOTICE_S, NOTICE_EVERY_S = 3.0, 300.0
+FIRST_NOTICE_PAUSE_S, NOTICE_EVERY_S = 3.0, 300.0
 
 
 class FinishWatch:
@@ -71,13 +71,21 @@ class FinishWatch:
         """Return whether the incarnation has shut its Manager down after the run's last step."""
         return self.is_at_end(incarnation) and self._told[incarnation.id].completed
 
+    def may_hold_output(self, incarnation: Incarnation, groups: Mapping[str, SupervisedGroup]) -> bool:
+        """Return whether the incarnation is at its end, and the job's output may still depend on it."""
+        writer = groups.get(self._writer)
+        is_written = (
+            self._history.record.output.is_saved if writer is None else writer.phase is Phase.FINISHED
+        )
+        return self.is_at_end(incarnation) and not is_written
+
     def notice(self, groups: Mapping[str, SupervisedGroup], now_s: float) -> str:
         """Return the message that says what the launcher is waiting for, if one is due."""
         awaited = [
             group for group in groups.values() if group.phase is Phase.RUNNING and group.incarnation.finishing
         ]
         if not awaited or self._notice_at_s is None:
-            self._notice_at_s = now_s + min(FIRST_NOTICE_S, self._limit_s / 2) if awaited else None
+            self._notice_at_s = now_s + min(FIRST_NOTICE_PAUSE_S, self._limit_s / 2) if awaited else None
         if self._notice_at_s is None or now_s < self._notice_at_s:
             return ""
         self._notice_at_s, writer = now_s + NOTICE_EVERY_S, self._writer

@@ -100,6 +100,10 @@ class Fleet(Protocol):
         """Return the unreachable hosts, each with the seconds since its last report."""
         ...
 
+    def has_disconnected(self, host: str) -> bool:
+        """Return whether the host's agent was connected, and no longer is."""
+        ...
+
     def drop_if_silent(self, host: str, now_s: float) -> None:
         """Disconnect a silent agent. If it was only slow, it reconnects, and that ``Arrival`` brings its host back."""
         ...
@@ -116,7 +120,7 @@ class Fleet(Protocol):
         """Give back up to ``most`` of these hosts, as far as the backend can, and return those."""
         ...
 
-    def close(self, keep_ranks: bool = False) -> bool:
+    def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         """Stop all ranks and agents, or leave them to the next launcher. Call it repeatedly until it returns True."""
         ...
 
@@ -199,6 +203,9 @@ class LocalFleet:
     def silences(self, now_s: float) -> Mapping[str, float]:
         return {}
 
+    def has_disconnected(self, host: str) -> bool:
+        return False
+
     def drop_if_silent(self, host: str, now_s: float) -> None: ...
 
     def replace(self, host: str) -> None: ...
@@ -208,5 +215,5 @@ class LocalFleet:
     def release(self, spares: Sequence[str], most: int) -> list[str]:
         return []
 
-    def close(self, keep_ranks: bool = False) -> bool:
+    def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         return self._notices.close() & self._agent.close()

@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from torchft_plus.config.restarts import RestartOptions
 from torchft_plus.launch.fleet import Fleet
@@ -13,18 +14,16 @@ from torchft_plus.launch.incarnations import Incarnations
 from torchft_plus.launch.policy.interface import HostLost, HostUp
 from torchft_plus.pb import host_pb2 as pb
 
-FIRST_RETRY_S, LONGEST_RETRY_S = 30.0, 600.0
-_ANSWER_S = 30.0
-"""How long after the command's deadline the agent's answer may arrive."""
+FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 30.0, 600.0
 
 
 @dataclass(slots=True)
 class _Check:
     due_s: float
-    """When to give up on the answer, or after a failure, when to try again."""
+    """When to repeat an unanswered order, or after a failure, when to try again."""
     id: str = ""
     """Empty while no command is running."""
-    retry_s: float = FIRST_RETRY_S
+    retry_s: float = FIRST_BACKOFF_S
 
 
 class HostChecks:
@@ -61,7 +60,7 @@ class HostChecks:
     def begin(self, host: str, now_s: float) -> None:
         """Run the command on ``host``."""
         check = self._checks.setdefault(host, _Check(now_s))
-        check.id, check.due_s = uuid.uuid4().hex, now_s + self._options.host_check_timeout_s + _ANSWER_S
+        check.id, check.due_s = uuid.uuid4().hex, now_s + deadlines.HOST_CHECK_ANSWER.s
         self.repeat(host)
 
     def repeat(self, host: str) -> None:
@@ -81,17 +80,18 @@ class HostChecks:
         self._log.emit("host_check", host=host, passed=not result.failure, reason=result.failure)
         if result.failure:
             check.id, check.due_s = "", now_s + check.retry_s
-            check.retry_s = min(2 * check.retry_s, LONGEST_RETRY_S)
+            check.retry_s = min(2 * check.retry_s, LONGEST_BACKOFF_S)
             self._decide(HostLost(host), now_s)
         else:
             self.forget(host)
             self._decide(HostUp(host), now_s)
 
     def tick(self, now_s: float) -> None:
-        """Repeat the failed checks that are due, and fail those without an answer."""
+        """Repeat the failed checks that are due, and the orders without an answer. ``HostWatch`` judges a silent agent."""
         for host, check in [item for item in self._checks.items() if now_s >= item[1].due_s]:
             if check.id:
-                self.finish(host, pb.CheckResult(check=check.id, failure="its agent did not answer"), now_s)
+                check.due_s = now_s + deadlines.HOST_CHECK_ANSWER.s
+                self.repeat(host)
             else:
                 self.begin(host, now_s)
 

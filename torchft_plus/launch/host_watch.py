@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.history.progress import RunProgress
 from torchft_plus.config import RunFile
-from torchft_plus.launch.fleet import Arrival, Loss
-from torchft_plus.launch.incarnations import Incarnations
+from torchft_plus.launch.fleet import Arrival, Fleet, Loss
+from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.policy.interface import HostLost, HostUp
-from torchft_plus.launch.reachability import Patience, lost_hosts
+from torchft_plus.launch.reachability import Patience, Silence, lost_hosts
+from torchft_plus.launch.watchdog import hang_limits
+from torchft_plus.pb import host_pb2 as pb
 
 
 class HostWatch:
@@ -18,6 +22,7 @@ class HostWatch:
 
     Args:
         run: the run file.
+        fleet: the hosts.
         incarnations: the groups' incarnations, which are marked as lost on a lost host.
         log: the launcher's event log.
         decide: passes an event and the time to the policy.
@@ -26,20 +31,25 @@ class HostWatch:
     def __init__(
         self,
         run: RunFile,
+        fleet: Fleet,
         incarnations: Incarnations,
         log: EventLog,
         decide: Callable[[HostUp | HostLost, float], None],
     ) -> None:
         self._incarnations, self._log, self._decide = incarnations, log, decide
-        self._is_local = run.launch.is_local
+        self._fleet, self._is_local = fleet, run.launch.is_local
         # Rule L5 allows one percent for clocks that drift.
         self._patience = Patience(
-            run.launch.cluster.host_start_s, 1.01 * run.fault_tolerance.outage_limit_ms / 1000
+            run.launch.cluster.host_start_s,
+            hang_limits(run).evicted_ms / 1000 or math.inf,
+            1.01 * run.fault_tolerance.outage_limit_ms / 1000,
         )
         self._is_up: dict[str, bool] = {}
         """Has an entry for each host that has connected or been lost."""
         self._hints: dict[str, str] = {}
         """For each host, the backend's reason to suspect that its agent is gone."""
+        self._blocked: dict[str, str] = {}
+        """The hosts on which a killed incarnation has not gone, each with its id."""
 
     def take(self, change: Arrival | Loss, now_s: float) -> None:
         """Handle an arrival or a loss. An uncertain loss counts only once the agent is silent too."""
@@ -53,14 +63,50 @@ class HostWatch:
     def forget(self, host: str) -> None:
         """Forget a host that the run has given back."""
         self._is_up.pop(host, None)
+        self._blocked.pop(host, None)
         self._hints.pop(host, None)
 
-    def watch_silent(self, silences_s: Mapping[str, float], progress: RunProgress, now_s: float) -> None:
+    def block(self, incarnation: Incarnation, now_s: float) -> None:
+        """Count the hosts as lost on which killed ranks are stuck, for example in a driver, until those have gone."""
+        for host in incarnation.hosts:
+            part = incarnation.parts.get(host)
+            if host in incarnation.lost or (part is not None and part.gone):
+                continue
+            self._blocked[host], self._is_up[host] = incarnation.id, False
+            # A process with a pending SIGKILL runs no more of its code.
+            certain = part is not None and host not in self._fleet.silences(now_s)
+            reason = f"a rank of {incarnation.replica_id} is still there {deadlines.KILLED_RANK.s:g} s after SIGKILL"
+            self._log.emit("host", host=host, state="lost", certain=certain, reason=reason, replica_id="")
+            self._decide(HostLost(host), now_s)
+            self._incarnations.lose(host, certain)
+
+    def is_blocked(self, host: str) -> bool:
+        """Return whether the host counts as lost only because of ``block``."""
+        return host in self._blocked
+
+    def update(self, host: str, state: pb.IncarnationState, now_s: float) -> None:
+        """Use a blocked host again if this report shows that its killed ranks have gone."""
+        if state.gone and self._blocked.get(host) == state.incarnation:
+            del self._blocked[host]
+            self._is_up[host] = True
+            self._log.emit("host", host=host, state="up")
+            self._decide(HostUp(host), now_s)
+
+    def watch_silent(
+        self, progress: RunProgress, is_needed: Callable[[Incarnation], bool], now_s: float
+    ) -> None:
         """Declare those unreachable hosts lost that ``lost_hosts`` selects."""
-        if all(self._is_up.get(host) is False for host in silences_s):
+        silences = {
+            host: Silence(for_s, host in self._hints or self._fleet.has_disconnected(host))
+            for host, for_s in self._fleet.silences(now_s).items()
+        }
+        if all(self._is_up.get(host) is False for host in silences):
             return
         heard_of, incarnations = self._is_up.keys() | self._hints.keys(), self._incarnations.current.values()
-        for host, reason in lost_hosts(silences_s, heard_of, incarnations, progress, self._patience).items():
+        needed = set(filter(is_needed, incarnations))
+        for host, reason in lost_hosts(
+            silences, incarnations, needed, heard_of, progress, self._patience
+        ).items():
             self._lose(Loss(host, self._hints.get(host, reason)), now_s)
 
     def _arrived(self, arrival: Arrival, now_s: float) -> None:
@@ -71,7 +117,9 @@ class HostWatch:
             incarnation is self._incarnations.current.get(incarnation.replica_id) for incarnation in lacking
         ):
             self._report_loss(Loss(host, "its agent no longer has the group's ranks", arrival.certain), now_s)
-        if not self._is_up.get(host):
+        if self._blocked.get(host) not in arrival.incarnations:
+            self._blocked.pop(host, None)
+        if not (self._is_up.get(host) or host in self._blocked):
             self._is_up[host] = True
             if not self._is_local:
                 self._log.emit("host", host=host, state="up", pid=arrival.pid)

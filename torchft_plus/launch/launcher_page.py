@@ -8,6 +8,7 @@ import threading
 import time
 from typing import Any
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import Security
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
@@ -36,7 +37,7 @@ class LauncherPage:
         try:
             require_guard(bind, security, insecure=False)
             self._thread.start()
-            opened.result(30)
+            opened.result(deadlines.LISTEN.s)
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"launch.http_bind is {bind!r}, but the launcher cannot listen there: {error}."
@@ -51,7 +52,7 @@ class LauncherPage:
     def close(self) -> None:
         """End the thread."""
         self._stop.set_result(None)
-        self._thread.join(5)
+        self._thread.join(deadlines.CLEAN_UP.s)
 
     def job_ids(self) -> list[str]:
         return [self._job_id]

@@ -14,8 +14,7 @@ from torchft_plus.config import RunFile
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.launch.host.process import ChildProcess
 
-LISTEN_DEADLINE_S = 30.0
-_FIRST_DELAY_S, _LONGEST_DELAY_S = 0.05, 5.0
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 0.05, 5.0
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
@@ -56,7 +55,7 @@ class LighthouseKeeper:
         self._bind = join_address(host, port or PortPicker().pick())
         self._child: ChildProcess | None = None
         self._restart_at: float | None = None
-        self._delay_s = _FIRST_DELAY_S
+        self._delay_s = _FIRST_BACKOFF_S
         self.address = ""
         """host:port for the launcher's host, once it listens."""
         self.listens_at = ""
@@ -99,7 +98,7 @@ class LighthouseKeeper:
             return
         host, port = parse_address(self._bind)
         self.address, self.listens_at = join_address(_WILDCARDS.get(host, host), port), self._bind
-        self._delay_s = _FIRST_DELAY_S
+        self._delay_s = _FIRST_BACKOFF_S
 
     def poll(self, now_s: float) -> int | None:
         """Restart the Lighthouse if that is due. If it has just exited, return its status (negative for a signal)."""
@@ -108,7 +107,7 @@ class LighthouseKeeper:
         if self._child is None or self._restart_at is not None or not self._child.reap():
             return None
         self._restart_at = now_s + self._delay_s
-        self._delay_s = min(2 * self._delay_s, _LONGEST_DELAY_S)
+        self._delay_s = min(2 * self._delay_s, _LONGEST_BACKOFF_S)
         return self._child.exit_status()
 
     def signal(self, number: signal.Signals) -> None:

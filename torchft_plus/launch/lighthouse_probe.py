@@ -24,12 +24,19 @@ class LighthouseProbe:
         job_id: the job.
         security: the credentials for the Lighthouse.
         timeouts: the run's timeouts.
+        now_s: returns the launcher's time.
     """
 
     def __init__(
-        self, address: Callable[[], str], job_id: str, security: Security, timeouts: Timeouts
+        self,
+        address: Callable[[], str],
+        job_id: str,
+        security: Security,
+        timeouts: Timeouts,
+        now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         self._address, self._job_id, self._security = address, job_id, security
+        self._now_s = now_s
         self._heartbeat_timeout_ms = timeouts.heartbeat_timeout_ms
         self.patience_s = max(_SHORTEST_PATIENCE_S, timeouts.timeout_ms / 4000)
         """A Lighthouse that has not answered for this long counts as frozen."""
@@ -50,6 +57,11 @@ class LighthouseProbe:
         return asked_s >= since_s and incarnation not in heard
 
     @property
+    def is_unanswered(self) -> bool:
+        """Whether the last call has not reached the Lighthouse."""
+        return self._failed_s is not None
+
+    @property
     def is_frozen(self) -> bool:
         """Whether no call has been answered for ``patience_s``."""
         failed_s = self._failed_s
@@ -64,7 +76,7 @@ class LighthouseProbe:
     def _run(self) -> None:
         while not self._closing.wait(_EVERY_S):
             if address := self._address():
-                self._call(address, self.asks, time.monotonic())
+                self._call(address, self.asks, self._now_s())
 
     def _call(self, address: str, asks: bool, began_s: float) -> None:
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 from collections import deque
@@ -15,6 +14,7 @@ from lighthouse.calls import (
     give_order,
     report_exit,
 )
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event, line_of
@@ -22,7 +22,8 @@ from lighthouse.pb import lighthouse_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-_ATTEMPT_S = 1.0
+_BACKOFF_S = 0.05
+_LONGEST_ATTEMPT_S = 8 * deadlines.LIGHTHOUSE_CALL.s
 _POLL_S = 1.0
 """The longest time between two requests for orders."""
 _KEPT_EVENTS = 4_000
@@ -81,29 +82,33 @@ class LighthouseReporter:
         """Make a last delivery attempt, drop what remains, and stop the thread."""
         self._closing.set()
         self._pending.set()
-        self._thread.join(timeout=4 * _ATTEMPT_S)
+        self._thread.join(timeout=deadlines.CLEAN_UP.s)
 
     def _deliver_all(self) -> None:
+        limit_s = deadlines.LIGHTHOUSE_CALL.s
         while True:
             self._pending.wait(_POLL_S)
             self._pending.clear()
             is_last = self._closing.is_set()
-            with contextlib.suppress(LighthouseUnreachable):
-                self._deliver(self._address())
+            try:
+                self._deliver(self._address(), deadlines.LIGHTHOUSE_CALL.s if is_last else limit_s)
+                limit_s = deadlines.LIGHTHOUSE_CALL.s
+            except LighthouseUnreachable:
+                limit_s = min(2 * limit_s, _LONGEST_ATTEMPT_S)
             if is_last:
                 return
             if self._exits or self._events or self._own_orders:
-                self._closing.wait(0.05)
+                self._closing.wait(_BACKOFF_S)
                 self._pending.set()
 
-    def _deliver(self, address: str) -> None:
+    def _deliver(self, address: str, limit_s: float) -> None:
         while address and self._exits:
             try:
                 report_exit(
                     address,
                     self._job_id,
                     self._exits[0],
-                    timeout_s=_ATTEMPT_S,
+                    timeout_s=limit_s,
                     security=self._security,
                     wait=False,
                 )
@@ -126,7 +131,7 @@ class LighthouseReporter:
             ]
             try:
                 orders = exchange_events(
-                    address, self._job_id, lines, timeout_s=_ATTEMPT_S, security=self._security
+                    address, self._job_id, lines, timeout_s=limit_s, security=self._security
                 )
             except LighthouseUnreachable:
                 self._events.extendleft(reversed(events))

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common.addresses import IN_FILE, is_name, join_address, parse_address, publish, route_to
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import Security
 from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, line_of, parse_event, source_of
@@ -19,7 +20,7 @@ from torchft_plus.launch.agent_server import AgentServer, Stream
 from torchft_plus.launch.backends.base import AgentCommand, Backend
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.fleet import Arrival, Runs, Updates
-from torchft_plus.launch.host.main import HEARTBEAT_S, REPLACED
+from torchft_plus.launch.host.main import REPLACED, REPORT_EVERY_S
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.process import succession
@@ -28,8 +29,7 @@ ADDRESS_FILE = "launcher.address"
 _OWNER_FILE = "launcher.id"
 """Distinguishes launchers that share an address, for example behind a Kubernetes Service."""
 OWN_LOGS = ("launcher", "lighthouse")
-_FIRST_DELAY_S, _LONGEST_DELAY_S = 1.0, 60.0
-_LEAVE_S = 5.0
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 1.0, 60.0
 
 
 class Superseded(RuntimeError):
@@ -55,7 +55,7 @@ class _Agent:
     """When the backend should start the agent, unless it has connected by then."""
     is_added: bool = False
     """Whether this launcher has added the host, so that no earlier one has had an agent there."""
-    delay_s: float = _FIRST_DELAY_S
+    delay_s: float = _FIRST_BACKOFF_S
     stream: Stream | None = None
     hello: pb.HostHello | None = None
     replaced_sessions: set[str] = field(default_factory=set[str])
@@ -102,7 +102,7 @@ class RemoteFleet:
                 f" spare_hosts is {wanted}: request more hosts, or lower these keys."
             )
         self._backend, self._folder = backend, folder
-        self._silence_s = max(4 * HEARTBEAT_S, run.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000)
+        self._silence_s = max(4 * REPORT_EVERY_S, run.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000)
         self._server = AgentServer(_bind(run, folder), security)
         self.own_host = _own_host(run, backend)
         self._address = join_address(self.own_host, self._server.port)
@@ -164,8 +164,12 @@ class RemoteFleet:
         return {
             host: now_s - agent.heard_s
             for host, agent in self._agents.items()
-            if (agent.stream is None and agent.hello is not None) or now_s - agent.heard_s > self._silence_s
+            if self.has_disconnected(host) or now_s - agent.heard_s > self._silence_s
         }
+
+    def has_disconnected(self, host: str) -> bool:
+        agent = self._agents[host]
+        return agent.stream is None and agent.hello is not None
 
     def drop_if_silent(self, host: str, now_s: float) -> None:
         agent = self._agents.get(host)
@@ -187,10 +191,9 @@ class RemoteFleet:
                 stream.end()
         return released
 
-    def close(self, keep_ranks: bool = False) -> bool:
-        now_s = time.monotonic()
+    def close(self, now_s: float, keep_ranks: bool = False) -> bool:
         if self._leave_by_s is None:
-            self._leave_by_s = now_s + (0 if keep_ranks else _LEAVE_S)
+            self._leave_by_s = now_s + (0 if keep_ranks else deadlines.CLEAN_UP.s)
             if not keep_ranks:
                 for host in self._agents:
                     self.send(host, pb.HostOrder(leave="the run is over"))
@@ -228,10 +231,10 @@ class RemoteFleet:
                 updates.hosts.append(loss)
         for host, agent in self._agents.items():
             if agent.stream is not None and host not in silent:
-                agent.start_at_s = max(agent.start_at_s, now_s + _FIRST_DELAY_S)
+                agent.start_at_s = max(agent.start_at_s, now_s + _FIRST_BACKOFF_S)
             elif now_s >= agent.start_at_s and host in self._backend.hosts:
                 if self._backend.start_agent(host, self._command):
-                    agent.delay_s = min(2 * agent.delay_s, _LONGEST_DELAY_S)
+                    agent.delay_s = min(2 * agent.delay_s, _LONGEST_BACKOFF_S)
                 agent.start_at_s = now_s + agent.delay_s
 
     def _take(
@@ -254,8 +257,8 @@ class RemoteFleet:
         if report.all_incarnations and agent.hello is not None:
             names = frozenset(state.incarnation for state in report.incarnations)
             updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain))
-            agent.certain, agent.delay_s = True, _FIRST_DELAY_S
-        if report.HasField("hello") or now_s - agent.answered_s >= HEARTBEAT_S / 2:
+            agent.certain, agent.delay_s = True, _FIRST_BACKOFF_S
+        if report.HasField("hello") or now_s - agent.answered_s >= REPORT_EVERY_S / 2:
             agent.answered_s, self._state.lines_taken = now_s, agent.receipt.lines
             stream.send(pb.HostOrder(state=self._state))
 

@@ -18,6 +18,7 @@ from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common.command_line import complain
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
@@ -35,8 +36,6 @@ from torchft_plus.launch.launcher_page import LauncherPage
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.supervisor import LighthouseFailed, RunResult, Supervisor
 from torchft_plus.launch.view import View, standard_console
-
-_GREETING_S = 1.0
 
 
 class RunEnded(ConfigError):
@@ -83,7 +82,11 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
     if address:
         try:
             fetch_status(
-                address, run.fault_tolerance.job_id, timeout_s=_GREETING_S, security=security, wait=False
+                address,
+                run.fault_tolerance.job_id,
+                timeout_s=deadlines.LIGHTHOUSE_CALL.s,
+                security=security,
+                wait=False,
             )
         except LighthouseRefused as error:
             raise ConfigError(f"{error}.") from error

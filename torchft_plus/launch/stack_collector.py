@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.history.event import Event
 from lighthouse.history.progress import RunProgress
@@ -18,9 +19,9 @@ from torchft_plus.launch.incarnations import Incarnations
 from torchft_plus.launch.stack_triggers import StackTriggers, Trigger
 from torchft_plus.pb import host_pb2 as pb
 
-GATHER_S = 0.5
+GATHER_PAUSE_S = 0.5
 """Groups that hang together report it at slightly different times. They share the collection that began this recently."""
-DEADLINE_S = 6.0
+DEADLINE_S = deadlines.HOST_STACKS.s
 """Longer than a host takes to read its ranks."""
 _ANSWER_CHARS = 150_000
 """An event must fit into one message to the Lighthouse."""
@@ -106,7 +107,7 @@ class StackCollector:
 
     def _collect(self, trigger: Trigger, now_s: float) -> None:
         for collection in self._open.values():
-            if now_s < collection.began_s + GATHER_S and collection.triggers[0].cause != REQUESTED:
+            if now_s < collection.began_s + GATHER_PAUSE_S and collection.triggers[0].cause != REQUESTED:
                 collection.triggers.append(trigger)
                 collection.suspects.update(self._triggers.suspects)
                 return
@@ -134,7 +135,7 @@ class StackCollector:
 
     def _conclude_due(self, now_s: float) -> None:
         for name, collection in list(self._open.items()):
-            if now_s >= collection.began_s + (DEADLINE_S if collection.awaited else GATHER_S):
+            if now_s >= collection.began_s + (DEADLINE_S if collection.awaited else GATHER_PAUSE_S):
                 self._conclude(name, self._open.pop(name))
 
     def _conclude(self, name: str, collection: _Collection) -> None:

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from lighthouse.history.event import Event
 
-SILENT_S = 0.3
+SILENT_PAUSE_S = 0.3
 """The Lighthouse may notice a group's death before the launcher does. A dead group has no stacks."""
-WAITING_S = 2.0
+WAITING_PAUSE_S = 2.0
 """How long groups that only wait give the stuck one to report itself."""
 BUSY_SHARE = 0.9
-"""A group ends itself when it has been busy for too long. Its stacks are read after this share of that time."""
+"""The stacks of a busy group are read after this share of ``busy_timeout_ms``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +70,11 @@ class StackTriggers:
         elif kind == "overdue" and ranks:
             return self._accuse(Trigger("overdue", overdue, group), ranks, step)
         elif kind == "overdue":
-            self._delayed.setdefault(group, (Trigger("overdue", overdue, group, now_s + WAITING_S), ""))
-        elif kind == "fatal" and (rank := event.integer("silent_rank", -1)) >= 0:
-            name = f"{group}.{rank}"
-            return self._accuse(Trigger("silent", f"{name} has fallen silent", group), (name,), step)
+            self._delayed.setdefault(group, (Trigger("overdue", overdue, group, now_s + WAITING_PAUSE_S), ""))
         elif kind == "lost" and not event.fields.get("left"):
-            trigger = Trigger("evicted", f"{group} was evicted", group, now_s + SILENT_S, only_if_frozen=True)
+            trigger = Trigger(
+                "evicted", f"{group} was evicted", group, now_s + SILENT_PAUSE_S, only_if_frozen=True
+            )
             if not event.fields.get("stalled"):
                 self._delayed[group] = trigger, event.text("incarnation")
             elif self._is_alive(group, event.text("incarnation")):

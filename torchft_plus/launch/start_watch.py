@@ -1,10 +1,12 @@
-"""Detects a program that runs without creating a Manager. Pure."""
+"""Explains a slow start, and detects a program that runs without creating a Manager. Pure."""
 
 from __future__ import annotations
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
 
-PATIENCE_S = 30.0
+PATIENCE_S = deadlines.SLOW_START.s
+_REMIND_EVERY_S = 300.0
 _NAMED = 4
 UNPATCHED = (
     "--patch-trainers covers only transformers.Trainer and Lightning's Trainer, in a Python that keeps the launcher's"
@@ -20,6 +22,7 @@ class StartWatch:
         self._spawned_s: dict[str, float] = {}
         """When each group without a Manager was started, oldest first."""
         self._settled = {"lighthouse"}
+        self._remind_at_s: dict[str, float] = {}
 
     def feed(self, event: Event, now_s: float) -> None:
         """Receive an event from any log."""
@@ -30,6 +33,14 @@ class StartWatch:
             self._settled.add(name)
             self._spawned_s.pop(name, None)
 
+    def waiting(self, awaited: list[str], now_s: float) -> str:
+        """Return a message that names the hosts or services that the run has long been waiting for, if one is due."""
+        self._remind_at_s = {name: self._remind_at_s.get(name, now_s + PATIENCE_S) for name in awaited}
+        if all(now_s < at_s for at_s in self._remind_at_s.values()):
+            return ""
+        self._remind_at_s = dict.fromkeys(awaited, now_s + _REMIND_EVERY_S)
+        return f"Still waiting for {_some(awaited)} to be ready."
+
     def warning(self, now_s: float) -> str:
         """Return the message to show now, or an empty string."""
         if now_s - next(iter(self._spawned_s.values()), now_s) < PATIENCE_S:
@@ -38,9 +49,12 @@ class StartWatch:
         self._settled.update(late)
         for name in late:
             del self._spawned_s[name]
-        names = ", ".join(late[:_NAMED]) + (f" and {len(late) - _NAMED} more" if len(late) > _NAMED else "")
         return (
-            f"WARNING: no Manager after {PATIENCE_S:.0f} s in {names}. If the program is still loading, ignore this."
+            f"WARNING: no Manager after {PATIENCE_S:.0f} s in {_some(late)}. If the program is still loading, ignore this."
             " If it is training, each group trains a separate copy with no fault tolerance:"
             f" {self._advice}."
         )
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")

@@ -14,11 +14,13 @@ import signal
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Protocol
 
 from lighthouse.common.addresses import candidates, is_wildcard, join_address, parse_address, publish
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
 from lighthouse.history.faults import is_crash_while_leaving
@@ -32,6 +34,7 @@ from torchft_plus.launch import versions
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.backlog import Backlog
 from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
+from torchft_plus.launch.clock import LoopClock
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.exit_cause import cause_of
 from torchft_plus.launch.finish_watch import FinishWatch
@@ -41,11 +44,12 @@ from torchft_plus.launch.host.main import leave_grace_s
 from torchft_plus.launch.host_checks import HostChecks
 from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
-from torchft_plus.launch.lighthouse_keeper import LISTEN_DEADLINE_S, LighthouseKeeper
+from torchft_plus.launch.lighthouse_keeper import LighthouseKeeper
 from torchft_plus.launch.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
+    BlockHosts,
     Busy,
     Drained,
     DrainWanted,
@@ -93,7 +97,6 @@ from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
 
 POLL_MS = 10
-_END_BY_FORCE_S = 10.0
 
 
 class Observer(Protocol):
@@ -167,8 +170,9 @@ class Supervisor:
         self._keeper = None if external else LighthouseKeeper(run, folder, self._follower.environment)
         job_id = run.fault_tolerance.job_id
         self._reporter = LighthouseReporter(self._lighthouse_address, job_id, security)
+        self._clock = LoopClock()
         self._probe = LighthouseProbe(
-            self._lighthouse_address, job_id, security, run.fault_tolerance.timeouts
+            self._lighthouse_address, job_id, security, run.fault_tolerance.timeouts, self._clock.now_s
         )
         self._incarnations = Incarnations(run.all_replica_ids, self._fleet, self._log, self._reporter.report)
         wanted = history.scale.texts("groups") if history.scale else run.replica_ids
@@ -191,14 +195,17 @@ class Supervisor:
         self._policy.is_scaled = history.scale is not None
         self._offset_ms = round(1000 * (time.time() - time.monotonic()))
         self._began_s: float = saved.get("began", time.time()) - self._offset_ms / 1000
+        """In monotonic time, because ``launch.deadline_s`` includes the launcher's pauses."""
+        self._reconnected_s = 0.0
+        """When the agents that disconnected during a pause of the launcher have had time to return."""
         self._is_saved = False
         """Whether ``launcher.json`` is up to date."""
         if saved:
-            self._policy.restore(saved["policy"], self._offset_ms, int(1000 * time.monotonic()))
+            self._policy.restore(saved["policy"], self._offset_ms, int(1000 * self._clock.now_s()))
         self._chaos_entries = run.chaos if chaos is None else ()
         self._chaos = chaos or ChaosSchedule(
             run.chaos,
-            time.monotonic(),
+            self._clock.now_s(),
             run.fault_tolerance.steps_per_commit,
             adopted=bool(running),
             fired=history.record.fired_chaos,
@@ -224,7 +231,7 @@ class Supervisor:
         self._checks = HostChecks(
             run.launch.restarts, self._fleet, self._incarnations, self._log, self._decide
         )
-        self._hosts = HostWatch(run, self._incarnations, self._log, self._on_host)
+        self._hosts = HostWatch(run, self._fleet, self._incarnations, self._log, self._on_host)
         self._successors = SuccessorWatch(
             self._incarnations, history.progress, run.fault_tolerance.busy_timeout_ms / 1000
         )
@@ -241,7 +248,7 @@ class Supervisor:
                 history,
                 self._policy,
                 self._incarnations,
-                lambda event: self._decide(event, time.monotonic()),
+                lambda event: self._decide(event, self._clock.now_s()),
                 self._report_update,
             )
         self._signals: list[int] = []
@@ -262,7 +269,7 @@ class Supervisor:
         previous = {number: signal.signal(number, self._on_signal) for number in numbers}
         try:
             self._log_run()
-            self._fleet.open(time.monotonic())
+            self._fleet.open(self._clock.now_s())
             self._start_lighthouse()
             self._publish_address()
             self._loop()
@@ -319,11 +326,11 @@ class Supervisor:
         if self._leaves_ranks:
             return self._history.summary(end, number)
         self._backlog.work(math.inf)
-        self._poll(time.monotonic())
+        self._poll(self._clock.now_s())
         summary = self._history.summary(end, number)
         unfired = list(self._history.record.unfired_chaos)
         self._log.emit("over", **asdict(end), signal=number, exit_code=summary.exit_code, unfired=unfired)
-        self._poll(time.monotonic())
+        self._poll(self._clock.now_s())
         return summary
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -336,7 +343,7 @@ class Supervisor:
         handled_signals = 0
         while self._end is None:
             self._wait()
-            now_s = time.monotonic()
+            now_s = self._clock.now_s()
             if len(self._signals) > handled_signals:
                 handled_signals += 1
                 self._stop_by_signal(now_s)
@@ -348,10 +355,14 @@ class Supervisor:
             except Superseded as error:
                 self._end, self._leaves_ranks = End(False, str(error)), True
                 return
-            self._hosts.watch_silent(self._fleet.silences(now_s), self._history.progress, now_s)
+            self._watch_hosts(now_s)
             self._watch_incarnations(now_s)
             self._watch_hangs(now_s)
-            for text in (self._start_watch.warning(now_s), self._finish.notice(self._policy.groups, now_s)):
+            for text in (
+                self._start_watch.waiting(self._policy.awaited_hosts, now_s),
+                self._start_watch.warning(now_s),
+                self._finish.notice(self._policy.groups, now_s),
+            ):
                 if text:
                     self._observer.say(text)
             self._workers.tick(now_s)
@@ -374,7 +385,7 @@ class Supervisor:
         self._is_saved = True
         state = {
             "began": self._began_s + self._offset_ms / 1000,
-            "policy": self._policy.save(self._offset_ms),
+            "policy": self._policy.save(self._offset_ms + round(1000 * self._clock.paused_s)),
             "incarnations": self._incarnations.save(),
             "needed_groups": self._history.needed_groups,
             "fixed_split": self._history.fixed_split,
@@ -390,7 +401,7 @@ class Supervisor:
         """Stop the run at its deadline, and kill the groups after the grace period, even if they are busy."""
         deadline_s = self._run.launch.deadline_s
         reason = f"The run did not end within launch.deadline_s = {deadline_s:g}."
-        if self._kill_at_s is None and deadline_s and now_s >= self._began_s + deadline_s:
+        if self._kill_at_s is None and deadline_s and time.monotonic() >= self._began_s + deadline_s:
             self._kill_at_s = now_s + leave_grace_s(self._run)
             self._stop_once(reason, now_s)
         elif self._kill_at_s is not None and now_s >= self._kill_at_s:
@@ -414,6 +425,9 @@ class Supervisor:
         for descriptor in self._fleet.descriptors + (self._keeper.descriptors if self._keeper else []):
             poller.register(descriptor, select.POLLIN)
         poller.poll(POLL_MS)
+        paused_s, now_s = self._clock.paused_s, self._clock.tick()
+        if self._clock.paused_s - paused_s > deadlines.SILENT_LAUNCHER.s / 2:
+            self._reconnected_s = now_s + 2 * deadlines.SILENT_LAUNCHER.s
 
     def _poll(self, now_s: float) -> None:
         lighthouse = self._keeper.listens_at if self._keeper else self._run.fault_tolerance.lighthouse
@@ -427,6 +441,8 @@ class Supervisor:
             return
         for change in self._finish.poll(self._incarnations.current):
             self._decide(change, now_s)
+        for host, state in updates.incarnations:
+            self._hosts.update(host, state, now_s)
         for host in updates.added:
             self._log.emit("host", host=host, state="added")
             self._decide(HostAdded(host), now_s)
@@ -439,8 +455,13 @@ class Supervisor:
         for host, result in updates.checks:
             self._checks.finish(host, result, now_s)
 
+    def _watch_hosts(self, now_s: float) -> None:
+        if now_s >= self._reconnected_s:
+            is_needed = partial(self._finish.may_hold_output, groups=self._policy.groups)
+            self._hosts.watch_silent(self._history.progress, is_needed, now_s)
+
     def _on_host(self, change: HostUp | HostLost, now_s: float) -> None:
-        if isinstance(change, HostLost):
+        if isinstance(change, HostLost) and not self._hosts.is_blocked(change.host):
             self._fleet.drop_if_silent(change.host, now_s)
             self._workers.lose(change.host)
         if change.host not in self._workers.own_hosts:
@@ -472,6 +493,8 @@ class Supervisor:
             self._reporter.forward(event)
         elif event.replica_id == "lighthouse" and self._keeper is not None:
             self._keeper.feed(event)
+            if event.kind == "listening":
+                self._probe.excused_until_s = now_s
         elif replica and incarnation and replica.logged_incarnation == incarnation.id and self._end is None:
             if replica.furthest_step > furthest_step:
                 self._decide(Progressed(event.replica_id), now_s)
@@ -527,6 +550,8 @@ class Supervisor:
                     )  # A stopped process cannot exit.
                 case Kill(replica_id):
                     incarnations.signal(incarnations.current[replica_id], "SIGKILL")
+                case BlockHosts(replica_id):
+                    self._hosts.block(incarnations.current[replica_id], now_s)
                 case StartSuccessor(replica_id, hosts):
                     incarnations.start_successor(replica_id, hosts)
                 case PromoteSuccessor(replica_id):
@@ -772,11 +797,13 @@ class Supervisor:
         if self._keeper is None:
             return
         self._log.emit("spawn", replica_id="lighthouse", pids=[self._keeper.start()])
-        deadline = time.monotonic() + LISTEN_DEADLINE_S
+        deadline = self._clock.now_s() + deadlines.LISTEN.s
         while not self._keeper.address and not self._signals:
             self._wait()
-            self._poll(time.monotonic())
-            if self._keeper.reap() or time.monotonic() >= deadline:
+            self._poll(self._clock.now_s())
+            if text := self._start_watch.waiting(["the Lighthouse"], self._clock.now_s()):
+                self._observer.say(text)
+            if self._keeper.reap() or self._clock.now_s() >= deadline:
                 output = " ".join(self._keeper.last_lines(3)) or "its log is empty"
                 raise LighthouseFailed(f"The Lighthouse did not start: {output}")
 
@@ -807,19 +834,19 @@ class Supervisor:
             self._keeper.signal(signal.SIGKILL)
         else:
             return
-        self._probe.excused_until_s = now_s + LISTEN_DEADLINE_S
+        self._probe.excused_until_s = now_s + deadlines.LISTEN.s
 
     def _end_workers(self, most_signals: int) -> None:
         """Give the workers the grace period to exit, unless the launcher gets more than ``most_signals`` in all."""
         if self._leaves_ranks:
             return
         self._workers.terminate()
-        deadline_s = time.monotonic() + self._run.launch.stop_grace_s
-        while (now_s := time.monotonic()) < deadline_s and len(self._signals) <= most_signals:
+        deadline_s = self._clock.now_s() + self._run.launch.stop_grace_s
+        while (now_s := self._clock.now_s()) < deadline_s and len(self._signals) <= most_signals:
             if self._workers.are_gone(now_s):
                 break
             self._wait()
-            self._poll(time.monotonic())
+            self._poll(self._clock.now_s())
         self._workers.conclude()
 
     def _end_all(self) -> None:
@@ -828,13 +855,16 @@ class Supervisor:
         # adopt them.
         keep_ranks = self._leaves_ranks or (self._end is None and self._run.launch.cluster.adopt)
         is_closed = False
-        for name, seconds in (("SIGTERM", self._run.launch.stop_grace_s), ("SIGKILL", _END_BY_FORCE_S)):
+        for name, seconds in (
+            ("SIGTERM", self._run.launch.stop_grace_s),
+            ("SIGKILL", 2 * deadlines.CLEAN_UP.s),
+        ):
             if self._keeper is not None:
                 self._keeper.signal(signal.Signals[name])
                 self._keeper.signal(signal.SIGCONT)
-            deadline = time.monotonic() + seconds
-            while time.monotonic() < deadline:
-                is_closed = is_closed or self._fleet.close(keep_ranks)
+            deadline = self._clock.now_s() + seconds
+            while self._clock.now_s() < deadline:
+                is_closed = is_closed or self._fleet.close(self._clock.now_s(), keep_ranks)
                 if (self._keeper is None or self._keeper.reap()) and is_closed:
                     return
                 self._wait()

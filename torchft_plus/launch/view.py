@@ -21,8 +21,8 @@ from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import duration, percent, transfer
 from torchft_plus.launch.launcher_page import LauncherPage
 
-_REFRESH_S = 0.5
-_PLAIN_LINE_S = 5.0
+_REFRESH_EVERY_S = 0.5
+_PLAIN_LINE_EVERY_S = 5.0
 _MOST_NAMES = 4
 
 _STARTS = {
@@ -223,7 +223,7 @@ class View:
         now, progress = time.monotonic(), history.progress
         if self.page is not None:
             self.page.refresh(history, now)
-        if now - self._shown_at < (_REFRESH_S if self._live is not None else _PLAIN_LINE_S):
+        if now - self._shown_at < (_REFRESH_EVERY_S if self._live is not None else _PLAIN_LINE_EVERY_S):
             return
         self._shown_at = now
         if self._live is not None:

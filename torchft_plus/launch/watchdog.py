@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.progress import ReplicaProgress
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import RunFile
@@ -24,10 +25,9 @@ from torchft_plus.pb import host_pb2 as pb
 
 LOOK_S, LONGEST_LOOK_S = 0.1, 1.0
 """The time between two looks grows with the number of groups, by a millisecond for each."""
-MEASURE_S = 1.0
+MEASURE_EVERY_S = 1.0
 MOVED_BYTES = 16 << 10
-"""Less than this between two measurements is not progress. Heartbeats and logs of a hung rank stay far below it."""
-_LONGEST_QUIET_S = 10.0
+"""Less than this between two measurements of a host is not progress. Heartbeats and logs of a hung rank stay far below it."""
 START_TIMEOUTS = 5
 """A group without a Manager is reported after this many ``timeout_ms`` without progress."""
 
@@ -51,7 +51,7 @@ class _Watched:
     signed_s: float
     """When ``signs`` last changed."""
     measured_s: float = 0.0
-    moved_bytes: int | None = None
+    moved_bytes: dict[str, int] | None = None
     """The hosts' last answer, or None until the first of a series has arrived."""
     moves: int = 0
     """The number of measurements that showed progress."""
@@ -91,7 +91,7 @@ class Watchdog:
         self._probe, self._finish, self._warn = probe, finish, warn
         self._limits = hang_limits(run)
         self._clocks = HangClocks(self._limits)
-        self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, _LONGEST_QUIET_S)
+        self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, deadlines.QUIET_GROUP.s)
         """After this time without a sign, the Lighthouse is asked about a group."""
         self._start_ms = START_TIMEOUTS * run.fault_tolerance.timeout_ms
         self._start_signs = 0
@@ -121,6 +121,8 @@ class Watchdog:
             now_s - watched.signed_s >= self._quiet_s for watched in self._watched.values()
         )
         is_over = self._policy.is_ending or any(map(self._finish.is_at_end, running.values()))
+        if any(group.trains and group.incarnation.outlasts for group in self._policy.groups.values()):
+            is_over = False
         overruns = self._clocks.advance(vitals, is_over, int(1000 * now_s))
         self._watch_standstill(now_s)
         self._watch_starts(running, now_s)
@@ -135,7 +137,7 @@ class Watchdog:
             watched.measured_s, watched.moved_bytes = 0.0, None
         is_at_end = self._finish.is_at_end(incarnation)
         moves, was_starting = watched.moves, watched.is_starting
-        if now_s - watched.signed_s >= MEASURE_S and (is_at_end or self._clocks.runs(incarnation.id)):
+        if now_s - watched.signed_s >= MEASURE_EVERY_S and (is_at_end or self._clocks.runs(incarnation.id)):
             self._measure(incarnation, watched, now_s)
         vitals = Vitals(pulse.signs + watched.moves, holds_state=group.trains, failures=group.failures)
         watched.is_starting = replica.logged_incarnation != incarnation.id
@@ -153,15 +155,23 @@ class Watchdog:
         is_stopped = watched.moved_bytes is not None and any(
             part.stopped for part in incarnation.parts.values()
         )
+        vitals = replace(
+            vitals,
+            holds_state=group.trains and pulse.held_step is not None,
+            step=pulse.held_step or 0,
+            is_unconfirmed=self._probe.is_unanswered and now_s - watched.signed_s >= self._quiet_s,
+        )
+        is_needed = self._finish.may_hold_output(incarnation, self._policy.groups)
         if is_at_end and (replica.done or incarnation.replica_id == self._history.record.output.writer):
-            return replace(vitals, is_suspect=is_stopped, is_out=True)  # It has launch.finish_timeout_s.
+            # Unless it is stopped, it has launch.finish_timeout_s.
+            return replace(vitals, is_suspect=is_stopped, is_out=not is_needed)
         is_out = pulse.is_out or (
             pulse.is_stuck and bool(progress.members) and incarnation.replica_id not in progress.members
         )
         return replace(
             vitals,
             is_suspect=is_out or (pulse.is_stuck and not is_at_end),
-            is_out=is_out,
+            is_out=is_out and not is_needed,
             is_working=(pulse.is_busy or pulse.is_in_phase) and not is_stopped and (is_out or not is_at_end),
         )
 
@@ -173,11 +183,13 @@ class Watchdog:
 
     def _measure(self, incarnation: Incarnation, watched: _Watched, now_s: float) -> None:
         """Compare the hosts' last answers with those before, and ask again."""
-        if now_s - watched.measured_s < MEASURE_S:
+        if now_s - watched.measured_s < MEASURE_EVERY_S:
             return
-        moved_bytes = sum(part.moved_bytes for part in incarnation.parts.values())
+        moved_bytes = {host: part.moved_bytes for host, part in incarnation.parts.items()}
         if watched.moved_bytes is not None:
-            watched.moves += moved_bytes - watched.moved_bytes >= MOVED_BYTES
+            watched.moves += any(
+                moved_bytes[host] - old >= MOVED_BYTES for host, old in watched.moved_bytes.items()
+            )
         watched.moved_bytes, watched.measured_s = moved_bytes if watched.measured_s else None, now_s
         for host in incarnation.hosts:
             self._fleet.send(host, pb.HostOrder(measure=incarnation.id))

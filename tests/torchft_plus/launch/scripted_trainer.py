@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -35,6 +36,17 @@ def wait(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline, "the trainer waited in vain"
         time.sleep(0.01)
+
+
+def keep_moving() -> None:
+    """Log signs of progress from now on. Without a Lighthouse, nothing else shows that a waiting group is not paused."""
+
+    def run() -> None:
+        while True:
+            emit("phase", step=step, name="")
+            time.sleep(1)
+
+    threading.Thread(target=run, daemon=True).start()
 
 
 def wait_for_exit(group: int, rank: int = 0) -> None:

@@ -1,7 +1,7 @@
 """A trainer without torch that serves its stacks, and gets stuck as STUCK says: "python", "gil", "stop" or "early".
 
-Rank 1 of replica_1 gets stuck. The other ranks wait until they are ended. Rank 0 of replica_1 logs the event
-that STUCK_EVENT names once the test has created the file "report".
+Rank 1 of replica_1 gets stuck. The other ranks wait until they are ended. Rank 0 of replica_1 logs that it is
+overdue once the test has created the file "report", and then exits if STUCK_LEADER says so.
 """
 
 import ctypes
@@ -42,10 +42,9 @@ def läuft_fest() -> None:
 
 def report() -> None:
     wait_for("report")
-    if os.environ.get("STUCK_EVENT") == "fatal":
-        log.emit("fatal", reason="rank 1 was lost: silent", silent_rank=1)
-        os._exit(75)
     log.emit("overdue", step=1, ranks=[1], phase="compute", limit_s=1.0, reason="")
+    if os.environ.get("STUCK_LEADER") == "exits":
+        os._exit(75)
 
 
 is_stuck = NAME == "replica_1.1" and not (FOLDER / "report").exists()

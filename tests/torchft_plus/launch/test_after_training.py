@@ -61,12 +61,14 @@ def test_a_completed_group_is_restarted_only_if_training_continues() -> None:
     assert policy.next_at(7) == [start(A)]
 
 
-def test_a_group_with_more_steps_to_take_gets_the_usual_grace() -> None:
+def test_a_group_with_more_steps_to_take_gets_the_long_limit_for_each() -> None:
     policy = Policy((A, B), trained="ab")
     policy.at(5, Finishing(B))
     policy.finish(A, 6)
     policy.at(7, Finishing(B, at_end=False))
-    assert policy.next_at(7 + GRACE_MS) == terminated(B)
+    assert policy.deadline_ms() == 7 + LIMIT_MS
+    policy.at(8, Progressed(B))
+    assert policy.next_at(8 + LIMIT_MS) == terminated(B)
 
 
 def test_a_takeover_before_the_last_step_does_not_name_the_final_writer() -> None:
@@ -185,3 +187,12 @@ def test_a_run_with_no_step_left_waits_for_a_writer_that_starts_late(tmp_path, s
     status, output = scripted(tmp_path, "stop_grace_s = 0.2", BEFORE=script).finish()
     assert (status, (tmp_path / "model").exists()) == (expected, not expected), output
     assert "ended without" not in output and "exited before training finished" not in output, output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writer", ["replica_0", pytest.param("", marks=pytest.mark.long)])
+def test_a_group_that_is_stopped_in_its_final_save_is_waited_for(tmp_path: Path, writer: str) -> None:
+    pause = "os.system('kill -STOP $PPID; sleep 4; kill -CONT $PPID')"
+    after = f"end({writer!r})\nif not GROUP: {pause}; Path('model').touch()"
+    status, output = scripted(tmp_path, "evicted_timeout_s = 0.1", AFTER=after).finish()
+    assert status == 0 and (tmp_path / "model").exists() and "killed" not in output, output

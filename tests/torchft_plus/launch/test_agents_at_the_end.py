@@ -72,6 +72,7 @@ def test_a_launcher_that_adopts_the_run_waits_for_the_writer(
 @pytest.mark.long
 def test_the_hosts_distinguish_a_group_that_writes_from_one_that_hangs(start: Start, tmp_path: Path) -> None:
     step = """
+if (GROUP, step) == (0, 2): keep_moving()
 if (GROUP, LIFE, step) == (1, 1, 2):
     emit('left')
     for _ in range(50): Path('data').write_bytes(bytes(50_000)); time.sleep(0.1)

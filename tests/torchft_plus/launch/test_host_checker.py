@@ -35,6 +35,7 @@ def test_a_host_check_reports_its_result(tmp_path: Path, script: str, later_s: f
     checker, results = Checker(run, tmp_path, {"PATH": os.environ["PATH"]}), []
     for _ in range(2):
         checker.start(pb.CheckHost(check="id", host="h", slot=1))
+    results += checker.poll(time.monotonic())
     eventually(lambda: results.extend(checker.poll(time.monotonic() + later_s)) or results)
     assert results == [("h", pb.CheckResult(check="id", failure=failure))]
     eventually(checker.close)

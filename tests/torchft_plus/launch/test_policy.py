@@ -29,8 +29,10 @@ from torchft_plus.config.restarts import RestartOptions
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ENDED, Phase
 from torchft_plus.launch.policy.interface import (
+    BlockHosts,
     Busy,
     End,
+    HostLost,
     HostUp,
     Kill,
     KillStandby,
@@ -223,12 +225,16 @@ def test_the_end_of_a_run_waits_for_a_save_up_to_a_limit() -> None:
     assert policy.next_at(1_800_005) == [Kill(A)]
 
 
-@pytest.mark.parametrize("ending", [False, True])
-def test_a_group_that_cannot_be_killed_is_given_up_permanently(ending: bool) -> None:
-    policy = Policy((A, B), min_replicas=1 + ending)
-    policy.at(1, Busy(A, begins=True), Busy(B, begins=True), exited(A), *[STOP] * ending)
-    assert policy.next_at(30_001) == [given_up("a is still running 30 s after SIGKILL")]
-    assert policy.at(40_000, gone(A)) == [] and policy.groups[A].phase is Phase.GIVEN_UP
+@pytest.mark.parametrize("spares", [(), ("x",)])
+def test_a_group_that_cannot_be_killed_restarts_on_a_spare_or_when_it_has_gone(
+    spares: tuple[str, ...],
+) -> None:
+    policy = Policy((A, B), spares=spares)
+    policy.at(1, Busy(A, begins=True), exited(A))
+    assert policy.next_at(30_001) == [BlockHosts(A)]
+    policy.at(30_001, HostLost("host_a"), gone(A))
+    assert (Start(A, ("x",)) in policy.next_at(30_001)) == bool(spares)
+    assert policy.at(150_000, HostUp("host_a")) == ([] if spares else [start(A)])
 
 
 @pytest.mark.parametrize(("name", "value"), [("until_ms", None), ("phase", Phase.WAITING), ("failures", 5)])

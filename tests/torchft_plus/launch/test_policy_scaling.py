@@ -16,6 +16,7 @@ from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ACTIVE, ENDED, Phase
 from torchft_plus.launch.policy.interface import (
+    BlockHosts,
     Drained,
     Emit,
     End,
@@ -198,7 +199,8 @@ def test_a_removed_group_that_cannot_be_killed_does_not_fail_the_run():
     run = Run()
     run.do(Scale("", 1), Progressed("a"))
     assert run.do(after_ms=LIMITS.busy_timeout_ms) == [Kill("b")]
-    run.do(after_ms=60_000)
+    assert run.do(after_ms=60_000) == [BlockHosts("b")]
+    run.do(HostLost("2"), gone("b"))
     assert only(End, run.do(exited("a", 0, 0, True), gone("a"))) == [End(True, "all groups have ended")]
 
 

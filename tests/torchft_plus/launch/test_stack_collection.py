@@ -87,10 +87,10 @@ def test_the_stuck_rank_is_named_everywhere(start: Start, how: str, line: int, w
         assert violations("launcher", one["kind"], fields) == []
 
 
-def test_a_silent_rank_is_read_before_its_group_is_killed(start: Start) -> None:
-    run = start("gil", STUCK_EVENT="fatal")
+def test_a_stuck_rank_is_read_before_its_group_is_killed(start: Start) -> None:
+    run = start("gil", STUCK_LEADER="exits")
     event = found(run)
-    assert (event["cause"], event["rank"], event["function"]) == ("silent", 1, "läuft_fest")
+    assert (event["cause"], event["rank"], event["function"]) == ("overdue", 1, "läuft_fest")
     eventually(lambda: run.came_back("replica_1"))
 
 

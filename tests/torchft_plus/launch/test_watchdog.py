@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from dataclasses import replace
 from pathlib import Path
+from subprocess import PIPE, Popen
 from unittest.mock import Mock
 
 import pytest
@@ -19,9 +21,11 @@ from lighthouse.history.event import Event
 from lighthouse.history.pulse import Pulse
 from torchft_plus.config import RunFile
 from torchft_plus.launch import lighthouse_probe
+from torchft_plus.launch.clock import LoopClock
+from torchft_plus.launch.host import activity
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Vitals
 from torchft_plus.launch.policy.interface import Emit, Hung, Kill
-from torchft_plus.launch.watchdog import hang_limits
+from torchft_plus.launch.watchdog import MOVED_BYTES, hang_limits
 
 LIMITS = HangLimits(evicted_ms=60_000, hang_ms=3_600_000, busy_ms=1_800_000)
 HEALTHY = Vitals(0, holds_state=True)
@@ -53,6 +57,9 @@ def killed_after_s(
         (STUCK, HEALTHY, 3_600),
         (replace(HEALTHY, is_working=True), STUCK, 5_400),
         (HEALTHY, EVICTED, None),
+        (replace(EVICTED, step=5), replace(HEALTHY, step=4), 3_600),
+        (EVICTED, replace(HEALTHY, is_unconfirmed=True), 3_600),
+        (EVICTED, replace(HEALTHY, is_working=True), 3_600),
     ],
     ids=[
         "evicted",
@@ -64,6 +71,9 @@ def killed_after_s(
         "still in the quorum",
         "busy for ever",
         "only quiet",
+        "the other is behind",
+        "the other may be paused too",
+        "the other stands still in a save",
     ],
 )
 def test_a_group_is_killed_at_the_limit_that_applies_to_it(
@@ -80,6 +90,56 @@ def test_progress_restarts_the_time_and_0_turns_a_limit_off() -> None:
 def test_a_pause_of_the_launcher_is_not_counted() -> None:
     clocks = HangClocks(LIMITS)
     assert [clocks.advance({"a": EVICTED, "b": HEALTHY}, False, now_ms) for now_ms in (0, 10**8)] == [[], []]
+
+
+def test_groups_that_pause_together_get_the_whole_short_limit_afterwards() -> None:
+    clocks = HangClocks(LIMITS)
+    others = [HEALTHY] * 15 + [STUCK] * 135 + [HEALTHY] * 60
+    overruns = [clocks.advance({"a": EVICTED, "b": other}, False, 1000 * s) for s, other in enumerate(others)]
+    assert overruns[-1] and not any(overruns[:-1])
+
+
+def test_the_clock_stands_still_with_its_loop_for_all_threads() -> None:
+    monotonic = Mock(return_value=100.0)
+    clock = LoopClock(monotonic)
+    monotonic.return_value = 250.0
+    assert clock.now_s() == clock.tick() == 100.5
+    monotonic.return_value = 250.25
+    assert (clock.tick(), clock.paused_s) == (100.75, 149.5)
+
+
+def test_a_group_holds_no_state_while_it_catches_up() -> None:
+    pulse, held = Pulse(), []
+    for step, kind in enumerate(["commit", "catching_up", "commit", "in_sync", "commit"], 1):
+        pulse.of_group(Event("a", 0, 0.0, kind, fields={"step": step, "contributed": step == 1}))
+        held.append(pulse.held_step)
+    assert held == [1, None, None, 4, 5]
+
+
+@pytest.mark.parametrize(
+    ("work", "is_progress"),
+    [
+        ("pool.submit(os.read, zero, 500_000).result()", False),
+        ("pool.submit(os.read, zero, 5_000_000).result()", True),
+        ("pool.submit(os.write, zero, bytes(20_000)).result()", True),
+        ("os.read(zero, 20_000)", True),
+    ],
+    ids=["a metrics thread", "a loading thread", "a slow save", "the training thread"],
+)
+def test_small_reads_in_the_background_are_no_progress(work: str, is_progress: bool) -> None:
+    code = f"""
+import concurrent.futures, os, sys
+pool, zero = concurrent.futures.ThreadPoolExecutor(), os.open("/dev/zero", os.O_RDWR)
+for _ in sys.stdin: {work}; print(flush=True)"""
+    moved = []
+    with Popen(
+        [sys.executable, "-c", code], bufsize=0, stdin=PIPE, stdout=PIPE, start_new_session=True
+    ) as rank:
+        for _ in range(2):
+            rank.stdin.write(b"\n")
+            rank.stdout.readline()
+            moved.append(activity.measure([rank.pid], []).moved_bytes)
+    assert (moved[1] - moved[0] >= MOVED_BYTES) == is_progress
 
 
 @pytest.mark.parametrize("has_left", [False, True])
@@ -110,7 +170,7 @@ def pausing(pause: str) -> str:
 
 
 EVICT = "emit('overdue', ranks=[0]); wait(lambda: seen('replica_0.0', 'quorum'))"
-GO_ON = "\nif (GROUP, step) == (0, 2): emit('quorum', quorum_id=2, members=['replica_0'], in_sync=True)"
+GO_ON = "\nif (GROUP, step) == (0, 2): keep_moving(); emit('quorum', quorum_id=2, members=['replica_0'], in_sync=True)"
 WRITE = "[(Path('data').write_bytes(bytes(50_000)), time.sleep(0.1)) for _ in range(55)]"
 
 

@@ -12,11 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.config import RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.fleet import Loss
-
-_END_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,10 +169,10 @@ class CommandBackend(Backend, ABC):
             process.terminate()
         for process in processes:
             try:
-                process.wait(_END_S)
+                process.wait(deadlines.CLEAN_UP.s)
             except subprocess.TimeoutExpired:
                 process.kill()
-                process.wait(_END_S)
+                process.wait(deadlines.CLEAN_UP.s)
 
 
 def _last_line(log: Path) -> str:

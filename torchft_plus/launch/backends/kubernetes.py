@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import ON_DEMAND_LABEL, KubernetesApi
 from lighthouse.common.kubernetes import RUN_VARIABLE as RUN_VARIABLE
 from lighthouse.common.web_api import ApiError
@@ -27,7 +28,7 @@ GROUP_LABEL = "torchft-plus/group"
 _COMPONENT = "app.kubernetes.io/component"
 _JOB_INDEX = "jobset.sigs.k8s.io/job-index"
 _POD_INDEX = "batch.kubernetes.io/job-completion-index"
-_POLL_S, _RETRY_S = 2.0, 30.0
+_POLL_S = 2.0
 
 
 class KubernetesRun:
@@ -123,7 +124,7 @@ class KubernetesRun:
 
 
 def _try(action: str, call: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + _RETRY_S
+    deadline_s = time.monotonic() + deadlines.RELEASE_HOSTS.s
     while True:
         try:
             call()

@@ -11,11 +11,12 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, Backend
 from torchft_plus.launch.fleet import Loss
 
-_END_S = 10.0
+_END_S = 2 * deadlines.CLEAN_UP.s
 
 
 class MonarchBackend(Backend):

@@ -14,10 +14,11 @@ from typing import Any
 
 from monarch.actor import Actor, endpoint, this_host, this_proc
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.host.main import proves_end
 from torchft_plus.launch.host.process import dying_with_parent
 
-_STOP_S = 5.0
+_STOP_S = deadlines.CLEAN_UP.s
 
 
 class AgentRunner(Actor):

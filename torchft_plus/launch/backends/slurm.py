@@ -11,12 +11,11 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, CommandBackend
 from torchft_plus.launch.backends.slurm_growth import ExtraNodes
 from torchft_plus.launch.fleet import Loss
-
-_QUERY_TIMEOUT_S = 60.0
 
 
 class SlurmBackend(CommandBackend):
@@ -116,7 +115,11 @@ class SlurmBackend(CommandBackend):
     def _query(self, *words: str) -> str:
         try:
             done = subprocess.run(
-                words, env=self._environment, capture_output=True, text=True, timeout=_QUERY_TIMEOUT_S
+                words,
+                env=self._environment,
+                capture_output=True,
+                text=True,
+                timeout=deadlines.SLURM_COMMAND.s,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise ConfigError(

@@ -8,11 +8,12 @@ import re
 import threading
 from collections.abc import Callable
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.config import ConfigError
 
 logger = logging.getLogger(__name__)
 
-_POLL_S, _RETRY_S = 2.0, 30.0
+_POLL_S, _BACKOFF_S = 2.0, 30.0
 _INHERITED = {
     "Partition": "--partition",
     "Account": "--account",
@@ -70,7 +71,7 @@ class ExtraNodes:
     def close(self, keep_jobs: bool) -> None:
         """Stop the thread, and cancel all jobs unless ``keep_jobs`` is set."""
         self._closing.set()
-        self._thread.join(_RETRY_S)
+        self._thread.join(deadlines.RELEASE_HOSTS.s)
         if not keep_jobs and (self._jobs or self.wanted):
             try:
                 self._query("scancel", f"--user={os.getuid()}", f"--name={self._name}")
@@ -96,7 +97,7 @@ class ExtraNodes:
                 delay_s = _POLL_S
             except ConfigError as error:
                 logger.warning("The launcher cannot change the run's nodes, and keeps trying: %s", error)
-                delay_s = _RETRY_S
+                delay_s = _BACKOFF_S
 
     def _reconcile(self) -> None:
         jobs = self._jobs = self._list()

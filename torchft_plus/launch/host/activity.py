@@ -8,6 +8,9 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+BACKGROUND_DISCOUNT = 256
+"""What other threads than the trainer's read counts this many times less, because collectors of metrics never stop reading."""
+
 
 class Measurement(NamedTuple):
     """The state of some processes."""
@@ -16,11 +19,12 @@ class Measurement(NamedTuple):
     is_stopped: bool
 
 
-def measure(leaders: Collection[int]) -> Measurement:
+def measure(leaders: Collection[int], trainers: Collection[int]) -> Measurement:
     """Return the bytes that these processes and the others in their sessions have read and written so far.
 
     The count includes files on any file system, also mapped ones, and TLS connections. It lacks what ``send`` and ``recv``
-    move, so heartbeats hardly show in it. ``is_stopped`` means that a signal has stopped one of ``leaders``.
+    move, so heartbeats hardly show in it. ``is_stopped`` means that a signal has stopped one of ``trainers`` or ``leaders``.
+    The main threads of these processes count in full, and all others with ``BACKGROUND_DISCOUNT``.
     """
     moved_bytes, is_stopped = 0, False
     for pid in filter(str.isdecimal, os.listdir("/proc")):
@@ -30,8 +34,17 @@ def measure(leaders: Collection[int]) -> Measurement:
             if os.getsid(int(pid)) not in leaders:
                 continue
             state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
-            is_stopped |= state == b"T" and int(pid) in leaders
-            lines = (line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-            counts = {name: int(value) for name, value in lines}
-            moved_bytes += counts["rchar"] + counts["wchar"] + counts["read_bytes"] + counts["write_bytes"]
+            is_rank = int(pid) in leaders or int(pid) in trainers
+            is_stopped |= state == b"T" and is_rank
+            written_bytes, other_bytes = _counts(f"/proc/{pid}/io")
+            moved_bytes += written_bytes + other_bytes // BACKGROUND_DISCOUNT
+            if is_rank:
+                moved_bytes += _counts(f"/proc/{pid}/task/{pid}/io")[1]
     return Measurement(moved_bytes, is_stopped)
+
+
+def _counts(path: str) -> tuple[int, int]:
+    """Return the bytes that were written, and those that were read or paged."""
+    lines = (line.split(": ") for line in Path(path).read_text().splitlines())
+    counts = {name: int(value) for name, value in lines}
+    return counts["wchar"], counts["rchar"] + counts["read_bytes"] + counts["write_bytes"]

@@ -134,7 +134,7 @@ class HostAgent:
                     fault = order.inject
                     send_fault(self._folder / "events", child.pid, fault.action, fault.for_s, fault.factor)
             case "measure" if incarnation := self._incarnations.get(order.measure):
-                incarnation.measure()
+                incarnation.measure(self._stacks.pid_with_manager)
             case "stacks":
                 self._read_stacks(order.stacks)
             case "check" if self._run.launch.restarts.host_check:

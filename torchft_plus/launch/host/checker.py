@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import signal
-import time
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.config import RunFile
 from torchft_plus.launch.host.process import ChildProcess
 from torchft_plus.launch.host.rank_environment import host_environment, with_own_python
@@ -20,12 +21,13 @@ HOST_VARIABLE = "TORCHFT_PLUS_HOST"
 class _Running:
     child: ChildProcess
     host: str
-    until_s: float
+    until_s: float | None = None
+    """Set by the first ``poll``."""
     failure: str = ""
     """Why it was killed. The answer waits until it is gone, or for ``_KILL_S``."""
 
 
-_KILL_S = 5.0
+_KILL_S = deadlines.CLEAN_UP.s
 
 
 class Checker:
@@ -42,6 +44,8 @@ class Checker:
         self._running: dict[str, _Running] = {}
         self._stuck: list[ChildProcess] = []
         """Killed commands that have not gone yet, as happens with a hung driver."""
+        self._expiries = Counter[str]()
+        """For each host, how often its check has run out of time."""
 
     def start(self, order: pb.CheckHost) -> None:
         """Start a check. A repeated order does nothing, and a new one for the same host replaces the earlier one."""
@@ -53,21 +57,25 @@ class Checker:
         environment = host_environment(self._environment, self._run, order.slot) | {HOST_VARIABLE: order.host}
         log = self._logs / f"host_check.{order.slot}.log"
         child = ChildProcess(with_own_python(options.host_check), environment, log)
-        self._running[order.check] = _Running(
-            child, order.host, time.monotonic() + options.host_check_timeout_s
-        )
+        self._running[order.check] = _Running(child, order.host)
 
     def poll(self, now_s: float) -> list[tuple[str, pb.CheckResult]]:
         """Return the checks that have ended, each with its host. Never blocks."""
         self._stuck = [child for child in self._stuck if not child.reap()]
         results: list[tuple[str, pb.CheckResult]] = []
         for name, check in list(self._running.items()):
+            limit_s, factor = self._run.launch.restarts.host_check_timeout_s, 2 ** self._expiries[check.host]
+            if check.until_s is None:
+                check.until_s = now_s + factor * limit_s
             if check.child.reap() or (check.failure and now_s >= check.until_s):
                 results.append((check.host, pb.CheckResult(check=name, failure=_failure(check))))
                 self._abandon(name)
             elif now_s >= check.until_s:
-                limit_s = self._run.launch.restarts.host_check_timeout_s
-                check.failure = f"it did not end within launch.host_check_timeout_s = {limit_s:g}"
+                self._expiries[check.host] += 1
+                check.failure = (
+                    f"it did not end within launch.host_check_timeout_s = {limit_s:g}"
+                    + f" x {factor}" * (factor > 1)
+                )
                 check.until_s = now_s + _KILL_S
                 check.child.signal(signal.SIGKILL)
         return results

@@ -15,6 +15,7 @@ def main(parent_pid: int, command: list[str]) -> None:
     prctl = runpy.run_path(os.path.join(os.path.dirname(__file__), "prctl.py"))
     if not prctl["die_with"](parent_pid):
         sys.exit("the launcher is gone")
+    prctl["allow_tracing_by"](parent_pid)
     try:
         os.execvp(command[0], command)
     except OSError as error:

@@ -93,10 +93,11 @@ class HostIncarnation:
         for child in self.children(rank):
             child.signal(number)
 
-    def measure(self) -> None:
+    def measure(self, pid_with_manager: Callable[[int], int | None]) -> None:
         """Measure the ranks for the watchdog. What they print is not progress."""
         children = [child for child in self.children() if not child.reaped]
-        moved_bytes, is_stopped = activity.measure({child.pid for child in children})
+        leaders = {child.pid for child in children}
+        moved_bytes, is_stopped = activity.measure(leaders, {pid_with_manager(pid) or pid for pid in leaders})
         printed_bytes = sum(child.output.read_bytes for child in children)
         self._measured = activity.Measurement(max(0, moved_bytes - printed_bytes), is_stopped)
 

@@ -29,8 +29,10 @@ from lighthouse.common.addresses import (
     parse_address,
     publish,
 )
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
+from torchft_plus.launch.clock import LoopClock
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.host.agent import HostAgent
 from torchft_plus.launch.host.notices import NoticeWatch
@@ -40,13 +42,13 @@ from torchft_plus.process import version
 
 logger = logging.getLogger(__name__)
 
-HEARTBEAT_S = 0.25
-SILENCE_S = 3.0
+REPORT_EVERY_S = 0.25
+SILENCE_S = deadlines.SILENT_LAUNCHER.s
 """After this much silence from the launcher, the agent reconnects, since the launcher may have moved."""
 KEPT_LINES = 200_000
 """Number of events that are buffered for an unreachable launcher. Older ones are dropped and counted."""
 _BYTES_IN_A_REPORT = 1 << 20
-_POLL_MS, _END_S, _QUIET_S = 10, 30.0, 30.0
+_POLL_MS, _COMPLAIN_EVERY_S = 10, 30.0
 LEFT, ORPHANED, REFUSED, DUPLICATE = 0, 1, 2, 3
 """The agent's exit statuses."""
 REPLACED = "another agent has replaced it"
@@ -91,7 +93,7 @@ def proves_end(status: int) -> bool:
 
 def longest_shutdown_s(run: RunFile) -> float:
     """Return how long an agent may take to exit after SIGTERM."""
-    return leave_grace_s(run) + _END_S
+    return leave_grace_s(run) + deadlines.KILLED_RANK.s
 
 
 def leave_grace_s(run: RunFile) -> float:
@@ -129,7 +131,8 @@ class _Service:
         self._sent_lines: int | None = None
         """The number of the next line to send on this stream. None until the launcher has reported which lines it has."""
         self._greeted = self._was_heard = False
-        self._heard_s = self._dialled_s = self._reported_s = time.monotonic()
+        self._clock = LoopClock()
+        self._heard_s = self._dialled_s = self._reported_s = self._clock.now_s()
         self._quiet_until_s = 0.0
         self._status: int | None = None
         self._end_by_s = float("inf")
@@ -138,14 +141,14 @@ class _Service:
         signal.signal(signal.SIGTERM, self._on_sigterm)
         signal.signal(signal.SIGUSR2, self._notices.on_signal)
         try:
-            self._agent.open(time.monotonic())
+            self._agent.open(self._clock.now_s())
             while self._status is None:
                 self._wait()
-                self._turn(time.monotonic())
+                self._turn(self._clock.now_s())
             return self._status
         finally:
-            deadline_s = time.monotonic() + _END_S
-            while not (self._notices.close() & self._agent.close()) and time.monotonic() < deadline_s:
+            deadline_s = self._clock.now_s() + deadlines.KILLED_RANK.s
+            while not (self._notices.close() & self._agent.close()) and self._clock.now_s() < deadline_s:
                 self._wait()
             if self._uplink is not None:
                 self._uplink.close()
@@ -154,8 +157,8 @@ class _Service:
 
     def _on_sigterm(self, *_: object) -> None:
         """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
-        self._end_by_s = min(self._end_by_s, time.monotonic() + leave_grace_s(self._run))
-        for state in self._agent.poll(time.monotonic(), everything=True):
+        self._end_by_s = min(self._end_by_s, self._clock.now_s() + leave_grace_s(self._run))
+        for state in self._agent.poll(self._clock.now_s(), everything=True):
             self._agent.execute(
                 pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))
             )
@@ -165,6 +168,7 @@ class _Service:
         for descriptor in (self._wake, *self._agent.descriptors):
             poller.register(descriptor, select.POLLIN)
         poller.poll(_POLL_MS)
+        self._clock.tick()
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self._wake)
 
@@ -200,13 +204,13 @@ class _Service:
                 self._status = REFUSED
             elif uplink.error or is_silent:
                 if self._sent_lines is not None or (not self._was_heard and now_s >= self._quiet_until_s):
-                    self._quiet_until_s = now_s + _QUIET_S
+                    self._quiet_until_s = now_s + _COMPLAIN_EVERY_S
                     logger.info("no launcher at %s: %s", self._launcher, uplink.error or "it is silent")
                 uplink.close()
                 self._uplink, self._sent_lines, self._greeted = None, None, False
         # The first ranks wait for the zygote, whose imports each of them would otherwise repeat.
         is_ready = self._was_heard or not self._agent.importing
-        if self._uplink is None and is_ready and now_s - self._dialled_s >= HEARTBEAT_S:
+        if self._uplink is None and is_ready and now_s - self._dialled_s >= REPORT_EVERY_S:
             self._uplink = Uplink(self._launcher, next(self._attempts), self._security, self._wake)
             self._dialled_s = now_s
         if self._uplink is not None and self._uplink.route is not None and not self._greeted:
@@ -256,7 +260,7 @@ class _Service:
         if self._uplink is None or self._sent_lines is None:
             return
         count = min(len(self._lines), self._read_lines - self._sent_lines)
-        if not (count or incarnations or all_incarnations or now_s - self._reported_s >= HEARTBEAT_S):
+        if not (count or incarnations or all_incarnations or now_s - self._reported_s >= REPORT_EVERY_S):
             return
         report, size_bytes = pb.HostReport(first_line=self._read_lines - count), 0
         for line in reversed(list(itertools.islice(reversed(self._lines), count))):

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import re
 import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from torchft_plus.config import RunFile
 from torchft_plus.launch.host.checker import HOST_VARIABLE
 from torchft_plus.launch.host.process import ChildProcess
 from torchft_plus.launch.host.rank_environment import common_environment, with_own_python
 
-LEAST_TIMEOUT_S = 10.0
-"""The command is killed after this time, or after ``launch.notice_every_s`` if that is longer."""
 NO_NOTICE = 1
 
 
@@ -24,6 +24,7 @@ class _Poll:
     child: ChildProcess | None = None
     next_s: float = 0.0
     """When to start the command, or to kill the running one."""
+    limit_s: float = deadlines.NOTICE_COMMAND.s
     has_warned: bool = False
 
 
@@ -65,12 +66,13 @@ class NoticeWatch:
                     )
                 elif now_s >= host_poll.next_s and host_poll.child is not None:
                     host_poll.child.signal(signal.SIGKILL)
+                    host_poll.next_s, host_poll.limit_s = math.inf, 2 * host_poll.limit_s
                 elif now_s >= host_poll.next_s:
                     command = with_own_python(self._options.notice_command)
                     host_poll.child = ChildProcess(
                         command, self._environment | {HOST_VARIABLE: host}, self._log
                     )
-                    host_poll.next_s = now_s + max(LEAST_TIMEOUT_S, self._options.notice_every_s)
+                    host_poll.next_s = now_s + max(host_poll.limit_s, self._options.notice_every_s)
 
     def close(self) -> bool:
         """Kill the running commands. Returns whether they are gone; may be called until they are."""
@@ -83,6 +85,8 @@ class NoticeWatch:
     def _judge(self, host: str, poll: _Poll, child: ChildProcess) -> float:
         """Log the result of a command that has ended. Return the seconds of its notice, or 0."""
         status, last_line = child.exit_status(), "".join(child.last_lines(1)).strip()
+        if status in (0, NO_NOTICE):
+            poll.limit_s = deadlines.NOTICE_COMMAND.s
         if status == 0:
             is_time = re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", last_line)
             seconds = float(last_line) if is_time else self._options.notice_s

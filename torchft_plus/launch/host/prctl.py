@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import signal
 
 _SET_PDEATHSIG, _SET_NAME, _SET_CHILD_SUBREAPER = 1, 15, 36
+_SET_PTRACER = 0x59616D61
 _ARGUMENTS = slice(45, 47)
 """Positions after the command name in /proc/PID/stat (proc(5): fields 48 and 49)."""
 
@@ -20,6 +22,12 @@ def die_with(parent_pid: int) -> bool:
     """Ask for SIGKILL when the parent dies, however it dies. Returns False if ``parent_pid`` is not the parent any more."""
     _prctl(_SET_PDEATHSIG, signal.SIGKILL)
     return os.getppid() == parent_pid
+
+
+def allow_tracing_by(pid: int) -> None:
+    """Let ``pid`` and its descendants, such as py-spy, read this process although Yama's ``ptrace_scope`` is 1."""
+    with contextlib.suppress(OSError):  # The kernel has no Yama.
+        _prctl(_SET_PTRACER, pid)
 
 
 def show_as(name: str, command: list[str]) -> None:

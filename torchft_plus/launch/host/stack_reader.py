@@ -22,15 +22,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.history.stacks import HOLDS_GIL, RUNNING, STOPPED, UNREAD, RankName, Stack, merge, printable
 from torchft_plus.launch.host.process import ChildProcess, parse_exiting
 from torchft_plus.launch.host.stack_formats import parse_faulthandler, parse_py_spy
 from torchft_plus.process.own_stacks import SIGNAL, Threads, package_homes, stack_from, traceback_text
 
-ANSWER_S = 1.0
+ANSWER_S = deadlines.STACK_ANSWER.s
 """A rank that has not answered within this time is taken to hold the GIL."""
-_DUMP_S, _QUIET_S, _PY_SPY_S = 1.0, 0.2, 2.5
+_DUMP_S, _PY_SPY_S = deadlines.STACK_ANSWER.s, deadlines.PY_SPY.s
+_DUMP_PAUSE_S = 0.2
 
 
 @dataclass(slots=True)
@@ -189,7 +191,9 @@ def _ask(link: _Link) -> tuple[Threads, str]:
         pass
     if link.said.get("request") != request and _signal(link.pid, link.said.get("signal_thread", 0)):
         end_s = time.monotonic() + _DUMP_S
-        while (left_s := end_s - time.monotonic()) > 0 and link.receive(_QUIET_S if link.text else left_s):
+        while (left_s := end_s - time.monotonic()) > 0 and link.receive(
+            _DUMP_PAUSE_S if link.text else left_s
+        ):
             pass
     if link.said.get("request") == request:
         return {int(ident): frames for ident, frames in link.said.pop("threads").items()}, RUNNING

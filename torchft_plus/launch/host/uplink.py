@@ -11,6 +11,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from lighthouse.common.addresses import candidates, parse_address, route_to
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.rpc import Login, Unproved, open_channel, target_of
 from torchft_plus.pb import host_pb2 as pb
@@ -56,7 +57,7 @@ class Uplink:
         self._to_send.put(None)
         if self._channel is not None:
             self._channel.close()
-        self._thread.join(0.5)  # A thread that is still resolving a name exits by itself afterwards.
+        self._thread.join(deadlines.CLEAN_UP.s / 10)  # If it is still resolving a name, it exits afterwards.
 
     def _run(self, address: str, attempt: int, security: Security) -> None:
         try:

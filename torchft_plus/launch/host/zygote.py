@@ -27,6 +27,7 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType
 from typing import Any
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.device.environment import driver_is_initialised
 from torchft_plus.launch.host import prctl
 from torchft_plus.process import heap, loaded_program
@@ -34,7 +35,6 @@ from torchft_plus.process.pidfd import open_pidfd
 
 READY = b"ready"
 ORDER_BYTES = 1 << 17
-_ORPHANED_S = 30.0
 
 
 def python_arguments(command: Sequence[str]) -> list[str] | None:
@@ -128,7 +128,7 @@ def _fork_orphan() -> None:
     parent = open_pidfd(os.getpid())
     if os.fork():
         os._exit(0)
-    select.select([parent], [], [], _ORPHANED_S)
+    select.select([parent], [], [], deadlines.FORK.s)
     os.close(parent)
 
 
@@ -136,6 +136,7 @@ def _become_rank(launcher_pid: int, variables: dict[str, str], link: int, stdin:
     os.setsid()
     if not prctl.die_with(launcher_pid):
         os._exit(1)
+    prctl.allow_tracing_by(launcher_pid)
     with socket.socket(fileno=link) as launcher:
         # If the launcher has timed out, it has started this rank without the zygote and closed the link.
         try:

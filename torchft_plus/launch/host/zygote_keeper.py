@@ -10,13 +10,14 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.host import zygote
 from torchft_plus.launch.host.process import ChildProcess
 
-IMPORT_DEADLINE_S = 600.0
+IMPORT_DEADLINE_S = deadlines.ZYGOTE_IMPORTS.s
 """Imports from a shared file system may take minutes."""
-FORK_DEADLINE_S = 5.0
-_FIRST_DELAY_S, _LONGEST_DELAY_S = 1.0, 60.0
+FORK_DEADLINE_S = deadlines.FORK.s
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 1.0, 60.0
 _FORK_SAFE = {
     # Without this, pyarrow starts a thread when it is imported.
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
@@ -59,7 +60,7 @@ class ZygoteKeeper:
         self._ready = False
         self._due_s: float | None = 0.0
         """When the next zygote may start, or the current one's deadline to be ready. None: no further zygote is started."""
-        self._delay_s = _FIRST_DELAY_S
+        self._delay_s = _FIRST_BACKOFF_S
 
     @property
     def importing(self) -> bool:
@@ -136,7 +137,7 @@ class ZygoteKeeper:
         if self.importing and status != -signal.SIGKILL:  # The same imports would fail again.
             self._give_up(child, "".join(child.last_lines(1)) or f"it exited with status {status}")
         elif self._due_s is not None:
-            self._due_s, self._delay_s = now_s + self._delay_s, min(2 * self._delay_s, _LONGEST_DELAY_S)
+            self._due_s, self._delay_s = now_s + self._delay_s, min(2 * self._delay_s, _LONGEST_BACKOFF_S)
             self._on_change(child.pid, "lost", f"it exited with status {status}")
         self._kill()
         self._child = None

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 
 from lighthouse.common import exit_status
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, doubled
 from torchft_plus.launch.policy.groups import (
     ACTIVE,
@@ -30,6 +31,7 @@ from torchft_plus.launch.policy.groups import (
     SupervisedIncarnation,
 )
 from torchft_plus.launch.policy.interface import (
+    BlockHosts,
     Busy,
     Drained,
     DrainWanted,
@@ -88,7 +90,7 @@ GROUP_WIDE = (
     *ENDS_THE_RUN,
 )
 """Exit statuses that concern the whole group, so that replacing one rank would not help."""
-KILL_DEADLINE_MS = 30_000
+KILL_DEADLINE_MS = deadlines.KILLED_RANK.ms
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
 DECISION_LOG_LINES = 200
 
@@ -226,6 +228,12 @@ class RestartPolicy:
     def wanted(self) -> list[str]:
         """The groups that are meant to run."""
         return [name for name, group in self.groups.items() if group.is_wanted]
+
+    @property
+    def awaited_hosts(self) -> list[str]:
+        """The hosts without which a group cannot start."""
+        waiting = (group for group in self.groups.values() if group.phase is Phase.WAITING_FOR_HOST)
+        return [host.name for group in waiting for host in group.hosts if host.state is not HostState.UP]
 
     def host_demand(self, now_ms: int, replace_lost: bool = False) -> HostDemand:
         """Return what the backend should add or may take back. A run that was never scaled keeps its hosts.
@@ -393,7 +401,8 @@ class RestartPolicy:
         elif group.phase is Phase.STOPPING:
             self._kill(group)
         elif group.phase is Phase.KILLED:
-            self._give_up(group, f"is still running {KILL_DEADLINE_MS / 1000:g} s after SIGKILL")
+            self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)
+            self._effects.append(BlockHosts(group.replica_id))
         elif group.incarnation.unwinding:
             text = f"did not all unwind within {self._limits.stop_grace_ms / 1000:g} s"
             self._effects.append(
@@ -745,12 +754,15 @@ class RestartPolicy:
                 self._ending or incarnation.ended_ranks or incarnation.unwinding,
             )
             group.until_ms = self._now_ms + self._limits.stop_grace_ms if is_awaited else None
+            incarnation.outlasts = self._ending
+            if self._ending:
+                self._grant_grace(group)
         elif incarnation.held and not (incarnation.completed or self._ending):
             self._restart_or_give_up(group)
 
     def _let_finish(self, group: SupervisedGroup) -> None:
         if not group.incarnation.finishing:
-            group.incarnation.finishing = True
+            group.incarnation.finishing, group.incarnation.outlasts = True, False
             group.until_ms = self._now_ms + round(1000 * self._options.finish_timeout_s)
 
     def _rank_ended(self, group: SupervisedGroup, event: RankExited) -> None:
@@ -759,6 +771,7 @@ class RestartPolicy:
         if group.phase is Phase.RUNNING and event.finished:
             self._let_finish(group)
         elif group.phase is Phase.RUNNING:
+            group.incarnation.outlasts = False
             self._grant_grace(group)
         ended[event.rank] = event.finished
         if group.phase is Phase.RUNNING and group.incarnation.finishing and len(ended) == self._ranks:
@@ -815,7 +828,10 @@ class RestartPolicy:
     def _grant_grace(self, group: SupervisedGroup) -> None:
         """Give a running group time to end by itself. Once its first rank has ended, that time is not extended."""
         if not (group.incarnation.ended_ranks or group.incarnation.finishing):
-            group.until_ms = self._now_ms + self._limits.stop_grace_ms
+            finish_ms = round(1000 * self._options.finish_timeout_s)
+            group.until_ms = self._now_ms + (
+                finish_ms if group.incarnation.outlasts else self._limits.stop_grace_ms
+            )
 
     def _ask_to_end(self, group: SupervisedGroup) -> None:
         if group.phase in WAITS:

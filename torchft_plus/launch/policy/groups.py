@@ -55,6 +55,8 @@ class SupervisedIncarnation:
     """Whether it has no more steps to take, so that its script has ``launch.finish_timeout_s`` to end."""
     completed: bool = False
     """Whether it has shut its Manager down after the run's newest step. It is restarted only if a later step follows."""
+    outlasts: bool = False
+    """Whether steps have followed the one at which another group finished, so that it may hold the only copy of them."""
     held: bool = False
     """Whether it has failed, and was not restarted only because it had completed."""
     overran: bool = False

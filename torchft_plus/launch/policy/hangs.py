@@ -5,7 +5,8 @@ only while its Manager reports it as stuck, the Lighthouse has evicted it or mis
 then, and starts again with each sign of progress.
 
 A suspect that the run does not need gets the short limit. Any other may hold the only state, and may only be evaluating, so
-it gets the long one. Both double with each failure in a row, so that a pause that recurs in each incarnation gets its time.
+it gets the long one. The run does not need a suspect while another group is known to run with a state that is at least as new.
+Both limits double with each failure in a row, so that a pause that recurs in each incarnation gets its time.
 """
 
 from __future__ import annotations
@@ -37,11 +38,15 @@ class Vitals:
     """Changes with each event that shows progress, and whenever data has moved to or from storage."""
     is_suspect: bool = False
     is_out: bool = False
-    """Whether it is in no quorum."""
+    """Whether it is in no quorum, and the job's output does not depend on it."""
     is_working: bool = False
     """Whether it is starting for the first time, or is in a ``busy`` or ``phase`` block and not stopped."""
     holds_state: bool = False
     failures: int = 0
+    step: int = 0
+    """The step of the state that it holds."""
+    is_unconfirmed: bool = False
+    """Whether it is quiet while the Lighthouse does not answer, so that it may be paused without being a suspect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,15 +90,25 @@ class HangClocks:
         """
         passed_ms = 0 if self._looked_ms is None else min(now_ms - self._looked_ms, LONGEST_TICK_MS)
         before, self._clocks, self._looked_ms = self._clocks, {}, now_ms
-        is_safe = is_over or any(signs.holds_state and not signs.is_suspect for signs in vitals.values())
-        overruns: list[Overrun] = []
         for name, signs in vitals.items():
-            if not (signs.is_suspect or signs.is_working):
-                continue
-            clock = self._clocks[name] = _Clock(signs.signs)
-            if (old := before.get(name)) is not None and old.signs == signs.signs:
-                clock.still_ms = old.still_ms + passed_ms
-                clock.out_ms = old.out_ms + passed_ms if is_safe and signs.is_suspect and signs.is_out else 0
+            if signs.is_suspect or signs.is_working:
+                clock = self._clocks[name] = _Clock(signs.signs)
+                if (old := before.get(name)) is not None and old.signs == signs.signs:
+                    clock.still_ms, clock.out_ms = old.still_ms + passed_ms, old.out_ms + passed_ms
+        holders = {
+            (signs.step, self.still_ms(name))
+            for name, signs in vitals.items()
+            if signs.holds_state and not (signs.is_suspect or signs.is_unconfirmed)
+        }
+        overruns: list[Overrun] = []
+        for name, clock in self._clocks.items():
+            signs = vitals[name]
+            # A busy holder that has stood still for about as long may be waiting for the same storage.
+            is_safe = is_over or any(
+                step >= signs.step and 2 * still_ms <= clock.still_ms for step, still_ms in holders
+            )
+            if not (is_safe and signs.is_suspect and signs.is_out):
+                clock.out_ms = 0
             for spent_ms, limit_ms, is_evicted in (
                 (clock.out_ms, self._limits.evicted_ms, True),
                 (clock.still_ms, self._limits.hang_ms, False),

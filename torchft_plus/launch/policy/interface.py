@@ -315,6 +315,13 @@ class Kill:
 
 
 @dataclass(frozen=True, slots=True)
+class BlockHosts:
+    """Report ``HostLost`` for each host on which a killed rank of the group is left, and ``HostUp`` once it has gone."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class Forget:
     """Drop a group's last incarnation, whose hosts may now get another group."""
 
@@ -385,6 +392,7 @@ PolicyEffect = (
     | KillStandby
     | Terminate
     | Kill
+    | BlockHosts
     | Forget
     | Recheck
     | Say

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.policy.budgets import Host, HostState
 from torchft_plus.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
 from torchft_plus.launch.policy.interface import (
@@ -23,7 +24,7 @@ from torchft_plus.launch.policy.interface import (
 )
 from torchft_plus.launch.policy.placement import Placement
 
-MOST_OVERTIME_MS = 60_000
+MOST_OVERTIME_MS = deadlines.NOTICE_OVERTIME.ms
 """A host that outlives its notice is used again after the length of that notice, or after this time."""
 
 

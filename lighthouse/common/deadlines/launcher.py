@@ -1,0 +1,186 @@
+"""The launcher and its agents.
+
+Their loops measure these limits on a clock that does not count their own pauses.
+"""
+
+from __future__ import annotations
+
+from lighthouse.common.deadlines import START_S, Configured, Cost, Deadline
+
+# --- the watchdog -------------------------------------------------------------------------------------------
+
+EVICTED_GROUP = Configured(
+    "`timeout_ms`, unless `launch.evicted_timeout_s` is set",
+    60.0,
+    "An evicted group or its silent host, while another group runs with its state",
+    "The group is killed and restarted.",
+    Cost.PROCESS,
+)
+HUNG_GROUP = Configured(
+    "2 x `busy_timeout_ms`, unless `launch.hang_timeout_s` is set",
+    3600.0,
+    "Progress of a stuck group that may hold the only state, or write the output",
+    "The group is killed, and the run may restart from its last checkpoint.",
+    Cost.STATE,
+)
+QUIET_GROUP = Deadline(
+    10.0, "An event from a group", "The launcher asks the Lighthouse for its heartbeats.", Cost.NOTHING
+)
+FROZEN_LIGHTHOUSE = Configured(
+    "max(`timeout_ms` / 4, 5 s)",
+    15.0,
+    "Any answer of the launcher's own Lighthouse",
+    "It is restarted with its store.",
+    Cost.PROCESS,
+)
+LIGHTHOUSE_CALL = Deadline(
+    1.0,
+    "The Lighthouse to answer one call of the launcher",
+    "The launcher calls again later, and gives a report twice the time.",
+    Cost.NOTHING,
+)
+
+# --- starting -----------------------------------------------------------------------------------------------
+
+SLOW_START = Deadline(
+    30.0, "The Lighthouse, a host or a first Manager", "The launcher says what it waits for.", Cost.NOTHING
+)
+LISTEN = Deadline(
+    START_S,
+    "The launcher's Lighthouse and servers to listen",
+    "The run does not start. A restarted Lighthouse is restarted again.",
+    Cost.PROCESS,
+)
+HOST_START = Configured(
+    "`launch.host_start_s`",
+    300.0,
+    "An agent, before the first step",
+    "Its group moves to a spare, or waits for the host.",
+    Cost.PROCESS,
+)
+HOST_WAIT = Configured(
+    "`launch.host_wait_s`",
+    1800.0,
+    "A host for a group that is not running",
+    "The group is abandoned.",
+    Cost.PROCESS,
+)
+HOST_CHECK = Configured(
+    "`launch.host_check_timeout_s`, doubled after each expiry",
+    300.0,
+    "`launch.host_check`",
+    "The host is not used until a later check passes.",
+    Cost.PROCESS,
+)
+HOST_CHECK_ANSWER = Deadline(30.0, "An agent's answer to a check", "The launcher asks again.", Cost.NOTHING)
+ZYGOTE_IMPORTS = Deadline(600.0, "The zygote's imports", "Ranks start without it.", Cost.NOTHING)
+FORK = Deadline(5.0, "The zygote to fork a rank", "The rank starts without it.", Cost.NOTHING)
+SUCCESSOR = Configured(
+    "`launch.successor_timeout_s`", 1800.0, "A successor to catch up", "It is killed.", Cost.PROCESS
+)
+
+# --- hosts --------------------------------------------------------------------------------------------------
+
+SILENT_AGENT = Configured(
+    "max(`timeout_ms` / 12, 1 s)",
+    5.0,
+    "An agent's report",
+    "A host without ranks is not used until it is back.",
+    Cost.NOTHING,
+)
+SILENT_LAUNCHER = Deadline(
+    3.0, "The launcher's answer to an agent", "The agent connects again.", Cost.NOTHING
+)
+OUTAGE = Configured(
+    "`outage_limit_ms`",
+    3600.0,
+    "A launcher and an agent to hear each other",
+    "The host's ranks are killed.",
+    Cost.STATE,
+)
+NOTICE_COMMAND = Deadline(
+    10.0,
+    "`launch.notice_command`, unless `launch.notice_every_s` is longer",
+    "It is killed, and gets twice the time in the next try.",
+    Cost.NOTHING,
+)
+NOTICE_OVERTIME = Deadline(
+    60.0, "A host to go after its notice has run out", "It is used again.", Cost.NOTHING
+)
+SLURM_COMMAND = Deadline(
+    START_S, "A SLURM command", "The run does not start, or requests its nodes again.", Cost.CALL
+)
+SERVICE_POD = Deadline(
+    15.0, "The unreachable node of a pod without ranks", "Kubernetes replaces the pod.", Cost.PROCESS
+)
+HOST_POD = Deadline(
+    START_S,
+    "The unreachable node of a pod whose group the run still needs",
+    "Kubernetes replaces the pod.",
+    Cost.STATE,
+)
+
+# --- stacks -------------------------------------------------------------------------------------------------
+
+STACK_ANSWER = Deadline(
+    1.0, "A rank to send its stacks", "The agent tries faulthandler, then py-spy.", Cost.NOTHING
+)
+PY_SPY = Deadline(2.5, "py-spy", "That rank's stack is missing.", Cost.REPORT)
+HOST_STACKS = Deadline(6.0, "A host's stacks", "The others are reported without them.", Cost.REPORT)
+
+# --- ending -------------------------------------------------------------------------------------------------
+
+FINISH = Configured(
+    "`launch.finish_timeout_s`",
+    14_400.0,
+    "A script to end after the last step",
+    "It is killed. If it writes the output, the status is 8.",
+    Cost.STATE,
+)
+STOP_GRACE = Configured(
+    "`launch.stop_grace_s`, or `busy_timeout_ms` in a save",
+    15.0,
+    "Ranks to exit after an order to stop or a time limit",
+    "They are killed.",
+    Cost.STATE,
+)
+LEFT_BEHIND = Configured(
+    "`launch.stop_grace_s`",
+    15.0,
+    "Ranks to unwind, or workers and groups that are behind to end with the run",
+    "They are stopped.",
+    Cost.PROCESS,
+)
+REPLACED_GROUP = Configured(
+    "`busy_timeout_ms`", 1800.0, "A replaced or removed group to exit", "It is killed.", Cost.PROCESS
+)
+KILLED_RANK = Deadline(
+    30.0,
+    "A killed rank to disappear",
+    "Its group restarts on a spare, or when the process has gone.",
+    Cost.NOTHING,
+)
+CLEAN_UP = Deadline(
+    5.0,
+    "A thread, agent or helper process that was told to end",
+    "It is killed or left behind.",
+    Cost.NOTHING,
+)
+RELEASE_HOSTS = Deadline(
+    30.0, "The scheduler to take its hosts back", "The launcher exits without that.", Cost.NOTHING
+)
+
+# --- commands -----------------------------------------------------------------------------------------------
+
+UPDATE_ANSWER = Deadline(
+    90.0,
+    "The launcher's answer to `torchft-plus update`",
+    "The command fails, and training continues.",
+    Cost.CALL,
+)
+CHAOS_RECOVERY = Deadline(
+    600.0,
+    "The recovery from a fault of `torchft-plus chaos`",
+    "The command fails and stops its run.",
+    Cost.CALL,
+)
