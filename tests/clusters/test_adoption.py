@@ -12,7 +12,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import ConfigError
 from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.handover import FILE, read_handover, write_handover
+from torchft_plus.launch.handover import FILE, HandoverWriter, read_handover, write_handover
 from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
@@ -88,3 +88,17 @@ def test_a_damaged_or_stale_file_is_ignored_and_a_newer_one_refused(tmp_path: Pa
     write_handover(tmp_path, {"format": 2})
     with pytest.raises(ConfigError, match="format version 2"):
         read_handover(tmp_path, history)
+
+
+def test_only_the_newest_state_is_written_and_none_after_a_takeover(tmp_path: Path) -> None:
+    queue = []
+    writer = HandoverWriter(tmp_path, queue.append)
+    writer.save({"began": 1})
+    writer.save({"began": 2})
+    assert not (tmp_path / FILE).exists()
+    queue.pop(0)()
+    writer.save({"began": 3})
+    writer.cancel()
+    for write in queue:
+        write()
+    assert json.loads((tmp_path / FILE).read_text())["began"] == 2

@@ -141,7 +141,7 @@ def test_a_patch_merges_appends_and_deletes(render: Render) -> None:
     assert agent["resources"] == {"requests": {"cpu": "96"}} and sidecar["name"] == "exporter"
     assert {one["mountPath"] for one in agent["volumeMounts"]} >= {"/dev/shm", "/a", "/b"}
     assert {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": "64Gi"}} in hosts["volumes"]
-    assert [one.get("tolerationSeconds") for one in hosts["tolerations"]] == [0, 15, *[None] * 4]
+    assert [one.get("tolerationSeconds") for one in hosts["tolerations"]] == [0, 1800, *[None] * 4]
     assert [(one["value"], one["effect"]) for one in hosts["tolerations"][3:]] == [
         ("gpu", "NoSchedule"),
         ("gpu", "NoExecute"),
@@ -390,7 +390,10 @@ def test_pods_on_a_dead_node_are_replaced_and_a_run_that_ends_frees_its_hosts(
         apply(server, run, "run.toml", "--name", "demo", "--image", "x", "--data-claim", "data")
         jobs = ("demo-launcher", "demo-g0-hosts-0", "demo-g1-hosts-0")
         eventually(lambda: all(map(nodes.running, jobs)))
+        (host,) = nodes.running("demo-g0-hosts-0")
         nodes.alive.remove("a")
+        # As the launcher does once the others train without this host.
+        server.call("DELETE", f"/api/v1/namespaces/default/pods/{host['metadata']['name']}")
         since = time.monotonic()
         eventually(lambda: all(map(nodes.running, jobs)), 200)
         print(f"both pods are replaced after {time.monotonic() - since:.0f} s")

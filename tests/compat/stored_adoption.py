@@ -42,7 +42,8 @@ def next_launcher():
         ("LighthouseKeeper", "LighthouseProbe", "LighthouseReporter", "EventFollower"), mock.DEFAULT
     )
     fleet = mock.Mock(hosts=HOSTS, can_grow=False)
-    with mock.patch.multiple(supervisor, make_fleet=lambda *_: fleet, **doubles):
+    with mock.patch.multiple(supervisor, make_fleet=lambda *_: fleet, **doubles) as made:
+        made["EventFollower"].return_value.after_writes = lambda write: write()
         return supervisor.Supervisor(run, FOLDER, {}, mock.Mock(), Security(), backlog)
 
 
@@ -62,7 +63,7 @@ def adopt():
         "status": versions.read(VERSIONS / "2" / versions.STATUS),
         "request": versions.read(VERSIONS / versions.REQUEST),
     }
-    launcher._updater._take_request(0)
+    launcher._updater._begin(launcher._updater._take_request(), 0)
     observed["answer"] = versions.read(VERSIONS / "3" / versions.STATUS)["state"]
     for number in (1, 2):
         launch = versions.run_of(VERSIONS, number, versions.described_by(VERSIONS, number)).launch

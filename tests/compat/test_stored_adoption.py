@@ -73,7 +73,7 @@ def test_a_newer_request_gives_one_warning_and_does_not_end_the_launcher(caplog)
     set_format(VERSIONS / "request.json", 99)
     updater = next_launcher()._updater
     for _ in range(2):
-        updater._take_request(0)
+        updater._take_request()
     assert caplog.text.count("request.json has format version 99") == 1
     assert (VERSIONS / "request.json").exists()
 

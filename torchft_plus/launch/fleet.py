@@ -109,7 +109,7 @@ class Fleet(Protocol):
         ...
 
     def replace(self, host: str) -> None:
-        """Ask the backend to replace an excluded host with another machine, if it can."""
+        """Ask the backend to replace an excluded or silent host with another machine, if it can."""
         ...
 
     def acquire(self, count: int) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import logging
 import os
+from collections import deque
+from collections.abc import Callable
 from pathlib import Path
 
 from lighthouse.common.formats import FormatError, check_format
@@ -82,3 +84,33 @@ def write_handover(folder: Path, state: Snapshot) -> None:
         file.flush()
         os.fsync(file.fileno())
     partial.replace(folder / FILE)
+
+
+class HandoverWriter:
+    """Writes the file on the event log's thread, so that it is never older than an event that is logged after ``save``.
+
+    Args:
+        folder: the run folder.
+        after_events: queues a call behind the events that have been logged so far.
+    """
+
+    def __init__(self, folder: Path, after_events: Callable[[Callable[[], None]], None]) -> None:
+        self._folder, self._after_events = folder, after_events
+        self._unwritten = deque[Snapshot](maxlen=1)
+
+    def save(self, state: Snapshot) -> None:
+        """Queue ``state`` in place of any unwritten one. It must not change afterwards."""
+        self._unwritten.append(state)
+        self._after_events(self._write)
+
+    def cancel(self) -> None:
+        """Drop the unwritten state, because the file now belongs to another launcher."""
+        self._unwritten.clear()
+
+    def _write(self) -> None:
+        try:
+            write_handover(self._folder, self._unwritten.pop())
+        except IndexError:
+            pass  # An earlier call has written it.
+        except OSError as error:
+            logger.warning("The launcher cannot save its state for a successor: %s.", error)

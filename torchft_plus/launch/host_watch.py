@@ -107,6 +107,9 @@ class HostWatch:
         for host, reason in lost_hosts(
             silences, incarnations, needed, heard_of, progress, self._patience
         ).items():
+            has_ranks = any(host in one.hosts and not one.is_gone for one in incarnations)
+            if has_ranks and self._is_up.get(host) is not False and not silences[host].has_ended:
+                self._fleet.replace(host)  # The scheduler waits much longer for a silent node.
             self._lose(Loss(host, self._hints.get(host, reason)), now_s)
 
     def _arrived(self, arrival: Arrival, now_s: float) -> None:

@@ -133,7 +133,7 @@ class Incarnations:
             name: save_fields(incarnation, 0)
             | {
                 "hosts": incarnation.hosts,
-                "lost": incarnation.lost,
+                "lost": dict(incarnation.lost),
                 "seen_exits": sorted(incarnation.seen_exits),
                 "announced": "spawn" in incarnation.handled,
                 "successor": (following := self.successors.get(name)) and [following.id, following.hosts],

@@ -53,6 +53,8 @@ class LighthouseKeeper:
             run.lighthouse.bind or ("127.0.0.1:0" if run.launch.is_local else "0.0.0.0:0")
         )
         self._bind = join_address(host, port or PortPicker().pick())
+        # "-m" searches the current folder first, where the user may have a module of the same name.
+        self._in_checkout = Path("lighthouse").resolve() == Path(lighthouse.__file__).resolve().parent
         self._child: ChildProcess | None = None
         self._restart_at: float | None = None
         self._delay_s = _FIRST_BACKOFF_S
@@ -77,11 +79,9 @@ class LighthouseKeeper:
         """Return the Lighthouse's command line."""
         store = self._table.store or str(self._folder / "lighthouse.sqlite")
         page = ["--http-bind", self._table.http_bind] if self._table.http_bind else []
-        # "-m" searches the current folder first, where the user may have a module of the same name.
-        in_checkout = Path("lighthouse").resolve() == Path(lighthouse.__file__).resolve().parent
         return [
             sys.executable,
-            *([] if in_checkout else ["-P"]),
+            *([] if self._in_checkout else ["-P"]),
             "-m",
             "lighthouse",
             "--bind",

@@ -18,6 +18,7 @@ from lighthouse.history.event import Event, line_of, parse_event, source_of
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.launch.agent_server import AgentServer, Stream
 from torchft_plus.launch.backends.base import AgentCommand, Backend
+from torchft_plus.launch.errands import Lookout
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.fleet import Arrival, Runs, Updates
 from torchft_plus.launch.host.main import REPLACED, REPORT_EVERY_S
@@ -28,6 +29,7 @@ from torchft_plus.process import succession
 ADDRESS_FILE = "launcher.address"
 _OWNER_FILE = "launcher.id"
 """Distinguishes launchers that share an address, for example behind a Kubernetes Service."""
+_OWNER_POLL_S = 1.0
 OWN_LOGS = ("launcher", "lighthouse")
 _FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 1.0, 60.0
 
@@ -116,7 +118,7 @@ class RemoteFleet:
         self._known = backend.hosts
         self._adopts = bool(earlier_hosts)
         self._id = uuid.uuid4().hex
-        self._checked_s = 0.0
+        self._successors = Lookout("run owner", self._read_successor, _OWNER_POLL_S)
         self._leave_by_s: float | None = None
 
     @property
@@ -147,7 +149,8 @@ class RemoteFleet:
         if not lighthouse:
             return updates
         self._state.lighthouse, self._state.calm = lighthouse, calm
-        self._check_owner(now_s)
+        if self._leave_by_s is None and (address := self._successors.poll(now_s)) is not None:
+            raise Superseded(f"The launcher at {address} has taken this run over.")
         received = self._server.take()
         for host in (report.hello.host for _, report in received if report and report.HasField("hello")):
             self._backend.admit(host)
@@ -215,13 +218,14 @@ class RemoteFleet:
                     updates.added.append(host)
         self._known = self._backend.hosts
 
-    def _check_owner(self, now_s: float) -> None:
-        if now_s - self._checked_s >= 1.0 and self._leave_by_s is None:
-            self._checked_s = now_s
-            with contextlib.suppress(OSError):
-                address = (self._folder / ADDRESS_FILE).read_text().strip()
-                if address != self._address or (self._folder / _OWNER_FILE).read_text().strip() != self._id:
-                    raise Superseded(f"The launcher at {address} has taken this run over.")
+    def _read_successor(self) -> str | None:
+        """Return the address of another launcher that has taken the run over."""
+        with contextlib.suppress(OSError):
+            owner = (self._folder / _OWNER_FILE).read_text().strip()
+            address = (self._folder / ADDRESS_FILE).read_text().strip()
+            if (address, owner) != (self._address, self._id):
+                return address
+        return None
 
     def _keep_agents(self, now_s: float, updates: Updates) -> None:
         silent = self.silences(now_s)

@@ -1,7 +1,7 @@
 """The supervisor, which applies the restart policy and injects faults on the hosts of a run.
 
 It is a single-threaded loop: collect updates from all hosts, consult the policy, and send orders. Reports to the
-Lighthouse go through a separate thread, so the loop never waits for the network.
+Lighthouse and all file accesses go through other threads, so the loop waits for neither the network nor storage.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Protocol
 
 from lighthouse.common.addresses import candidates, is_wildcard, join_address, parse_address, publish
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
 from lighthouse.history.faults import is_crash_while_leaving
@@ -39,7 +40,7 @@ from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.exit_cause import cause_of
 from torchft_plus.launch.finish_watch import FinishWatch
 from torchft_plus.launch.fleet import Arrival
-from torchft_plus.launch.handover import read_handover, write_handover
+from torchft_plus.launch.handover import HandoverWriter, read_handover
 from torchft_plus.launch.host.main import leave_grace_s
 from torchft_plus.launch.host_checks import HostChecks
 from torchft_plus.launch.host_watch import HostWatch
@@ -159,7 +160,8 @@ class Supervisor:
         self._follower = EventFollower(folder / "events", environment, has_ranks=run.launch.is_local)
         self._log = self._follower.open_log("launcher", "launcher")
         self._address_file = folder / ADDRESS_FILE
-        self._folder, saved = folder, read_handover(folder, history)
+        self._handover = HandoverWriter(folder, self._follower.after_writes)
+        saved = read_handover(folder, history)
         if run.launch.copy_code and not history.spawns:
             shutil.rmtree(
                 folder / versions.FOLDER / "1", ignore_errors=True
@@ -250,6 +252,7 @@ class Supervisor:
                 self._incarnations,
                 lambda event: self._decide(event, self._clock.now_s()),
                 self._report_update,
+                self._follower.after_writes,
             )
         self._signals: list[int] = []
         self._last_lines: dict[str, list[str]] = {}
@@ -271,8 +274,9 @@ class Supervisor:
             self._log_run()
             self._fleet.open(self._clock.now_s())
             self._start_lighthouse()
-            self._publish_address()
-            self._loop()
+            self._follower.after_writes(self._publish_address)
+            with vital_thread():
+                self._loop()
             self._stacks.finish()
             signals = list(
                 self._signals
@@ -286,8 +290,7 @@ class Supervisor:
             self._reporter.close()
             self._end_all()
             if not self._leaves_ranks:
-                with contextlib.suppress(OSError):
-                    self._address_file.unlink()
+                self._follower.after_writes(self._withdraw_address)
             self._log.close()
             for number, handler in previous.items():
                 signal.signal(number, handler)
@@ -354,6 +357,7 @@ class Supervisor:
                 self._poll(now_s)
             except Superseded as error:
                 self._end, self._leaves_ranks = End(False, str(error)), True
+                self._handover.cancel()
                 return
             self._watch_hosts(now_s)
             self._watch_incarnations(now_s)
@@ -392,10 +396,7 @@ class Supervisor:
             "shares": asdict(self._history.record.shares),
             "min_replica_size": self._history.min_replica_size,
         }
-        try:
-            write_handover(self._folder, state)
-        except OSError as error:
-            self._observer.say(f"The launcher cannot save its state for a successor: {error}.")
+        self._handover.save(state)
 
     def _watch_deadline(self, now_s: float) -> None:
         """Stop the run at its deadline, and kill the groups after the grace period, even if they are busy."""
@@ -817,6 +818,10 @@ class Supervisor:
             )
         with contextlib.suppress(OSError):
             publish(self._address_file, ",".join(candidates(address)))
+
+    def _withdraw_address(self) -> None:
+        with contextlib.suppress(OSError):
+            self._address_file.unlink()
 
     def _lighthouse_address(self) -> str:
         return self._keeper.address if self._keeper else self._run.fault_tolerance.lighthouse

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from lighthouse.common import exit_status
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import ConfigError
 from torchft_plus.launch import versions
+from torchft_plus.launch.errands import Lookout
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
@@ -34,6 +36,7 @@ class Updater:
         least: the run file's least number of groups.
         decide: passes an event to the policy.
         emit: logs an event ``update`` with these fields, and shows its text.
+        after_events: queues a call on the thread that writes the event log.
     """
 
     def __init__(
@@ -45,13 +48,15 @@ class Updater:
         incarnations: Incarnations,
         decide: Callable[[PolicyEvent], None],
         emit: Callable[..., None],
+        after_events: Callable[[Callable[[], None]], None],
     ) -> None:
         self._folder, self._least, self._history = folder, least, history
         self._policy, self._incarnations, self._decide, self._emit = policy, incarnations, decide, emit
         self._saved = versions.read(folder / versions.STATE) or {}
         self._rollout = Rollout(**self._saved)
         self._lines: list[str] = []
-        self._look_s = 0.0
+        self._after_events = after_events
+        self._requests = Lookout("update requests", self._take_request, _LOOK_S)
         self._has_warned = False
         incarnations.version_for = self._rollout.version_for
         self._apply([])
@@ -95,9 +100,8 @@ class Updater:
     def tick(self, now_s: float) -> None:
         """Take a request, and advance the update."""
         rollout, now_ms = self._rollout, int(1000 * now_s)
-        if now_s >= self._look_s:
-            self._look_s = now_s + _LOOK_S
-            self._take_request(now_ms)
+        if (request := self._requests.poll(now_s)) is not None:
+            self._begin(request, now_ms)
         if rollout.stage and self._policy.is_ending:
             self._apply(rollout.abandon("the run is ending"))
         elif rollout.stage:
@@ -131,21 +135,25 @@ class Updater:
                 )
         return found
 
-    def _take_request(self, now_ms: int) -> None:
+    def _take_request(self) -> dict[str, Any] | None:
+        """Read and remove the request, if there is one. Runs on the lookout's thread."""
         try:
             request = versions.read(self._folder / versions.REQUEST)
         except ConfigError as error:  # The run continues, and the command withdraws its request.
             if not self._has_warned:
                 logger.warning("The launcher refuses an update: %s", error)
             self._has_warned = True
-            return
+            return None
         self._has_warned = False
         if request is None:
-            return
+            return None
         try:
             (self._folder / versions.REQUEST).unlink()
         except OSError:  # The command has withdrawn it.
-            return
+            return None
+        return request
+
+    def _begin(self, request: dict[str, Any], now_ms: int) -> None:
         if refusal := self._refusal(now_ms):
             self._answer(request["version"], "refused", [f"nothing was changed, because {refusal}"])
             return
@@ -173,10 +181,7 @@ class Updater:
         rollout = self._rollout
         if (state := asdict(rollout)) != self._saved:
             self._saved = state
-            try:
-                versions.write(self._folder / versions.STATE, state)
-            except OSError as error:
-                logger.warning("The launcher cannot save the update's state for a successor: %s.", error)
+            self._after_events(partial(_write, self._folder / versions.STATE, state))
         for action in actions:
             if isinstance(action, Report):
                 step = self._history.progress.step
@@ -197,5 +202,12 @@ class Updater:
                 self._decide(SuccessorExited(name, "its version is being reverted"))
 
     def _answer(self, number: int, state: str, lines: list[str]) -> None:
-        with contextlib.suppress(OSError):
-            versions.write(self._folder / str(number) / versions.STATUS, {"state": state, "lines": lines})
+        status = {"state": state, "lines": list(lines)}
+        self._after_events(partial(_write, self._folder / str(number) / versions.STATUS, status))
+
+
+def _write(path: Path, values: dict[str, Any]) -> None:
+    try:
+        versions.write(path, values)
+    except OSError as error:
+        logger.warning("The launcher cannot save the update's state: %s.", error)

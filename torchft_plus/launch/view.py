@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import io
 import time
+from functools import partial
 from typing import Any, cast
 
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from lighthouse.common.deadlines.service import LOGS_AT_EXIT
+from lighthouse.common.spool import Spool
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs
@@ -166,6 +169,8 @@ def standard_console() -> Console:
 class View:
     """Displays a run: messages, and below them a status that is redrawn on a terminal and printed periodically elsewhere.
 
+    A thread does the printing, because the console may block. Leaving the ``with`` block waits for it.
+
     Args:
         console: where to display it.
         steps: the number of training steps in the run, if known.
@@ -176,6 +181,9 @@ class View:
         self._steps_per_commit = steps_per_commit
         self.page: LauncherPage | None = None
         self._console = console
+        self._printer = Spool("view")
+        self._dropped = 0
+        """The messages for which the printer had no room since the last one that it took."""
         self._steps = steps
         self._began = time.time()
         self._shown_at = 0.0
@@ -193,6 +201,7 @@ class View:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._printer.flush(LOGS_AT_EXIT.s)
         if self._live is not None:
             self._live.stop()
         if self.page is not None:
@@ -227,7 +236,8 @@ class View:
             return
         self._shown_at = now
         if self._live is not None:
-            self._live.update(Text("\n").join(self._status(history)), refresh=True)
+            status = Text("\n").join(self._status(history))
+            self._printer.submit(partial(self._live.update, status, refresh=True), len(status))
         elif progress.step:
             self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
 
@@ -264,4 +274,11 @@ class View:
         return replica.state.value
 
     def _print(self, moment: float, text: str) -> None:
-        self._console.print(Text(f"{max(0.0, moment - self._began):7.2f} s  {text}"), soft_wrap=True)
+        gap = (
+            f"--- {self._dropped} messages were dropped, because the output was blocked\n"
+            if self._dropped
+            else ""
+        )
+        line = Text(f"{gap}{max(0.0, moment - self._began):7.2f} s  {text}")
+        is_queued = self._printer.submit(partial(self._console.print, line, soft_wrap=True), len(line))
+        self._dropped = 0 if is_queued else self._dropped + 1

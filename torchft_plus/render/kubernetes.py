@@ -11,6 +11,7 @@ from pathlib import PurePosixPath
 from posixpath import join, normpath
 from typing import Any, Literal
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import ON_DEMAND_LABEL, RUN_UID, RUN_VARIABLE
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
@@ -176,13 +177,14 @@ def _pod(
         "env": environment + container.get("env", []),
         "volumeMounts": [{"name": name, "mountPath": path} for name, (path, _) in volumes.items()],
     }
-    # By default a pod stays on an unreachable node for five minutes.
+    # A host may hold the only state. The launcher deletes its pod earlier if the run does not need it.
+    patience = deadlines.HOST_POD if component == "host" else deadlines.SERVICE_POD
     tolerations = [
         {
             "key": f"node.kubernetes.io/{key}",
             "operator": "Exists",
             "effect": "NoExecute",
-            "tolerationSeconds": 15,
+            "tolerationSeconds": round(patience.s),
         }
         for key in ("unreachable", "not-ready")
     ]

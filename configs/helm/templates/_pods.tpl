@@ -100,7 +100,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- $tolerations := list }}
 {{- range list "unreachable" "not-ready" }}
   {{- $tolerations = append $tolerations
-    (dict "key" (print "node.kubernetes.io/" .) "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 15) }}
+    (dict "key" (print "node.kubernetes.io/" .) "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" (ternary 1800 15 (eq $component "host"))) }}
 {{- end }}
 {{- $_ := set $container "env" (concat $env ($container.env | default list)) }}
 {{- $_ := set $container "volumeMounts" $mounts }}

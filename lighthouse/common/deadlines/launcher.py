@@ -89,7 +89,10 @@ SILENT_AGENT = Configured(
     Cost.NOTHING,
 )
 SILENT_LAUNCHER = Deadline(
-    3.0, "The launcher's answer to an agent", "The agent connects again.", Cost.NOTHING
+    3.0,
+    "The launcher's answer to an agent",
+    "The agent connects again, and waits up to four times as long.",
+    Cost.NOTHING,
 )
 OUTAGE = Configured(
     "`outage_limit_ms`",
@@ -110,14 +113,14 @@ NOTICE_OVERTIME = Deadline(
 SLURM_COMMAND = Deadline(
     START_S, "A SLURM command", "The run does not start, or requests its nodes again.", Cost.CALL
 )
-SERVICE_POD = Deadline(
-    15.0, "The unreachable node of a pod without ranks", "Kubernetes replaces the pod.", Cost.PROCESS
-)
 HOST_POD = Deadline(
     START_S,
-    "The unreachable node of a pod whose group the run still needs",
+    "The unreachable node of a host's pod, unless the others train without its group",
     "Kubernetes replaces the pod.",
     Cost.STATE,
+)
+SERVICE_POD = Deadline(
+    15.0, "The unreachable node of any other pod", "Kubernetes replaces the pod.", Cost.PROCESS
 )
 
 # --- stacks -------------------------------------------------------------------------------------------------

@@ -124,6 +124,23 @@ def test_a_zygote_whose_imports_wake_the_driver_forks_nothing(tmp_path: Path) ->
     assert told[0][1] == "unusable" and "GPU driver" in told[0][2] and keeper.close()
 
 
+def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
+    (tmp_path / "counts.py").write_text(
+        "import torch; assert torch.version.hip and torch.cuda.device_count() == 2"
+    )
+    variables, told = environment(tmp_path, rocm=True) | {"CUDA_VISIBLE_DEVICES": "0,1"}, []
+    keeper = ZygoteKeeper(
+        [str(tmp_path / "x.py")],
+        ["torchft_plus.preload", "counts"],
+        variables,
+        tmp_path / "log",
+        lambda *news: told.append(news),
+    )
+    until(lambda: keeper.poll(time.monotonic(), may_start=True) or bool(told), 240, "it said nothing")
+    until(keeper.close, 30, "it did not end")
+    assert told[0][1] == "ready", told
+
+
 @pytest.mark.parametrize("rocm", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_gpu_check_passes(rocm: bool, tmp_path: Path) -> None:
     variables = environment(tmp_path, rocm) | {

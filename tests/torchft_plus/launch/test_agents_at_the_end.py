@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -80,3 +82,21 @@ if (GROUP, LIFE, step) == (1, 1, 2):
     run = start("evicted_timeout_s = 4", STEP=step)
     status, output = run.finish()
     assert status == 0 and (tmp_path / "written").exists() and len(run.events("killing")) == 1, output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("paused", ["agents", "launcher", "all"])
+def test_a_pause_before_the_first_step_costs_no_host(start: Start, tmp_path: Path, paused: str) -> None:
+    run = start(BEFORE="wait(Path('go').exists)")
+    eventually(lambda: len(run.events("spawn")) == 2)
+    agents, launcher = [event["pid"] for event in run.events("host")], [run.process.pid]
+    ranks = [event["pids"][0] for event in run.events("spawn")]
+    pids = {"agents": agents, "launcher": launcher, "all": launcher + agents + ranks}[paused]
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    time.sleep(8)
+    for pid in pids:
+        os.kill(pid, signal.SIGCONT)
+    (tmp_path / "go").touch()
+    status, output = run.finish()
+    assert status == 0 and len(run.events("spawn")) == 2 and "is lost" not in output, output

@@ -151,15 +151,15 @@ def test_a_loss_that_a_script_reports_as_an_event_is_shown() -> None:
 def slowdown_messages(*stages: tuple[int, int, float], **fields: Any) -> list[str]:
     """Each stage is five steps with a quorum id, a number of contributors and a duration. Quorum 0 is a ``scale``."""
     output, now, step = io.StringIO(), 0.0, 0
-    view = View(Console(file=output), None)
-    for quorum_id, groups, seconds in stages:
-        if not quorum_id:
-            view.show_event(event("launcher", "scale"))
-        for number in range(5):
-            now, step = now + seconds + 9 * (number == 0), step + 1
-            for group in range(groups):  # The clocks of the hosts differ.
-                own = {"step": step, "quorum_id": quorum_id, "contributors": groups} | fields
-                view.show_event(Event(f"replica_{group}", 0, now + 50 * group, "commit", fields=own))
+    with View(Console(file=output), None) as view:
+        for quorum_id, groups, seconds in stages:
+            if not quorum_id:
+                view.show_event(event("launcher", "scale"))
+            for number in range(5):
+                now, step = now + seconds + 9 * (number == 0), step + 1
+                for group in range(groups):  # The clocks of the hosts differ.
+                    own = {"step": step, "quorum_id": quorum_id, "contributors": groups} | fields
+                    view.show_event(Event(f"replica_{group}", 0, now + 50 * group, "commit", fields=own))
     return output.getvalue().splitlines()
 
 

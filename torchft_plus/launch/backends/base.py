@@ -8,13 +8,17 @@ import subprocess
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.spool import Spool
 from torchft_plus.config import RunFile
 from torchft_plus.config.paths import escape
+from torchft_plus.launch.errands import errand
 from torchft_plus.launch.fleet import Loss
 
 
@@ -102,7 +106,7 @@ class Backend:
         return []
 
     def replace(self, host: str) -> None:
-        """Replace ``host`` if the backend can. Called when the restart policy moves a group off it."""
+        """Replace ``host`` if the backend can. Called when the restart policy moves a group off it, or it stays silent."""
 
     def close(self, keep_agents: bool) -> None:
         """Release the hosts, or with ``keep_agents`` leave their agents running for the next launcher."""
@@ -113,7 +117,10 @@ class CommandBackend(Backend, ABC):
 
     def __init__(self, hosts: Sequence[str]) -> None:
         super().__init__(hosts)
-        self._running: dict[str, tuple[subprocess.Popen[bytes], Path]] = {}
+        self._spool = Spool("agent commands")
+        self._running: dict[str, tuple[Future[subprocess.Popen[bytes]], Path]] = {}
+        self._ended: dict[str, Future[Loss]] = {}
+        """The commands whose logs are being read. No other agent starts there, which the loss could be taken for."""
 
     @abstractmethod
     def command(self, host: str, agent: AgentCommand) -> tuple[list[str], Mapping[str, str], bytes]:
@@ -128,8 +135,12 @@ class CommandBackend(Backend, ABC):
         return [log]
 
     def start_agent(self, host: str, command: AgentCommand) -> bool:
-        if host in self._running:
+        if host in self._running or host in self._ended:
             return False
+        self._running[host] = errand(self._spool, partial(self._start, host, command)), command.log_of(host)
+        return True
+
+    def _start(self, host: str, command: AgentCommand) -> subprocess.Popen[bytes]:
         words, environment, stdin = self.command(host, command)
         log = command.log_of(host)
         log.parent.mkdir(exist_ok=True)
@@ -149,21 +160,26 @@ class CommandBackend(Backend, ABC):
         assert process.stdin is not None
         with contextlib.suppress(OSError), process.stdin:
             process.stdin.write(stdin)
-        self._running[host] = process, log
-        return True
+        return process
 
     def poll(self) -> list[Loss]:
-        losses: list[Loss] = []
-        for host, (process, log) in list(self._running.items()):
-            if (status := process.poll()) is not None:
+        for host, (started, log) in list(self._running.items()):
+            if started.done() and started.result().poll() is not None:
                 del self._running[host]
-                program = os.path.basename(str(process.args[0]))  # pyright: ignore[reportIndexIssue]
-                reason = f"{program} exited with status {status}{''.join(map(_last_line, self.logs(log)))}"
-                losses.append(Loss(host, reason, self.proves_death(status)))
-        return losses
+                self._ended[host] = errand(self._spool, partial(self._loss, host, started.result(), log))
+        return [self._ended.pop(host).result() for host, loss in list(self._ended.items()) if loss.done()]
+
+    def _loss(self, host: str, process: subprocess.Popen[bytes], log: Path) -> Loss:
+        program = os.path.basename(str(process.args[0]))  # pyright: ignore[reportIndexIssue]
+        reason = (
+            f"{program} exited with status {process.returncode}{''.join(map(_last_line, self.logs(log)))}"
+        )
+        return Loss(host, reason, self.proves_death(process.returncode))
 
     def close(self, keep_agents: bool) -> None:
-        processes = [] if keep_agents else [process for process, _ in self._running.values()]
+        self._spool.flush(deadlines.RELEASE_HOSTS.s)
+        started = [] if keep_agents else [future for future, _ in self._running.values()]
+        processes = [future.result() for future in started if future.done() and not future.exception()]
         self._running.clear()
         for process in processes:
             process.terminate()

@@ -10,13 +10,16 @@ import os
 import signal
 import socket
 from collections.abc import Mapping
+from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
 from lighthouse.common.events import EventLog
+from lighthouse.common.spool import Spool
 from lighthouse.history.stacks import RankName
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.launch import versions
+from torchft_plus.launch.errands import errand
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.checker import Checker
 from torchft_plus.launch.host.incarnation import HostIncarnation, Rank
@@ -56,7 +59,7 @@ class HostAgent:
         run_folder: Path | None = None,
     ) -> None:
         self.lighthouse_address = ""
-        """The address that new ranks get."""
+        """The address that new ranks get. Starts wait until there is one."""
         self.calm = True
         """Whether no group is recovering, so that starting a new zygote would slow none down."""
         self._run, self._folder, self._environment, self._events = run, folder, dict(environment), events
@@ -67,24 +70,32 @@ class HostAgent:
         self._reported: dict[str, pb.IncarnationState] = {}
         self._stacks = StackReader(events)
         self._held: list[pb.HostOrder] = []
-        """Orders to signal or discard ranks, which wait until the stacks of those ranks have been read."""
+        """Orders that wait for a file or for their ranks' stacks, and all later ones about the same incarnations."""
+        self._reader = Spool("program reader")
+        self._loading: dict[int, Future[Program]] = {}
+        self._worker_processes: dict[str, Future[tuple[list[str], dict[str, str]]]] = {}
         self._versions = (run_folder or folder) / versions.FOLDER
         self._programs: dict[int, Program] = {}
         """By version."""
         self._version_of: dict[str, int] = {}
         state = versions.read(self._versions / versions.STATE) or {}
         with contextlib.suppress(ConfigError):  # Each start reports it.
-            self._program(state.get("stable", 1) if run.launch.copy_code else 0)
+            number = state.get("stable", 1) if run.launch.copy_code else 0
+            self._programs[number] = self._load(number)
+
+    def _load(self, number: int) -> Program:
+        run = versions.run_of(self._versions, number, self._run) if number else self._run
+        return Program(run, self._environment, self._waiting_log, self._log_zygote)
 
     def _program(self, number: int) -> Program:
-        """Return a version's program. Raises ConfigError."""
+        """Return a version's program, once ``_prepare`` has read it. Raises ConfigError."""
         if number not in self._programs:
-            run = versions.run_of(self._versions, number, self._run) if number else self._run
+            loaded = self._loading.pop(number).result()
             in_use = {self._version_of.get(name) for name in self._incarnations}
             for old, program in self._programs.items():
                 if program.zygote is not None and old not in in_use:
                     program.zygote.close()
-            self._programs[number] = Program(run, self._environment, self._waiting_log, self._log_zygote)
+            self._programs[number] = loaded
         return self._programs[number]
 
     @property
@@ -113,8 +124,8 @@ class HostAgent:
 
     def execute(self, order: pb.HostOrder) -> None:
         """Carry out an order. A repeated order, or one about a forgotten incarnation, does nothing."""
-        target = self._incarnations.get(order.signal.incarnation or order.discard)
-        if target is not None and self._stacks.is_reading(target.children()):
+        is_behind = any(_subjects(order) & _subjects(held) for held in self._held)
+        if is_behind or not self._prepare(order):
             self._held.append(order)
             return
         match order.WhichOneof("body"):
@@ -144,6 +155,30 @@ class HostAgent:
                 incarnation.signal(signal.SIGKILL)
             case _:
                 pass
+
+    def _prepare(self, order: pb.HostOrder) -> bool:
+        """Begin to read the files that an order needs, and return whether it can be carried out now."""
+        match order.WhichOneof("body"):
+            case "start" | "start_worker" if not self.lighthouse_address:
+                return False
+            case "start" if (number := order.start.version) not in self._programs:
+                if number not in self._loading:
+                    self._loading[number] = errand(self._reader, partial(self._load, number))
+                return self._loading[number].done()
+            case "start_worker" if (name := order.start_worker.incarnation) not in self._incarnations:
+                if name not in self._worker_processes:  # This reads the token.
+                    read = partial(
+                        worker_process,
+                        self._environment,
+                        self._run,
+                        order.start_worker,
+                        self.lighthouse_address,
+                    )
+                    self._worker_processes[name] = errand(self._reader, read)
+                return self._worker_processes[name].done()
+            case _:
+                target = self._incarnations.get(order.signal.incarnation or order.discard)
+                return target is None or not self._stacks.is_reading(target.children())
 
     def poll(self, now_s: float, everything: bool = False) -> list[pb.IncarnationState]:
         """Check all processes, and return the incarnations that changed since the last call, or all. Never blocks."""
@@ -177,6 +212,7 @@ class HostAgent:
         """Kill all ranks and the zygote. Returns whether they are gone; may be called until they are."""
         zygote_gone = False not in [zygote.close() for zygote in self._zygotes]
         self._stacks.close()
+        self._held.clear()
         for name in self._incarnations:
             self.execute(pb.HostOrder(discard=name))
         self.poll(0.0)
@@ -262,9 +298,7 @@ class HostAgent:
         log = self._folder / "logs" / f"{order.pool}_{order.index}.log"
         incarnation = self._incarnations[order.incarnation] = HostIncarnation(order.incarnation, 0, {0: log})
         try:
-            command, environment = worker_process(
-                self._environment, self._run, order, self.lighthouse_address
-            )
+            command, environment = self._worker_processes.pop(order.incarnation).result()
         except ValueError as error:
             incarnation.fail(str(error))
             return
@@ -283,6 +317,12 @@ class HostAgent:
 
     def _log_zygote(self, pid: int, state: str, reason: str) -> None:
         self._events.emit("zygote", pid=pid, state=state, reason=reason)
+
+
+def _subjects(order: pb.HostOrder) -> set[str]:
+    """Return the incarnations that an order starts, changes or ends."""
+    bodies = (order.start, order.start_worker, order.begin, order.signal)
+    return {*(body.incarnation for body in bodies), order.start.predecessor, order.discard} - {""}
 
 
 def _rank_of(order: pb.SignalIncarnation | pb.InjectFault) -> int | None:

@@ -18,6 +18,7 @@ import uuid
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from lighthouse.common.addresses import (
@@ -30,7 +31,9 @@ from lighthouse.common.addresses import (
     publish,
 )
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
+from lighthouse.common.spool import Spool
 from torchft_plus.config import RunFile
 from torchft_plus.launch.clock import LoopClock
 from torchft_plus.launch.event_follower import EventFollower
@@ -121,7 +124,10 @@ class _Service:
         self._events = self._follower.open_log("agent", f"agent {host}")
         self._agent = HostAgent(run, folder, self._follower.environment, self._events, folder.parents[1])
         self._address_file = folder / "lighthouse.address"
+        self._publisher = Spool("address writer")
         self._lighthouse = ""
+        """The address in that file."""
+        self._silence_s = SILENCE_S
         self._notices = NoticeWatch(run, [host], folder / "logs", environment, self._events)
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._uplink: Uplink | None = None
@@ -142,9 +148,10 @@ class _Service:
         signal.signal(signal.SIGUSR2, self._notices.on_signal)
         try:
             self._agent.open(self._clock.now_s())
-            while self._status is None:
-                self._wait()
-                self._turn(self._clock.now_s())
+            with vital_thread():
+                while self._status is None:
+                    self._wait()
+                    self._turn(self._clock.now_s())
             return self._status
         finally:
             deadline_s = self._clock.now_s() + deadlines.KILLED_RANK.s
@@ -198,7 +205,7 @@ class _Service:
     def _keep_uplink(self, now_s: float) -> None:
         uplink = self._uplink
         if uplink is not None and uplink.orders.empty():
-            is_silent = now_s - max(self._heard_s, self._dialled_s) > SILENCE_S
+            is_silent = now_s - max(self._heard_s, self._dialled_s) > self._silence_s
             if uplink.refused and not self._was_heard:
                 logger.error("the launcher at %s cannot be used: %s", self._launcher, uplink.error)
                 self._status = REFUSED
@@ -206,6 +213,8 @@ class _Service:
                 if self._sent_lines is not None or (not self._was_heard and now_s >= self._quiet_until_s):
                     self._quiet_until_s = now_s + _COMPLAIN_EVERY_S
                     logger.info("no launcher at %s: %s", self._launcher, uplink.error or "it is silent")
+                if is_silent:
+                    self._silence_s = min(2 * self._silence_s, 4 * SILENCE_S)
                 uplink.close()
                 self._uplink, self._sent_lines, self._greeted = None, None, False
         # The first ranks wait for the zygote, whose imports each of them would otherwise repeat.
@@ -223,6 +232,7 @@ class _Service:
         was_open = self._sent_lines is not None
         while self._uplink is not None and not self._uplink.orders.empty():
             order, self._heard_s, self._was_heard = self._uplink.orders.get(), now_s, True
+            self._silence_s = SILENCE_S
             if order.HasField("state"):
                 self._take_state(order.state)
             elif order.HasField("leave"):
@@ -250,11 +260,15 @@ class _Service:
         # The launcher's own Lighthouse moves with it, and ranks reread this file whenever they connect.
         if is_wildcard(address):
             address = join_address(self._uplink.route[0], parse_address(address)[1])
-        if address != self._lighthouse:
+        if address != self._lighthouse and self._publisher.is_idle:
+            self._publisher.submit(partial(self._publish, address))
+
+    def _publish(self, address: str) -> None:
+        try:
+            publish(self._address_file, address)
+            self._agent.lighthouse_address, self._lighthouse = f"{IN_FILE}{self._address_file}", address
+        except OSError:
             self._agent.lighthouse_address = address
-            with contextlib.suppress(OSError):
-                publish(self._address_file, address)
-                self._agent.lighthouse_address, self._lighthouse = f"{IN_FILE}{self._address_file}", address
 
     def _report(self, incarnations: list[pb.IncarnationState], all_incarnations: bool, now_s: float) -> None:
         if self._uplink is None or self._sent_lines is None:

@@ -24,6 +24,8 @@ _FLAGS, _EXIT_CODE = 6, 49  # positions after the command name in /proc/PID/stat
 
 Fork = Callable[[Mapping[str, str], int, int], int | None]
 """See ``ZygoteKeeper.fork``."""
+_RELAY = ["/usr/bin/env"] if os.access("/usr/bin/env", os.X_OK) and "=" not in sys.executable else []
+"""``Popen`` waits for the first exec. Unlike the interpreter, this program is not on shared storage."""
 _owned: set[int] = set()
 """The pids whose exit status a ``ChildProcess`` has yet to take."""
 
@@ -40,7 +42,7 @@ def parse_exiting(stat: bytes) -> int | None:
 def dying_with_parent(command: Sequence[str]) -> list[str]:
     """Wrap ``command`` so that it is killed when the thread that starts it ends for any reason."""
     wrapper = Path(__file__).with_name("exec_child.py")
-    return [sys.executable, "-I", "-S", str(wrapper), str(os.getpid()), *command]
+    return [*_RELAY, sys.executable, "-I", "-S", str(wrapper), str(os.getpid()), *command]
 
 
 def reap_orphans() -> None:

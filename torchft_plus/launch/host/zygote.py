@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-import importlib
 import json
 import os
 import runpy
@@ -29,7 +28,7 @@ from typing import Any
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.device.environment import driver_is_initialised
-from torchft_plus.launch.host import prctl
+from torchft_plus.launch.host import prctl, preloading
 from torchft_plus.process import heap, loaded_program
 from torchft_plus.process.pidfd import open_pidfd
 
@@ -68,8 +67,7 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
     channel = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "rb") as empty:
         os.dup2(empty.fileno(), 0)
-    for name in preload:
-        importlib.import_module(name)
+    preloading.preload(preload)
     loaded_program.note_modules()
     if obstacle := _obstacle():
         print(obstacle, file=sys.stderr, flush=True)
