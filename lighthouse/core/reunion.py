@@ -25,7 +25,7 @@ class Reunion:
     def watch(self) -> None:
         """Note whether a standstill has begun or ended. Call before each decision."""
         roster, members = self._roster, self._roster.members()
-        if members and all(map(_is_silent, members)):
+        if members and all(map(_is_silent, members)) and not any(map(self._is_back, self._earlier)):
             self._until_ms = NEVER_MS
         elif self._until_ms == NEVER_MS:
             self._until_ms = roster.timer.now_ms + roster.config.restart_grace_ms
@@ -50,6 +50,11 @@ class Reunion:
         """Return the processes that have missed no step, and are not known to be gone."""
         earlier = () if plan.committed else self._earlier
         return {process for process in (*earlier, *self._roster.ranks) if process not in self._roster.gone}
+
+    def _is_back(self, process: Process) -> bool:
+        """A group that was the first to fall silent is no longer a member, but may be the first to wake."""
+        peer = self._roster.peer(process)
+        return peer is not None and peer.connected and not peer.is_absent
 
     def _may_wake(self, process: Process) -> bool:
         peer = self._roster.peer(process)

@@ -176,7 +176,37 @@ def a_group_hangs_in_a_run_with_an_elastic_batch(m: pytest.MonkeyPatch) -> None:
 
 def all_groups_hang(m: pytest.MonkeyPatch) -> None:
     """No group waits for another, so only their reports tell the watchdog to restart the run (F68)."""
-    run = Scripted(timeouts=SHORT, watchdog=True, disk="shared", restart_timeout_ms=500, chaos_ms=2_000)
+    run = Scripted(
+        timeouts=SHORT,
+        watchdog=True,
+        hang_timeout_ms=3_000,
+        disk="shared",
+        restart_timeout_ms=500,
+        chaos_ms=2_000,
+    )
     for index in range(2):
         run.hang(index, 0, "loader", after_step=8)
-    assert run.run().total_losses == 1 and run.world.hits["the watchdog kills all groups"] == 2
+    assert run.run().total_losses == 1 and run.world.hits["the watchdog kills at its long limit"] == 2
+
+
+def _freeze(run: Scripted, index: int, rank: int, duration_ms: int) -> None:
+    life = run.group(index).lives[rank]
+    life.pause()
+    run.at(duration_ms, life.wake)
+
+
+def the_groups_wake_one_after_another(m: pytest.MonkeyPatch) -> None:
+    """A leader and a rank of the other group pause, so a quorum may form in between (F93)."""
+    run = Scripted(ranks=2, **STEPS)
+    run.world.calm = True  # Otherwise some gradients are not finite.
+    run.at(2_000, lambda: (_freeze(run, 0, 0, 12_000), _freeze(run, 1, 1, 10_000)))
+    run.play(18_000)
+    assert run.events("commit")[-1].at_ms > 17_000
+    assert {one.fields["contributors"] for one in run.events("commit")} == {2}
+
+
+def all_pause_while_one_waits_for_another(m: pytest.MonkeyPatch) -> None:
+    run = Scripted(slowdowns=(("replica_1", 1, 1, 10.0),), **STEPS)
+    run.at(2_000, lambda: (_freeze(run, 0, 0, 70_000), _freeze(run, 1, 0, 70_500)))
+    run.play(75_000)
+    assert run.events("commit") and not run.events("fault")

@@ -10,6 +10,7 @@ from torchft_plus.simulator.group import Processes
 from torchft_plus.simulator.launcher import Launcher
 from torchft_plus.simulator.lighthouse_host import Disk
 from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, Life
+from torchft_plus.simulator.pauses import Cause, Scope, pause
 from torchft_plus.simulator.trainer import HANG_PLACES, Trainer
 
 PROFILES: dict[str, dict[str, int]] = {
@@ -143,6 +144,7 @@ PROFILES: dict[str, dict[str, int]] = {
         "break": 1,
         "lighthouse_crash": 2,
     },
+    "waits": {"long_pause": 8, "pause_in_a_save": 2},
     "all": {
         "crash_between_effects": 3,
         "lighthouse_between_effects": 1,
@@ -411,6 +413,22 @@ class Faults:
     def _freeze_rank(self, group: Processes) -> None:
         """Pause one rank (SIGSTOP)."""
         self._freeze(self._world.random.choice(group.lives), self._duration())
+
+    def _long_pause(self, group: Processes) -> None:
+        """Pause for the share of ``timeout_ms`` that 8, 45 or 150 s are of its default."""
+        random, timeout_ms = self._world.random, self._world.settings.timeouts.timeout_ms
+        cause, scope = random.choice(list(Cause)), random.choice(list(Scope))
+        pause(
+            self._launcher,
+            random.choice(group.lives),
+            cause,
+            scope,
+            timeout_ms * random.choice((8, 45, 150)) // 60,
+        )
+
+    def _pause_in_a_save(self, group: Processes) -> None:
+        self._save(group)
+        self._world.scheduler.after(self._world.between((50, 400)), self._strike, "long_pause", group)
 
     def _freeze(self, life: Life, duration: tuple[int, int]) -> None:
         life.pause()

@@ -13,10 +13,11 @@ from torchft_plus.simulator.cluster import Cluster
 from torchft_plus.simulator.content import State, initial_content
 from torchft_plus.simulator.doubles.replica import Replica
 from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, Life
+from torchft_plus.simulator.oracle.pauses import check_end
 from torchft_plus.simulator.oracle.views import GroupView, RankView
 from torchft_plus.simulator.runtime import GroupStore, SimulatedRuntime
 from torchft_plus.simulator.system import System
-from torchft_plus.simulator.threads import Event, Thread
+from torchft_plus.simulator.threads import Event, Thread, use_storage
 from torchft_plus.simulator.trainer import Trainer
 
 
@@ -48,6 +49,8 @@ class Processes:
         """Terminate one process. The other ranks must detect the exit themselves (rule M7)."""
         if not life.alive:
             return
+        if all(other.alive for other in self.lives):
+            check_end(self.world, self.cluster.quorums, self.view, reason, was_killed=status < 0)
         self.view.ended = self.view.ended or reason
         self.world.trace(life.name, "ends with status {}: {}", status, reason)
         self.cluster.network.end_life(life, silently)
@@ -89,6 +92,7 @@ class Group(Processes):
 
     def _main(self, rank: int, life: Life) -> None:
         cluster, settings = self.cluster, self.world.settings
+        use_storage(life)
         replica = Replica(
             life, self._state, obstacle=rank > 0 and settings.seed % 4 == 0 and not settings.window
         )

@@ -25,8 +25,9 @@ class Launcher:
         self.disk = Disk()
         self.clock = WallClock(cluster.world)
         self.start_lighthouse()
-        if self._world.settings.watchdog:
-            cluster.readers.append(Watchdog(self._world, lambda: self.all).read)
+        self.watchdog = Watchdog(self._world, lambda: self.all) if self._world.settings.watchdog else None
+        if self.watchdog is not None:
+            cluster.readers.append(self.watchdog.read)
 
     def start(self, replica_id: str) -> None:
         """Start a new incarnation of a replica group."""

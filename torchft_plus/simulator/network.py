@@ -40,6 +40,8 @@ class Life:
         self.paused = False
         self.woken_ms = 0
         """When the last pause ended."""
+        self.storage_back_ms = 0
+        """Until this time, a thread that uses a file waits."""
         self.clock_rate = world.clock_rate()
         self.ends: dict[End, None] = {}
         self.addresses: list[str] = []

@@ -21,6 +21,8 @@ SMALL_DRIFT = 0.0048
 LARGE_DRIFT = 0.1
 FIRST_SEED_WITH_SPIKES = 100_000
 """Tests rely on what the seeds below this one do."""
+_ONLY_BY_NAME = ("successors", "waits")
+"""No seed chooses these profiles, so that known seeds keep theirs."""
 
 
 def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settings:
@@ -51,7 +53,7 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         delay_ms=pick(((0, 2), (0, 8), (1, 30))),
         slow_message_chance=pick((0.0, 0.01, 0.05)),
         slow_message_ms=pick((60, 300, 900)),
-        profile=pick([name for name in PROFILES if name != "successors"]),  # Known seeds keep their profiles.
+        profile=pick([name for name in PROFILES if name not in _ONLY_BY_NAME]),
         faults=pick((2, 4, 8, 12)),
         chaos_ms=pick((3_000, 5_000, 8_000)),
         window=pick((0, 0, 0, 2, 5, 20)),
@@ -72,7 +74,9 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
     if profile is not None:
         changes["profile"] = profile
     settings = _fit(settings.but(**changes))
-    may_spike = seed >= FIRST_SEED_WITH_SPIKES and not (settings.only_deaths or settings.only_hangs)
+    may_spike = seed >= FIRST_SEED_WITH_SPIKES and not (
+        settings.only_deaths or settings.only_hangs or settings.only_pauses
+    )
     if may_spike and (settings.batch.shards or seed % 3 == 0):
         settings = settings.but(spike_chance=changes.get("spike_chance", 0.02))
     return settings
@@ -82,6 +86,8 @@ def _fit(settings: Settings) -> Settings:
     """Adjust the settings to the requirements of their profile."""
     if settings.profile in ("hangs", "hangs_and_more"):
         return _with_hangs(settings)
+    if settings.profile == "waits":
+        return _with_long_pauses(settings)
     if settings.profile == "shards":
         return _with_constant_batch(settings)
     if settings.profile == "successors" and settings.seed % 3 == 0:
@@ -142,6 +148,7 @@ def _with_hangs(settings: Settings) -> Settings:
     random = Random(f"hangs {settings.seed}")
     settings = settings.but(
         watchdog=True,
+        hang_timeout_ms=4_000,
         limit_floor_ms=400,
         early_eviction=random.choice(("auto", "auto", "always")),
         ranks=random.choice((1, 2, 2, 3)),
@@ -170,6 +177,35 @@ def _with_hangs(settings: Settings) -> Settings:
         bad_transfer_chance=0.0,
         wrong_replay_chance=0.0,
     )
+
+
+def _with_long_pauses(settings: Settings) -> Settings:
+    """Inject only pauses. All limits are a twentieth of their defaults, so they relate as in a real run."""
+    random, groups = Random(f"pauses {settings.seed}"), min(settings.groups, 3)
+    kind: dict[str, Any] = random.choice(
+        (
+            {},
+            {"operations": 2},
+            {"window": 3},
+            {"batch": pb.BatchPolicy(shards=groups, top_up=True)},
+            {"batch": pb.BatchPolicy(shards=groups, wait=True), "min_replica_size": groups},
+        )
+    )
+    return settings.but(
+        only_pauses=True,
+        groups=groups,
+        expected_replicas=groups,
+        ranks=random.choice((1, 2, 2, 2, 3)),
+        watchdog=random.random() < 0.7,
+        timeouts=Timeouts(3_000, 180_000),
+        busy_timeout_ms=90_000,
+        limit_floor_ms=500,
+        faults=min(settings.faults, 4),
+        window=0,
+        compute_ms=(100, 300),
+        bad_transfer_chance=0.0,
+        wrong_replay_chance=0.0,
+    ).but(**kind)
 
 
 def _with_slow_joiners(settings: Settings) -> Settings:

@@ -108,3 +108,9 @@ class Thread:
             return
         except Exception as error:  # noqa: BLE001 - It becomes the failure of the run.
             self._life.crashed(error)
+
+
+def use_storage(life: Life) -> None:
+    """Block the calling thread while the storage of its process does not answer."""
+    while (left_ms := life.storage_back_ms - life.world.now_ms) > 0:
+        sleep(life, left_ms)

@@ -19,7 +19,7 @@ from torchft_plus.simulator.doubles.replica import Fetched
 from torchft_plus.simulator.network import Life
 from torchft_plus.simulator.oracle.views import RankView
 from torchft_plus.simulator.script import Script
-from torchft_plus.simulator.threads import sleep
+from torchft_plus.simulator.threads import sleep, use_storage
 
 HANG_PLACES = ("loader", "forward", "device", "optimizer")
 """Where a rank can hang. "device" is after the backward pass, before the rank has posted."""
@@ -84,11 +84,13 @@ class Trainer:
                 busy_ms, self.busy_ms = self.busy_ms, 0
                 self._loop.busy("saving")
                 sleep(self._life, busy_ms)
+                use_storage(self._life)
                 self._loop.busy("")
 
     def _step(self) -> None:
         runtime, script = self.runtime, Script(self._life, self.runtime.recorded)
         self._maybe_hang("loader")
+        use_storage(self._life)
         runtime.touch("start")
         caught_up = self._open()
         runtime.touch("compute")

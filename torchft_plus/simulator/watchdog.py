@@ -1,53 +1,63 @@
-"""A model of the launcher's watchdog: it reads events, and kills groups that would otherwise hang for ever."""
+"""The launcher's watchdog: its real rules, on a model of what it learns from events and from the Lighthouse."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from lighthouse.common.messages import Process
+from lighthouse.history.event import Event
+from lighthouse.history.pulse import Pulse
+from torchft_plus.launch.policy.hangs import LONGEST_TICK_MS, HangClocks, HangLimits, Vitals
 from torchft_plus.simulator.group import Processes
 from torchft_plus.simulator.world import World
 
-EVICTED_TIMEOUTS = 2
-ALL_HUNG_TIMEOUTS = 3
 CHECKS_PER_TIMEOUT = 4
 
 
 class Watchdog:
-    """Kills a group that stays evicted or lives on after it left, and all groups if all of them are overdue."""
+    """Kills a group that stays out of the quorum while another one runs, and any hung group at the long limit."""
 
     def __init__(self, world: World, groups: Callable[[], Iterable[Processes]]) -> None:
         self._world, self._groups = world, groups
-        self._out_ms: dict[Process, int] = {}
-        """Since when each process has been evicted, or has left."""
-        self._left: set[Process] = set()
-        self._overdue_ms: dict[Process, int] = {}
+        self._pulses: defaultdict[Process, Pulse] = defaultdict(Pulse)
+        settings = world.settings
+        timeout_ms = settings.timeouts.timeout_ms
+        long_ms = settings.hang_timeout_ms or settings.timeouts.long_limit_ms(settings.busy_timeout_ms)
+        self._clocks = HangClocks(HangLimits(timeout_ms, long_ms, settings.busy_timeout_ms))
+        self._every_ms = min(timeout_ms // CHECKS_PER_TIMEOUT, LONGEST_TICK_MS)
+        self._running_ms = 0
+        """The launcher's clock, which stands still while the launcher is paused."""
+        self.paused_until_ms = 0
         self._check_groups()
 
     def read(self, writer: str, process: Process, kind: str, fields: Mapping[str, Any]) -> None:
         """Handle an event about ``process`` in the log of ``writer``: "lighthouse" or "group"."""
-        if (writer, kind) in (("lighthouse", "lost"), ("group", "left")):
-            self._out_ms.setdefault(process, self._world.now_ms)
-            if kind == "left":
-                self._left.add(process)
-        elif writer == "lighthouse":
-            if kind in ("resumed", "connected") and process not in self._left:
-                self._out_ms.pop(process, None)
-        elif kind == "overdue":
-            self._overdue_ms[process] = self._world.now_ms
-        elif kind == "resumed":
-            self._overdue_ms.pop(process, None)
+        pulse = self._pulses[process]
+        event = Event(process.replica_id, 0, self._world.now_ms / 1000, kind, fields=dict(fields))
+        (pulse.of_lighthouse if writer == "lighthouse" else pulse.of_group)(event)
 
     def _check_groups(self) -> None:
-        now_ms, timeout_ms = self._world.now_ms, self._world.settings.timeouts.timeout_ms
-        self._world.scheduler.after(timeout_ms // CHECKS_PER_TIMEOUT, self._check_groups)
-        living = [group for group in self._groups() if any(life.alive for life in group.lives)]
-        last_ms = max((self._overdue_ms.get(group.process, now_ms) for group in living), default=now_ms)
-        for group in living:
-            if now_ms - self._out_ms.get(group.process, now_ms) >= EVICTED_TIMEOUTS * timeout_ms:
-                self._world.hit("the watchdog kills a group")
-                group.end("killed by the watchdog")
-            elif now_ms - last_ms >= ALL_HUNG_TIMEOUTS * timeout_ms:
-                self._world.hit("the watchdog kills all groups")
-                group.end("killed by the watchdog, because all groups hang")
+        self._world.scheduler.after(self._every_ms, self._check_groups)
+        if self._world.now_ms < self.paused_until_ms:
+            return
+        self._running_ms += self._every_ms
+        living = {
+            str(group.process): group for group in self._groups() if any(life.alive for life in group.lives)
+        }
+        vitals = {name: self._vitals(group) for name, group in living.items()}
+        for overrun in self._clocks.advance(vitals, False, self._running_ms):
+            self._world.hit(f"the watchdog kills at its {'short' if overrun.is_evicted else 'long'} limit")
+            living[overrun.incarnation].end(f"killed by the watchdog after {overrun.limit_ms} ms")
+
+    def _vitals(self, group: Processes) -> Vitals:
+        pulse = self._pulses[group.process]
+        return Vitals(
+            pulse.signs,
+            is_suspect=pulse.is_out or pulse.is_stuck or group.view.leader.paused,
+            is_out=pulse.is_out,
+            is_working=pulse.is_busy or pulse.is_in_phase,
+            holds_state=pulse.held_step is not None,
+            step=pulse.held_step or 0,
+        )

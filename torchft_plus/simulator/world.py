@@ -70,6 +70,8 @@ class Settings:
     early_eviction: Literal["auto", "always", "never"] = "auto"
     watchdog: bool = False
     """If True, the launcher kills hung groups. Otherwise they have to end by themselves."""
+    hang_timeout_ms: int | None = None
+    """The watchdog's long limit; None for its default."""
     equal_start: bool = True
     """If True, all groups start from the same initial state. Otherwise each has its own."""
     disk: str = "none"
@@ -94,6 +96,8 @@ class Settings:
     """If True, deaths are the only faults, so no survivor may lose a gradient (P3)."""
     only_hangs: bool = False
     """If True, hangs and orders are the only faults, so exactly the hung groups must be reported and evicted."""
+    only_pauses: bool = False
+    """If True, pauses shorter than ``busy_timeout_ms`` are the only faults, so the newest state must survive (P14)."""
     cut_link: bool = False
     """If True, the first two groups can never reach each other, even after the fault phase."""
     bad_transfer_chance: float = 0.0

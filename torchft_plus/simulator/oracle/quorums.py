@@ -202,6 +202,8 @@ class QuorumOracle:
         self._go_back(base)
 
     def _go_back(self, base: Head) -> None:
+        if self.world.settings.only_pauses:
+            self.world.fail("P14", f"training goes back to {base}, although processes have only paused")
         self.world.hit("a total loss")
         self.total_losses += 1
         chain = self._lineage_of.get(base.quorum_id, Lineage({0: base})) if base.step else Lineage({0: base})

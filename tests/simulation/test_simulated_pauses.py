@@ -1,0 +1,130 @@
+"""Pauses and slow builds under the default limits, in virtual time. The oracles check promise P14 throughout."""
+
+import itertools
+
+import pytest
+from schedules import CONSTANT, STEPS
+from scripted import SHORT, Scripted
+
+from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.simulator.pauses import Cause, Scope, pause
+
+MOMENTS = ("start", "step", "save", "recovery")
+WAIT = {"batch": pb.BatchPolicy(shards=2, wait=True), "min_replica_size": 2}
+
+
+def paused_run(seconds, cause, scope, moment, rank=1, group=0, **changes):
+    """Play two groups of two ranks until they train together after the pause. Group 0 is the donor of the recovery."""
+    usual = {"ranks": 2, "watchdog": True, "only_pauses": True, "compute_ms": (1_500, 1_500)}
+    run = Scripted(equal_start=moment != "recovery", transfer_ms=(4_000, 4_000), **usual | changes)
+    run.world.calm = True  # Otherwise some gradients are not finite.
+    ends_ms = []
+
+    def strike():
+        pause(run.launcher, run.group(group).lives[rank], cause, scope, 1000 * seconds)
+        ends_ms.append(run.world.now_ms + 1000 * seconds)
+
+    def trains_together():
+        commits = run.events("commit", 1)[-3:]
+        return (
+            ends_ms
+            and sum(one.at_ms > ends_ms[0] and one.fields["contributors"] == 2 for one in commits) == 3
+        )
+
+    if moment == "start":
+        for index in range(2):
+            run.launcher.start(f"replica_{index}")
+        start, run.launcher.start = run.launcher.start, lambda name: None
+        run.at(101, lambda: setattr(run.launcher, "start", start))
+        strike()
+    elif moment == "step":
+        run.once(0, "commit", lambda: run.at(700, strike), step=5)
+    elif moment == "save":
+        run.once(0, "commit", lambda: setattr(run.trainer(group, rank), "busy_ms", 1_000), step=5)
+        run.once(group, "busy", strike)
+    else:
+        run.once(1, "catching_up", lambda: run.at(500, strike))
+    with run.running():
+        for until_ms in range(5_000, 1000 * seconds + 120_000, 5_000):
+            run.world.scheduler.run(until_ms)
+            if trains_together():
+                return run
+    pytest.fail("the groups do not train together after the pause")
+
+
+@pytest.mark.parametrize("seconds", [8, *(pytest.param(one, marks=pytest.mark.slow) for one in (45, 150))])
+@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("scope", Scope)
+@pytest.mark.parametrize("cause", Cause)
+def test_a_pause_loses_no_step_and_no_batch(cause, scope, moment, seconds):
+    run = paused_run(seconds, cause, scope, moment, batch=CONSTANT)
+    applied = [one.fields for one in run.events("commit") if not one.fields["skipped"]]
+    assert {one["micro_batches"] for one in applied} == {CONSTANT.shards}
+    may_be_replaced = seconds > 60 and (
+        scope is Scope.ONE_RANK or (cause is Cause.STORAGE and moment == "recovery")
+    )
+    assert len(run.launcher.all) <= 2 + may_be_replaced
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seconds", [8, 45, 150])
+@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("mode", [{"operations": 2}, {"window": 4}, WAIT], ids=["script", "diloco", "wait"])
+def test_without_a_launcher_no_pause_ends_a_process(mode, moment, seconds):
+    for cause, scope, place in itertools.product(Cause, Scope, range(2)):
+        run = paused_run(seconds, cause, scope, moment, rank=place, group=place, watchdog=False, **mode)
+        assert len(run.launcher.all) == 2
+
+
+@pytest.mark.parametrize("seconds", [8, 150])
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("scope", [Scope.EACH_GROUP, Scope.EVERYTHING])
+@pytest.mark.parametrize("cause", [Cause.GIL, Cause.SIGSTOP])
+def test_groups_that_pause_together_continue_together(cause, scope, rank, seconds):
+    run = paused_run(seconds, cause, scope, "step", rank, **STEPS)
+    assert {one.fields["contributors"] for one in run.events("commit")} == {2}
+    assert not run.events("catching_up")
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_rank_that_never_wakes_stalls_the_others_briefly_and_is_replaced(rank):
+    run = Scripted(ranks=2, watchdog=True, only_pauses=True, **STEPS)
+    run.once(1, "commit", lambda: run.group(1).lives[rank].pause(), step=5)
+    run.play(80_000)
+    (stall_ms,) = run.stalls_ms(0, 2_000)
+    assert stall_ms <= 8_000
+    assert [one.fields["ranks"] for one in run.events("overdue", 1)] == [[1]] * rank
+    assert len(run.launcher.all) == 3
+    assert run.events("commit", 0)[-1].fields["contributors"] == 2
+
+
+@pytest.mark.parametrize("watchdog", [False, True])
+@pytest.mark.parametrize("rank", [0, 1])
+def test_the_last_holder_ends_only_at_the_long_limit(rank, watchdog):
+    run = Scripted(1, ranks=2, timeouts=SHORT, busy_timeout_ms=5_000, watchdog=watchdog)
+
+    def freeze():
+        run.group(0).view.hung = True
+        run.group(0).lives[rank].pause()
+
+    run.at(1_000, freeze)
+    run.play(20_000, lambda: run.launcher.all and run.launcher.all[0].view.ended)
+    assert 10_900 <= run.world.now_ms <= 12_500
+    assert ("watchdog" in run.launcher.all[0].view.ended) == watchdog
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_rank_may_start_many_minutes_after_the_others(rank):
+    run = paused_run(400, Cause.STORAGE, Scope.ONE_RANK, "start", rank, **WAIT)
+    assert len(run.launcher.all) == 2
+
+
+@pytest.mark.parametrize("operations", [0, 2])
+@pytest.mark.parametrize(("build_s", "limits_s"), [(20, [15]), (55, [15, 30]), (200, [15, 30, 60, 120])])
+def test_the_limit_grows_until_a_slow_build_fits(build_s, limits_s, operations):
+    run = Scripted(3, min_replicas=3, build_ms=(1000 * build_s,) * 2, operations=operations, only_pauses=True)
+    run.play(600_000, lambda: run.cluster.quorums.lineage.last_step)
+    assert run.cluster.quorums.lineage.last_step
+    reasons = {one.fields["quorum_id"]: one.fields["reason"] for one in reversed(run.events("fault"))}
+    for quorum_id, limit_s in zip(sorted(reasons), limits_s, strict=True):
+        assert f"within {1000 * limit_s} ms (build_timeout_ms)" in reasons[quorum_id]
