@@ -6,12 +6,11 @@ Each takes the ``Launch`` and the case. Its durations are what it models. Everyt
 import contextlib
 import os
 import signal
+from pathlib import Path
 
 from differential.jobs import GROUPS, SAVE_EVERY
 from lighthouse import cli
 
-PAUSE_S = 8
-"""Longer than a heartbeat may be late. The stock job would wait for 30 minutes."""
 _FIRST_STEP = 5
 """The script's hook has run by then, and the product has seen enough steps to learn their time."""
 
@@ -23,10 +22,10 @@ def none(launch, case):
 # --- conditions ---
 
 
-def late_rank(launch, case, seconds=PAUSE_S):
+def late_rank(launch, case, seconds=None):
     late = launch.catch(lambda one: (one.group, one.rank) == (1, case.ranks - 1))
     launch.until(lambda: launch.events("replica_0.0", "start"))
-    launch.run_for(seconds, hold=lambda one: one.step > _FIRST_STEP)
+    launch.run_for(seconds or case.pause_s, hold=lambda one: one.step > _FIRST_STEP)
     launch.release(late)
     _until_whole(launch)
 
@@ -36,31 +35,95 @@ def very_late_rank(launch, case):
 
 
 def storage_pause(launch, case):
-    _hold_storage(launch, "hold-write", SAVE_EVERY + 2)
+    with contextlib.ExitStack() as pause:
+        with _at_moment(launch, case):
+            held = pause.enter_context(_holding_storage(launch, "hold-write"))
+        launch.until(held.exists)
+        _sit_out(launch, case)
+    _until_whole(launch)
 
 
 def slow_close(launch, case):
-    _hold_storage(launch, "hold-close", SAVE_EVERY)
+    with _in_a_save(launch):
+        _sit_out(launch, case)
+    _until_whole(launch)
 
 
 def gil_pause(launch, case):
-    paused = _catch(launch, group=1, rank=case.ranks - 1)
-    launch.release(paused, gil_s=PAUSE_S)
-    launch.run_for(PAUSE_S, hold=lambda one: one.step > paused.step)
+    with _at_moment(launch, case):
+        for rank in _paused_ranks(launch, case):
+            launch.hold_gil(rank, case.pause_s)
+    _sit_out(launch, case)
     _until_whole(launch)
 
 
-def _hold_storage(launch, flag, step):
-    """See ``slow_storage.c``."""
+def sigstop(launch, case):
+    with contextlib.ExitStack() as pause:
+        with _at_moment(launch, case):
+            pids = {one.pid for one in _paused_ranks(launch, case)}
+            if case.paused == "everything":
+                pids |= _with_descendants(launch.process.pid)
+            for pid in pids:
+                _signal(pid, signal.SIGSTOP)
+                pause.callback(_signal, pid, signal.SIGCONT)
+        _sit_out(launch, case)
+    _until_whole(launch)
+
+
+def _paused_ranks(launch, case):
+    """A single rank is one of group 0, which writes the saves and is the only holder during the recovery."""
+    ranks = _ranks(launch)
+    if case.paused == "everything":
+        return list(ranks.values())
+    groups = range(GROUPS if case.paused == "each_group" else 1)
+    return [ranks[group, (group + 1) % case.ranks] for group in groups]
+
+
+@contextlib.contextmanager
+def _at_moment(launch, case):
+    """Run until the moment of the pause. The block begins the pause."""
+    if case.moment == "save":
+        with _in_a_save(launch):
+            yield
+        return
+    if case.moment == "start":
+        launch.until(lambda: len(_ranks(launch)) == GROUPS * case.ranks)
+    elif case.moment == "step":
+        launch.until(lambda: launch.step >= SAVE_EVERY + 2)
+    else:
+        _kill_and_restart(launch, case, group=1)
+        step = launch.step
+        launch.until(
+            lambda: len({one.pid for one in launch.reports}) == (GROUPS + 1) * case.ranks,
+            lambda one: one.step > step,
+        )
+        _slow_down(launch, lambda: launch.events("replica_1.0", "catching_up"))
+    yield
+
+
+@contextlib.contextmanager
+def _in_a_save(launch):
+    launch.until(lambda: launch.step >= SAVE_EVERY)
+    with _holding_storage(launch, "hold-close") as held:
+        launch.until(held.exists)
+        yield
+
+
+@contextlib.contextmanager
+def _holding_storage(launch, flag):
+    """Yield the file that exists once a call has had to wait. See ``slow_storage.c``."""
     folder = launch.folder.parent
-    launch.until(lambda: launch.step >= step)
     (folder / flag).touch()
     try:
-        launch.until((folder / "held").exists)
-        launch.run_for(PAUSE_S, hold=lambda one: one.step > step + 1)
+        yield folder / "held"
     finally:
         (folder / flag).unlink()
-    _until_whole(launch)
+
+
+def _sit_out(launch, case):
+    """A group that is not paused takes one more step."""
+    step = launch.step
+    launch.run_for(case.pause_s, hold=lambda one: one.step > step + 1)
 
 
 # --- faults ---
@@ -68,12 +131,16 @@ def _hold_storage(launch, flag, step):
 
 def kill(launch, case, group=0):
     """Group 0 is the first writer."""
+    _kill_and_restart(launch, case, group)
+    _until_whole(launch)
+
+
+def _kill_and_restart(launch, case, group):
     victim = _catch(launch, group, rank=group % case.ranks)
     starts = _starts(launch, group)
     os.kill(victim.pid, signal.SIGKILL)
     # The other group finishes the victim's step and one more, and then waits for the restart.
     launch.until(lambda: _starts(launch, group) > starts, hold=lambda one: one.step > victim.step + 1)
-    _until_whole(launch)
 
 
 def kills(launch, case):
@@ -106,9 +173,26 @@ def time_limit(launch, case):
 
 def total_loss(launch, case):
     with _after_a_checkpoint(launch):
-        for pid in {(one.group, one.rank): one.pid for one in launch.reports}.values():
-            with contextlib.suppress(ProcessLookupError):  # The launcher was faster.
-                os.kill(pid, signal.SIGKILL)
+        for rank in _ranks(launch).values():
+            _signal(rank.pid, signal.SIGKILL)
+
+
+def _ranks(launch):
+    """Return the last report of each rank, by group and rank."""
+    return {(one.group, one.rank): one for one in launch.reports}
+
+
+def _with_descendants(pid):
+    found = {pid}
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has just ended.
+        for file in Path(f"/proc/{pid}/task").glob("*/children"):
+            found.update(*(_with_descendants(int(child)) for child in file.read_text().split()))
+    return found
+
+
+def _signal(pid, number):
+    with contextlib.suppress(ProcessLookupError):  # The launcher was faster.
+        os.kill(pid, number)
 
 
 # --- pacing ---

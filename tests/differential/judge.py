@@ -58,10 +58,12 @@ def recovery(case, stock, ours):
 
 
 def restarts(case, stock, ours):
-    """Only a fault may cost a group its processes."""
+    """Only a fault may cost a group its processes, or a pause of minutes while another group could train."""
     starts = sum((one.step, one.rank) == (0, 0) for launch in ours.launches for one in launch.reports)
     count = starts - GROUPS * len(ours.launches)
-    expected = _RESTARTS.get(case.fault, 0)
+    expected = _RESTARTS.get(case.fault, 0) + case.has(moment="recovery")
+    if case.has(pause_s=150, paused="one_rank") and count == expected + 1:
+        return None
     return count != expected and f"groups were restarted {count} times instead of {expected}"
 
 

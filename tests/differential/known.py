@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from differential.traits import RESTARTS_ALL, RESTARTS_ONE, TRAINERS, ZERO
+from differential.traits import RESTARTS_ALL, RESTARTS_ONE
 
 
 @dataclass(frozen=True)
@@ -30,30 +30,6 @@ class Known:
 _OWN_LOOPS = ("plain", "diloco", "accelerate", "fabric")
 
 KNOWN = [
-    Known(
-        "a pause of the storage ends all groups",
-        {"condition": "storage_pause", "ranks": 2},
-        "restarts",
-        ("status", "steps"),
-    ),
-    Known(
-        "a slow close in torch.save ends the writer",
-        {"condition": "slow_close", "ranks": 2, "front_end": ("plain", *TRAINERS)},
-        "restarts",
-        ("files",),
-    ),
-    Known(
-        "a slow close in torch.save ends Accelerate's writer",
-        {"condition": "slow_close", "ranks": 2, "front_end": "accelerate", "parallel": ("ddp", *ZERO)},
-        "restarts",
-        ("files",),
-    ),
-    Known("a pause that holds the GIL ends its group", {"condition": "gil_pause", "ranks": 2}, "restarts"),
-    Known(
-        "a group does not wait for a rank that loads slowly",
-        {"condition": "very_late_rank", "ranks": 2, "front_end": ("plain", *TRAINERS)},
-        "restarts",
-    ),
     Known(
         "a stop does not save a loop of the user's own", {"fault": "stop", "front_end": _OWN_LOOPS}, "steps"
     ),

@@ -73,10 +73,14 @@ class Launch:
         self._waiting.remove(report)
         return report
 
-    def release(self, report, gil_s=0):
-        """Let a rank go on, after holding the GIL for ``gil_s``."""
+    def release(self, report):
+        """Let a rank go on."""
         with contextlib.suppress(ConnectionRefusedError):  # It has died.
-            self._socket.sendto(str(gil_s).encode(), report.address)
+            self._socket.sendto(b"go", report.address)
+
+    def hold_gil(self, report, seconds):
+        """Have the rank of ``report`` hold its GIL, wherever its training thread is."""
+        self._socket.sendto(str(seconds).encode(), report.address + b"gil")
 
     def events(self, process, kind):
         """Return events of the product. They pace the disturbances, and no result is judged by them."""

@@ -6,9 +6,10 @@ import itertools
 from covering import cover
 
 from differential.known import KNOWN, known_for
-from differential.traits import RESTARTS_ONE, draw
+from differential.traits import PAUSES, RESTARTS_ONE, draw
 
 _CANDIDATES = 3_000
+_BEAR_ON_PAUSES = ("front_end", "ranks", "device", "batch", "condition", "paused")
 
 
 @functools.cache
@@ -22,12 +23,18 @@ def _candidates(first):
 
 
 def waits_for_minutes(case):
-    return case.has(condition="very_late_rank") or case.has(fault="hang", batch=("wait", "unset"))
+    return (
+        case.has(pause_s=(45, 150))
+        or case.has(condition="very_late_rank")
+        or case.has(fault="hang", batch=("wait", "unset"))
+    )
 
 
 def _essentials(case):
     """Each value, and in each front end a recovery on each device and with each number of ranks, and a resume."""
     found = set(vars(case).items())
+    if case.has(condition=(*PAUSES, "slow_close"), ranks=2):
+        found.add((case.condition, "several ranks"))
     if case.has(fault=("kill", "kills")):
         found |= {(case.front_end, case.device), (case.front_end, case.ranks), (case.parallel, "recovers")}
     elif not case.has(fault=("none", *RESTARTS_ONE)):
@@ -37,12 +44,19 @@ def _essentials(case):
 
 def _pairs(case):
     """A case that waits for minutes counts only for the pairs that bear on its wait."""
+    if case.has(pause_s=(45, 150)):
+        return {(case.pause_s, case.condition), ("long", case.paused), ("long", case.moment)}
     if waits_for_minutes(case):
         return {
             (("ranks", case.ranks), ("condition", case.condition)),
             (("batch", case.batch), ("fault", case.fault)),
         }
-    return set(itertools.combinations(vars(case).items(), 2))
+    pairs = itertools.combinations(vars(case).items(), 2)
+    return {
+        (one, other)
+        for one, other in pairs
+        if other[0] not in ("paused", "moment") or one[0] in _BEAR_ON_PAUSES
+    }
 
 
 def essential(first):

@@ -15,6 +15,7 @@ LIGHTNINGS = ("lightning", "patched_lightning")
 FRAMEWORKS = (*TRAINERS, "accelerate", *LIGHTNINGS, "fabric")
 SYNCHRONOUS = ("plain", "titan", *FRAMEWORKS)
 ZERO = ("zero1", "zero2", "zero3")
+PAUSES = ("storage_pause", "gil_pause", "sigstop")
 RESTARTS_ONE = ("kill", "kills", "hang")
 RESTARTS_ALL = ("stop", "time_limit", "total_loss")
 
@@ -45,12 +46,17 @@ class Case:
     batch: str = _trait("constant", "constant", "wait", "unset", of_stock_job=False)
     """The key ``fault_tolerance.batch``."""
     condition: str = _trait(
-        *("none", "none", "slow_close", "storage_pause", "gil_pause", "late_rank", "very_late_rank"),
+        *("none", "none", "slow_close", *PAUSES, "late_rank", "very_late_rank"),
         of_stock_job=False,
     )
     fault: str = _trait("none", *RESTARTS_ONE, *RESTARTS_ALL, of_stock_job=False)
     asks_to_resume: bool = _trait(True, False, of_stock_job=False)
     """Whether the script loads its newest checkpoint. If not, a restarted group has no optimizer state to receive into."""
+    paused: str = _trait("everything", "each_group", "one_rank", of_stock_job=False)
+    """Whom a condition of ``PAUSES`` strikes. "each_group" is one rank of each."""
+    moment: str = _trait("step", "start", "save", "recovery", of_stock_job=False)
+    pause_s: int = _trait(8, 8, 8, 45, 150, of_stock_job=False)
+    """Longer than a heartbeat, a build and the watchdog's short limit may take. The stock job would wait for 30 minutes."""
 
     def has(self, **traits):
         """Return whether each trait has the given value, or one of the given tuple."""
@@ -82,6 +88,11 @@ class Case:
 _FIELDS = {one.name: one for one in dataclasses.fields(Case)}
 VALUES = {name: one.metadata["values"] for name, one in _FIELDS.items()}
 
+_NO_GROUP_IS_LEFT_OUT = {
+    "condition": ("none", "late_rank", "gil_pause", "sigstop"),
+    "paused": ("everything", "each_group"),
+    "moment": "step",
+}
 _NEEDS = [
     # A case with the first traits needs the second. Without a comment, the job has no such setting, or the manual refuses it.
     # Of the traits in a row, the one that ``Case`` lists last must be possible at its simplest value.
@@ -103,17 +114,24 @@ _NEEDS = [
     ({"batch": "wait"}, {"front_end": ("plain", *FRAMEWORKS)}),
     # A loop of the user's own skips the batches of an absent group, unless it is ported to one of the other modes.
     ({"batch": "unset"}, {"front_end": ("titan", *TRAINERS, *LIGHTNINGS, "fabric")}),
-    # Whether a short pause costs this mode a batch depends on the timing.
-    ({"batch": "unset", "front_end": "titan"}, {"condition": ("none", "late_rank")}),
+    # Whether a short pause of one group costs this mode a batch depends on the timing.
+    ({"batch": "unset", "front_end": "titan"}, _NO_GROUP_IS_LEFT_OUT),
     # After a slow save the writer gets no batches for about ten steps, which leaves too few for two kills.
     ({"front_end": LIGHTNINGS, "condition": "slow_close", "fault": "kills"}, {"batch": "wait"}),
     # DiLoCo promises no result for a sync that lacks a group.
-    ({"front_end": "diloco"}, {"condition": ("none", "late_rank"), "fault": ("none", *RESTARTS_ALL)}),
+    ({"front_end": "diloco"}, {**_NO_GROUP_IS_LEFT_OUT, "fault": ("none", *RESTARTS_ALL)}),
     (
         {"asks_to_resume": False},
         {"front_end": ("plain", *FRAMEWORKS), "fault": (*RESTARTS_ONE, *RESTARTS_ALL)},
     ),
     ({"asks_to_resume": False, "fault": RESTARTS_ALL}, {"front_end": (*TRAINERS, *LIGHTNINGS)}),
+    # All processes share the storage.
+    ({"paused": ("each_group", "one_rank")}, {"condition": ("gil_pause", "sigstop")}),
+    ({"moment": ("start", "save", "recovery")}, {"condition": PAUSES}),
+    # The run has too few steps for more recoveries, and a hook would meet a known defect.
+    ({"moment": "recovery"}, {"fault": "none", "hook": "none"}),
+    ({"moment": "save"}, {"fault": ("none", "kill", *RESTARTS_ALL)}),
+    ({"pause_s": (45, 150)}, {"condition": PAUSES, "ranks": 2, "fault": "none", "hook": "none"}),
 ]
 
 

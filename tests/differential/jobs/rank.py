@@ -4,8 +4,10 @@ import ctypes
 import importlib
 import json
 import os
+import signal
 import socket
 import sys
+import threading
 from pathlib import Path
 
 import torch
@@ -35,6 +37,10 @@ class Job:
 
     def report_start(self):
         """Call where a real script would read its model from disk, which some ranks finish long after others."""
+        if self.case.condition == "gil_pause":
+            orders = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            orders.bind(self._test.getsockname() + b"gil")
+            threading.Thread(target=_hold_gil_on_order, args=[orders], daemon=True).start()
         self.report(0, [])
 
     def report(self, step, samples):
@@ -42,8 +48,13 @@ class Job:
         group = int(os.environ.get("REPLICA_ID", "0").rpartition("_")[2])
         report = [group, int(os.environ["RANK"]), os.getpid(), step, samples]
         self._test.send(json.dumps(report).encode())
-        if seconds := int(self._test.recv(16)):
-            ctypes.PyDLL(None).sleep(seconds)  # This holds the GIL.
+        self._test.recv(16)
+
+
+def _hold_gil_on_order(orders):
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # A signal would end the sleep.
+    with orders:
+        ctypes.PyDLL(None).sleep(int(orders.recv(16)))
 
 
 def main():
