@@ -14,6 +14,7 @@ import grpc
 
 from lighthouse.common import wire
 from lighthouse.common.addresses import candidates, parse_address
+from lighthouse.common.deadlines import service
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -32,7 +33,7 @@ from lighthouse.rpc import (
 from lighthouse.tls_probe import tls_mismatch
 
 _PAUSE_S = 0.1
-_SCALE_S = 30.0
+_SCALE_S = service.SCALE_CALL.s
 """Longer than the Lighthouse waits for the launcher."""
 
 
@@ -48,7 +49,7 @@ def fetch_status(
     address: str,
     job_id: str | None = None,
     *,
-    timeout_s: float = 5.0,
+    timeout_s: float = service.STATUS_CALL.s,
     security: Security | None = None,
     wait: bool = True,
 ) -> pb.StatusReply:
@@ -69,7 +70,7 @@ def report_exit(
     job_id: str,
     process: Process,
     *,
-    timeout_s: float = 5.0,
+    timeout_s: float = service.STATUS_CALL.s,
     security: Security | None = None,
     wait: bool = True,
 ) -> bool:
@@ -148,7 +149,7 @@ def tell_events_of(
 def fetch_report(address: str, job_id: str = "", *, security: Security | None = None) -> dict[str, Any]:
     """Return a job's report (docs/monitoring.md). ``job_id`` may be empty if the Lighthouse has only one job."""
     request = pb.StatusRequest(job_id=job_id).SerializeToString()
-    reply = _call(address, REPORT, request, 10.0, security or Security(), wait=False)
+    reply = _call(address, REPORT, request, service.ORDER_CALL.s, security or Security(), wait=False)
     return json.loads(zlib.decompress(pb.ReportReply.FromString(reply).deflated_json))
 
 
@@ -158,7 +159,7 @@ def give_order(
     """Send "drain" to one group or "stop" to all, and return the Lighthouse's confirmation message."""
     request = pb.ActRequest(job_id=job_id, action=order, replica_id=replica_id).SerializeToString()
     return pb.ActReply.FromString(
-        _call(address, ACT, request, 10.0, security or Security(), wait=False)
+        _call(address, ACT, request, service.ORDER_CALL.s, security or Security(), wait=False)
     ).sentence
 
 

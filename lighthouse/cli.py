@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import logging
 import os
 import signal
@@ -30,6 +29,7 @@ from lighthouse.common.command_line import (
     whole,
 )
 from lighthouse.common.events import EventLog
+from lighthouse.common.queued_logging import say, vital_thread
 from lighthouse.common.security import Security
 from lighthouse.common.strangers import raise_descriptor_limit
 from lighthouse.common.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
@@ -37,10 +37,16 @@ from lighthouse.core.interface import CoreConfig
 from lighthouse.page.door import Door
 from lighthouse.rpc import DEFAULT_PORT
 from lighthouse.server.daemon import DEFAULT_TICK_MS, BindError, LighthouseDaemon, require_guard
-from lighthouse.server.job import Superseded
 from lighthouse.server.registers import SCHEMES, open_registers
 from lighthouse.server.shared_storage import SharedStorage
-from lighthouse.server.storage import MemoryStorage, SqliteStorage, Storage, StorageError, default_path
+from lighthouse.server.storage import (
+    MemoryStorage,
+    SqliteStorage,
+    Storage,
+    StorageError,
+    Superseded,
+    default_path,
+)
 from lighthouse.tools import SECURITY, Command
 
 PREFIX = "TORCHFT_LIGHTHOUSE_"
@@ -180,7 +186,8 @@ def _serve(options: argparse.Namespace) -> int:
     storage = _open_store(options.store, port)
     events = EventLog.from_environment("lighthouse", "lighthouse")
     try:
-        asyncio.run(_run(config, storage, events, options, security))
+        with vital_thread():
+            asyncio.run(_run(config, storage, events, options, security))
     finally:
         events.close()
         storage.close()
@@ -211,8 +218,7 @@ async def _run(
     if isinstance(storage, SharedStorage):
         taken = "the Lighthouse {} has taken over: this one stops"
         storage.hold(lambda name: loop.call_soon_threadsafe(daemon.stop, Superseded(taken.format(name))))
-    with contextlib.suppress(OSError):
-        print(f"listening on http://{daemon.address}", flush=True)
+    say(f"listening on http://{daemon.address}", sys.stdout)
     try:
         await daemon.serve(server)
     finally:

@@ -18,13 +18,15 @@ import grpc
 from lighthouse.calls import LighthouseRefused, refusal, why
 from lighthouse.common import wire
 from lighthouse.common.addresses import IN_FILE, candidates, parse_address
+from lighthouse.common.deadlines import service
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Down, Heartbeat, Hello, Process, Progress, Retired, Up
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
+from lighthouse.common.spool import Spool
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.common.versions import PROTOCOL
 from lighthouse.compat.old_names import client_attribute
-from lighthouse.rpc import SESSION, Login, Unproved, open_channel, target_of
+from lighthouse.rpc import SESSION, Login, Unproved, channel_opener, target_of
 
 logger = logging.getLogger(__name__)
 __getattr__ = client_attribute
@@ -46,12 +48,14 @@ class _Stream:
     one of them is closed, and a process may hold several clients and a Lighthouse.
     """
 
-    def __init__(self, target: str, name: str, security: Security) -> None:
+    def __init__(self, connect: Callable[[], grpc.Channel], name: str, security: Security) -> None:
         self._loop = asyncio.get_running_loop()
         self._received: asyncio.Queue[bytes | Exception] = asyncio.Queue()
         self._ended = asyncio.Event()
         self._to_send: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._channel = open_channel(target, security)
+        self._connect = connect
+        self._channel: grpc.Channel | None = None
+        self._is_closed = False
         self._security = security
         self._reader = threading.Thread(target=self._read_all, name=name, daemon=True)
         self._reader.start()
@@ -70,7 +74,9 @@ class _Stream:
     async def close(self) -> None:
         """End the stream and its thread."""
         self._to_send.put(None)
-        self._channel.close()  # Closing cancels any call in progress.
+        self._is_closed = True
+        if self._channel is not None:
+            self._channel.close()  # Closing cancels any call in progress.
         try:
             await self._ended.wait()
         finally:
@@ -79,6 +85,9 @@ class _Stream:
 
     def _read_all(self) -> None:
         try:
+            self._channel = self._connect()
+            if self._is_closed:
+                self._channel.close()
             login = Login(self._channel, self._security, HANDSHAKE_DEADLINE_S, protocol=PROTOCOL)
             call = self._channel.stream_stream(SESSION)(
                 iter(self._to_send.get, None), metadata=login.metadata
@@ -87,11 +96,15 @@ class _Stream:
                 login.check(call)
                 self._loop.call_soon_threadsafe(self._received.put_nowait, data)
             error: Exception = ConnectionError(call.details() or "the Lighthouse ended the stream")
-        except (grpc.RpcError, Unproved, ValueError) as failure:
+        except (grpc.RpcError, OSError, ValueError) as failure:
             # A ValueError means that the channel was closed.
             error = failure
         self._loop.call_soon_threadsafe(self._received.put_nowait, error)
         self._loop.call_soon_threadsafe(self._ended.set)
+
+
+_Route = tuple[list[str], Callable[[str], grpc.Channel]]
+"""The targets, and the function that opens a channel to one."""
 
 
 class Dialer:
@@ -110,22 +123,37 @@ class Dialer:
                 target_of(candidate)
         self._address, self._security = address, security
         self._attempts = itertools.count()
+        self._reader = Spool("address reader")
+        self._route: _Route | OSError = OSError("its address file or a TLS file is still being read")
         self.dialled = ""
         """The address of the last stream."""
 
     def open(self, name: str) -> _Stream:
         """Open a stream to the next address. It accepts messages immediately. ``name`` names its reader thread.
 
-        Raises:
-            OSError: the file with the address cannot be read, or holds none.
+        The stream ends with OSError if the file with the address cannot be read, or holds none.
         """
-        try:
-            choices = candidates(self._address)
-            self.dialled = target_of(choices[next(self._attempts) % len(choices)])
-        except ValueError as error:
-            raise OSError(str(error)) from error
+        return _Stream(self._connect, name, self._security)
+
+    def _connect(self) -> grpc.Channel:
+        """Runs on the stream's thread. While storage does not answer, the files' last contents are used."""
+        if self._security.tls is None and not self._address.startswith(IN_FILE):
+            self._find_route()
+        elif self._reader.is_idle:
+            self._reader.submit(self._find_route)
+            self._reader.flush(service.ADDRESS_FILE.s)
+        if isinstance(route := self._route, OSError):
+            raise OSError(str(route))
+        targets, open_channel = route
+        self.dialled = targets[next(self._attempts) % len(targets)]
         drop_in_children(parse_address(self.dialled)[1])
-        return _Stream(self.dialled, name, self._security)
+        return open_channel(self.dialled)
+
+    def _find_route(self) -> None:
+        try:
+            self._route = [*map(target_of, candidates(self._address))], channel_opener(self._security)
+        except (OSError, ValueError) as error:
+            self._route = OSError(str(error))
 
 
 class LighthouseClient:
@@ -277,10 +305,23 @@ class LighthouseClient:
                 self.connected = False
                 self._on_connected(False)
 
+    async def _receive(self, stream: _Stream) -> bytes:
+        """Raises TimeoutError if the Lighthouse is silent. After a pause of this process, its messages are merely unread."""
+        limit_s = max(self._timeouts.heartbeat_timeout_ms, MIN_SILENCE_MS) / 1000
+        wait_s, moment_s = limit_s, limit_s / 10
+        while True:
+            due_s = self._dialer.now_s() + wait_s
+            try:
+                async with asyncio.timeout(wait_s):
+                    return await stream.receive()
+            except TimeoutError:
+                if self._dialer.now_s() < due_s + moment_s:
+                    raise
+                wait_s = moment_s
+
     async def _read(self, stream: _Stream) -> None:
         while True:
-            async with asyncio.timeout(max(self._timeouts.heartbeat_timeout_ms, MIN_SILENCE_MS) / 1000):
-                data = await stream.receive()
+            data = await self._receive(stream)
             self.last_heard = self._dialer.now_s()
             message = wire.decode_down(data)
             if isinstance(message, wire.Limits):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import grpc
@@ -53,8 +55,13 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
 
 def open_channel(target: str, security: Security) -> grpc.Channel:
     """A channel to ``target`` (see ``target_of``), with the process's certificate if it has one."""
+    return channel_opener(security)(target)
+
+
+def channel_opener(security: Security) -> Callable[[str], grpc.Channel]:
+    """Read the TLS files, and return an ``open_channel`` that touches no file."""
     if security.tls is None:
-        return grpc.insecure_channel(target, options=CHANNEL_OPTIONS)
+        return partial(grpc.insecure_channel, options=CHANNEL_OPTIONS)
     tls = security.tls
     credentials = grpc.ssl_channel_credentials(
         root_certificates=tls.authority.read_bytes(),
@@ -62,7 +69,7 @@ def open_channel(target: str, security: Security) -> grpc.Channel:
         certificate_chain=tls.certificate.read_bytes(),
     )
     options = [*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", tls.name)]
-    return grpc.secure_channel(target, credentials, options=options)
+    return partial(grpc.secure_channel, credentials=credentials, options=options)
 
 
 def server_credentials(tls: Tls) -> grpc.ServerCredentials:

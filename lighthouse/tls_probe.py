@@ -7,6 +7,7 @@ import ssl
 import time
 
 from lighthouse.common.addresses import parse_address
+from lighthouse.common.deadlines import service
 from lighthouse.common.security import (
     SPEAKS_TLS,
     VARIABLES,
@@ -23,7 +24,7 @@ _TRIES = 3
 _PAUSE_S = 0.1
 
 
-def tls_mismatch(address: str, security: Security, timeout_s: float = 2.0) -> str | None:
+def tls_mismatch(address: str, security: Security, timeout_s: float = service.TLS_PROBE.s) -> str | None:
     """Find out whether the TLS settings of the two sides do not fit together. Blocks up to a few ``timeout_s``.
 
     Returns:

@@ -14,7 +14,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-LIFETIME_S = 60
+from lighthouse.common.deadlines.service import CHALLENGE
+
+LIFETIME_S = round(CHALLENGE.s)
 """A challenge must be answered within this time."""
 
 
@@ -74,6 +76,17 @@ class Challenger:
         With ``token``, the response must prove that token instead of the server's own.
         """
         token = self._token if token is None else token
+        body = self._challenge_in(response, token)
+        if body is None or not self._redeem(body):
+            return None
+        return _mac(token, "server", self._service, response.rpartition(".")[0])
+
+    def is_late(self, response: str, token: str | None = None) -> bool:
+        """Return whether ``response`` is right but has expired, as it does if either side pauses."""
+        body = self._challenge_in(response, self._token if token is None else token)
+        return body is not None and int(body.partition("-")[0]) < self._clock()
+
+    def _challenge_in(self, response: str, token: str) -> str | None:
         nonces, _, mac = response.rpartition(".")
         if not _equal(mac, _mac(token, "client", self._service, nonces)):
             return None
@@ -81,9 +94,7 @@ class Challenger:
             body, _, seal = bytes.fromhex(nonces.partition(".")[0]).decode().rpartition("-")
         except ValueError:
             return None
-        if not _equal(seal, _mac(self._key, body)) or not self._redeem(body):
-            return None
-        return _mac(token, "server", self._service, nonces)
+        return body if _equal(seal, _mac(self._key, body)) else None
 
     def _redeem(self, body: str) -> bool:
         now_s, expires_s = self._clock(), int(body.partition("-")[0])

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common.addresses import join_address
+from lighthouse.common.deadlines import service
 from lighthouse.common.web_api import ApiError, call_json
 
 ACCOUNT_VARIABLE = "TORCHFT_PLUS_SERVICE_ACCOUNT"
@@ -32,7 +33,7 @@ class KubernetesApi:
         ApiError: This process is not in a pod with a service account.
     """
 
-    def __init__(self, timeout_s: float = 10.0) -> None:
+    def __init__(self, timeout_s: float = service.KUBERNETES_CALL.s) -> None:
         self._account, self._timeout_s = Path(os.environ.get(ACCOUNT_VARIABLE, _ACCOUNT)), timeout_s
         try:
             host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])

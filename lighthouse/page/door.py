@@ -6,12 +6,14 @@ That import would double the Lighthouse's startup time, and so delay every resta
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures.thread  # noqa: F401 - asyncio.to_thread would import it on the event loop.
 import importlib
 import logging
 import socket
 from typing import Any
 
 from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.deadlines import service
 from lighthouse.common.security import Security
 from lighthouse.page.source import Source
 
@@ -43,7 +45,7 @@ class Door:
     async def close(self) -> None:
         """End all connections."""
         self._task.cancel()
-        await asyncio.wait([self._task], timeout=2.0)
+        await asyncio.wait([self._task], timeout=service.MONITORING.s)
         self._socket.close()
 
     async def _serve(self, host: str, source: Source, security: Security) -> None:

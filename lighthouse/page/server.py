@@ -12,6 +12,7 @@ from typing import Any
 
 from aiohttp import web
 
+from lighthouse.common.deadlines import service
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security, server_context
 from lighthouse.page.access import Right, right_of
 from lighthouse.page.document import document
@@ -38,7 +39,7 @@ class _CachedReport:
 
 async def serve(listener: socket.socket, host: str, source: Source, security: Security) -> None:
     """Serve on a listening socket of ``host`` until cancelled."""
-    page = _Page(source, security, is_loopback(host))
+    page = await asyncio.to_thread(_Page, source, security, is_loopback(host))  # It reads the assets.
     application = web.Application(client_max_size=4_096)
     application.add_routes(
         [
@@ -53,7 +54,7 @@ async def serve(listener: socket.socket, host: str, source: Source, security: Se
         application,
         access_log=None,
         handler_cancellation=True,
-        shutdown_timeout=0.1,
+        shutdown_timeout=service.PAGE_REQUESTS.s,
         keepalive_timeout=HANDSHAKE_DEADLINE_S,
     )
     await runner.setup()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 
 import grpc
@@ -23,12 +23,18 @@ class BoardService:
         timeouts: The Lighthouse's timeouts.
         now_ms: The Lighthouse's clock.
         view: Returns the view of a job, or None if no group of it has connected.
+        may_answer: Waits until this Lighthouse may answer.
     """
 
     def __init__(
-        self, timeouts: Timeouts, now_ms: Callable[[], int], view: Callable[[str], JobView | None]
+        self,
+        timeouts: Timeouts,
+        now_ms: Callable[[], int],
+        view: Callable[[str], JobView | None],
+        may_answer: Callable[[], Awaitable[None]],
     ) -> None:
         self._timeouts, self._now_ms, self._view = timeouts, now_ms, view
+        self._may_answer = may_answer
         self._boards: dict[str, Board] = {}
 
     async def call(self, _requests: object, context: Context) -> None:
@@ -41,6 +47,7 @@ class BoardService:
                     job_id, report = wire.job_id_in(request.job_id), _attendance(request)
                 except (wire.DecodeError, ValueError) as error:
                     return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+                await self._may_answer()
                 board = self._boards.setdefault(job_id, Board(self._timeouts))
                 used.add(board)
                 board.report(stream, report, self._now_ms())

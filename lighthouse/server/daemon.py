@@ -18,9 +18,11 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from lighthouse.common import wire
 from lighthouse.common.addresses import is_name, join_address, parse_address, route_to
+from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Fault, Heartbeat, Prepared, Probed, Process, QuorumRequest, Retired
 from lighthouse.common.security import TOKEN_VARIABLE, Security
+from lighthouse.common.spool import Spool
 from lighthouse.common.strangers import descriptor_limit
 from lighthouse.common.versions import UNVERSIONED
 from lighthouse.core.clock import RunningClock, tick_and_gap_ms
@@ -42,11 +44,14 @@ from lighthouse.rpc import SERVER_OPTIONS, SERVICE, is_loopback, server_credenti
 from lighthouse.server.board import BoardService
 from lighthouse.server.guard import TokenGuard
 from lighthouse.server.histories import fold_forever
-from lighthouse.server.job import Job, Session, Superseded
+from lighthouse.server.job import Job, Session
 from lighthouse.server.legacy import LegacyTrainers
 from lighthouse.server.orders import give_order
+from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.status import job_status, silent_groups
-from lighthouse.server.storage import Storage, StorageError
+from lighthouse.server.storage import MemoryStorage, Storage, StorageError
+from lighthouse.server.traces import Traces
+from lighthouse.server.turns import Step, Turns, call_here, call_on
 from lighthouse.server.weights import WeightsService
 from lighthouse.torchft.core import TorchftCore
 from lighthouse.torchft.interface import JOB_ID as TORCHFT_JOB
@@ -57,12 +62,12 @@ from lighthouse.torchft.service import TorchftJob, TorchftService
 logger = logging.getLogger(__name__)
 
 DEFAULT_TICK_MS = 100
-OWNER_CHECK_MS = 1_000
+OWNER_CHECK_EVERY_MS = 1_000
 """The maximum interval between checks that no other Lighthouse has taken over the store."""
 RESERVED_DESCRIPTORS = 64
-OPENING_DEADLINE_S = 5.0
-DRAIN_DEADLINE_S = 1.0
-STOP_GRACE_S = 0.5
+OPENING_DEADLINE_S = service.HANDSHAKE.s
+DRAIN_DEADLINE_S = service.STREAM_END.s
+STOP_GRACE_S = service.SERVER_STOP.s
 SETTLE_PAUSE = 2
 """The pause between a job's decisions, as a multiple of the last decision's CPU time (0.5 ms with 128 members).
 
@@ -111,10 +116,23 @@ class LighthouseDaemon:
         self._jobs: dict[str, Job] = {}
         self._legacy = LegacyTrainers()
         self._weights = WeightsService(self._now_ms)
-        self._board = BoardService(config.timeouts, self._now_ms, self._view)
+        self._board = BoardService(config.timeouts, self._now_ms, self._view, self._await_election)
         heartbeat_ms = config.timeouts.heartbeat_timeout_ms
         self._tick_ms, gap_ms = tick_and_gap_ms(heartbeat_ms, tick_ms)
         self._clock = RunningClock(gap_ms)
+        self._was_paused = False
+        self._core_ms = 0
+        """The cores' time. Like a pause of this process, a wait for the store advances it by at most one gap."""
+        self._batch_ms = 0
+        """The running time at which the current batch of steps began."""
+        self._checked: set[Job] = set()
+        """The jobs whose owner has been checked in this batch."""
+        self._reassured_ms = 0
+        self._is_elected = isinstance(storage, SharedStorage)
+        self._store_thread = Spool("store")
+        self._turns = Turns(self._start_store_call, self._begin_batch, self.stop)
+        self._health: Any = None
+        self._traces = Traces()
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
         self._wake_at_ms = 0
@@ -153,10 +171,9 @@ class LighthouseDaemon:
         own = grpc.method_handlers_generic_handler(SERVICE, handlers)
         server.add_generic_rpc_handlers((own, self._torchft.handlers(guard)))
         aio_health: Any = health.aio  # pyright: ignore[reportAttributeAccessIssue]
-        health_servicer = aio_health.HealthServicer()
-        health_pb2_grpc.add_HealthServicer_to_server(health_servicer, server)
-        for service in ("", SERVICE, TORCHFT_SERVICE):
-            await health_servicer.set(service, health_pb2.HealthCheckResponse.SERVING)
+        self._health = aio_health.HealthServicer()
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        await self._set_health(is_serving=True)
         try:
             if security.tls is None:
                 port = server.add_insecure_port(join_address(host, port))
@@ -179,7 +196,7 @@ class LighthouseDaemon:
         """Serve until :meth:`stop` is called. Raises Superseded or StorageError if the store is taken over or fails."""
         ticker = asyncio.create_task(self._tick_forever())
         folder = asyncio.create_task(
-            fold_forever(lambda: {name: job.history for name, job in self._jobs.items()})
+            fold_forever(lambda: {name: job.history for name, job in self._jobs.items()}, self._traces)
         )
         try:
             await asyncio.wait({ticker, self._stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -189,13 +206,13 @@ class LighthouseDaemon:
         finally:
             ticker.cancel()
             folder.cancel()
-            if not self._stopping.done():
-                self._stopping.set_result(None)
+            self.stop()
             self._stopping.exception()
             await server.stop(STOP_GRACE_S)
 
     def stop(self, error: Exception | None = None) -> None:
         """End :meth:`serve`, which raises ``error`` if there is one; members keep training (P7)."""
+        self._turns.close()
         if self._stopping.done():
             return
         if error is None:
@@ -212,7 +229,7 @@ class LighthouseDaemon:
     def report(self, job_id: str) -> dict[str, Any]:
         """See ``Source``. An empty ID selects the only job. Raises ValueError."""
         job = self._named(job_id)
-        view = job.core.view(self._now_ms())
+        view = self._view_of(job)
         silent = silent_groups(view, self._config.timeouts.heartbeat_timeout_ms)
         readers = self._weights.readers(job.job_id)
         return report_of(job.history.run, job.job_id, time.time(), view.waiting, silent, readers)
@@ -223,6 +240,7 @@ class LighthouseDaemon:
 
     async def act(self, job_id: str, action: str, replica_id: str) -> str:
         """See ``Source``. The launcher also sends "leave", which is a drain for which it starts no successor."""
+        await self._await_election()
         job = self._named(job_id)
         is_drain = action == "drain" and is_name(replica_id)
         if is_drain and (message := await job.history.scale_orders.ask_for_successor(replica_id)):
@@ -233,7 +251,7 @@ class LighthouseDaemon:
                 job,
                 "drain" if action == "leave" else action,
                 replica_id,
-                self._now_ms(),
+                self._core_ms,
                 self._config.min_replicas,
             )
         process = Process(wire.name_in(replica_id, "replica_id"), "")
@@ -268,7 +286,11 @@ class LighthouseDaemon:
         return jobs[0]
 
     def _view(self, job_id: str) -> JobView | None:
-        return self._jobs[job_id].core.view(self._now_ms()) if job_id in self._jobs else None
+        return self._view_of(self._jobs[job_id]) if job_id in self._jobs else None
+
+    def _view_of(self, job: Job) -> JobView:
+        view = job.core.view(self._core_ms)
+        return replace(view, waiting="for its store") if self._is_stalled(self._now_ms()) else view
 
     # --- time -------------------------------------------------------------------------------------------------
 
@@ -277,83 +299,166 @@ class LighthouseDaemon:
 
     def _now_ms(self) -> int:
         now_ms, paused = self._clock.read(self._loop.time() * 1000)
-        if paused:
-            for job in self._jobs.values():
-                job.check_owner()
-                job.handle(Resumed(), now_ms)
+        self._was_paused |= paused
         return now_ms
+
+    def _begin_batch(self) -> list[Step]:
+        """Advance the cores' time. After a pause or a slow call, another Lighthouse may have taken over the store."""
+        now_ms, gap_ms = self._now_ms(), self._clock.max_gap_ms
+        passed_ms, self._batch_ms = now_ms - self._batch_ms, now_ms
+        self._core_ms += min(passed_ms, gap_ms)
+        # The members of an elected Lighthouse have left it meanwhile, as they leave a paused one.
+        resumes = self._was_paused or (self._is_elected and passed_ms > gap_ms)
+        self._was_paused = False
+        self._checked.clear()
+        steps: list[Step] = []
+        if resumes or passed_ms > gap_ms:
+            for job in self._jobs.values():
+                steps.append(partial(self._check_owner, job))
+                if resumes:
+                    steps.append(partial(job.handle, Resumed(), self._core_ms))
+        return steps
 
     async def _tick_forever(self) -> None:
         # A superseded Lighthouse has to stop answering within the margin of rule L5.
         margin_ms = self._config.certainly_gone_ms - self._config.timeouts.outage_limit_ms
-        checked_ms, every_ms = 0, min(OWNER_CHECK_MS, margin_ms // 2)
+        checked_ms, every_ms = 0, min(OWNER_CHECK_EVERY_MS, margin_ms // 2)
         while True:
             now_ms = self._now_ms()
             check = now_ms - checked_ms >= every_ms
             checked_ms = now_ms if check else checked_ms
             for job in list(self._jobs.values()):
                 if check:
-                    job.check_owner()
-                job.tick(now_ms)
+                    self._turns.add(partial(self._check_owner, job))
+                self._turns.add(lambda job=job: job.tick(self._core_ms))
+            await self._watch_store(self._turn())
             self._wake.clear()
             deadlines = [d for job in self._jobs.values() if (d := job.core.deadline_ms()) is not None]
-            wait_ms = min([self._tick_ms, *(max(1, d - now_ms) for d in deadlines)])
-            self._wake_at_ms = now_ms + wait_ms
+            wait_ms = min([self._tick_ms, *(max(1, d - self._core_ms) for d in deadlines)])
+            self._wake_at_ms = self._core_ms + wait_ms
             try:
                 async with asyncio.timeout(wait_ms / 1000):
                     await self._wake.wait()
             except TimeoutError:
                 continue
 
+    # --- the store ----------------------------------------------------------------------------------------------
+
+    def _start_store_call(self, call: Step) -> asyncio.Future[None] | None:
+        """See ``StartCall``."""
+        return call_here(call) if type(self._storage) is MemoryStorage else call_on(self._store_thread, call)
+
+    def _check_owner(self, job: Job) -> None:
+        if job not in self._checked:
+            self._checked.add(job)
+            self._turns.use_store(job.check_owner)
+
+    def _turn(self) -> asyncio.Future[None]:
+        """Return a future that is done when all steps so far are. It must not be cancelled."""
+        reached: asyncio.Future[None] = self._loop.create_future()
+        self._turns.add(partial(reached.set_result, None))
+        return reached
+
+    async def _await_turn(self) -> None:
+        """Wait until all steps so far are done, or this Lighthouse stops."""
+        if not (reached := self._turn()).done():
+            await asyncio.wait({reached, self._stopping}, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _await_election(self) -> None:
+        """An elected Lighthouse that cannot reach its store may have a successor, so it must not act until it can."""
+        if self._is_elected and self._is_stalled(self._now_ms()):
+            await self._await_turn()
+            if self._stopping.done():
+                raise ValueError("the Lighthouse is shutting down")
+
+    def _is_stalled(self, now_ms: int) -> bool:
+        return self._turns.is_waiting and now_ms - self._batch_ms > self._clock.max_gap_ms
+
+    async def _watch_store(self, reached: asyncio.Future[None]) -> None:
+        """Keep the members connected until ``reached``, unless they should look for a successor."""
+        is_reported = False
+        while not (reached.done() or self._stopping.done()):
+            await asyncio.wait({reached}, timeout=self._tick_ms / 1000)
+            now_ms = self._now_ms()
+            if not (reached.done() or self._is_elected):
+                self._reassure(now_ms)
+            if self._is_stalled(now_ms) and not is_reported:
+                is_reported = True
+                logger.warning("waiting for the store: training continues, but no new quorum can form")
+                await self._set_health(is_serving=not self._is_elected)
+            if now_ms - self._batch_ms > service.STORE.ms:
+                raise StorageError(f"the store has not answered for {service.STORE.s:g} s")
+        if is_reported and reached.done():
+            logger.info("the store answers again")
+            await self._set_health(is_serving=True)
+
+    def _reassure(self, now_ms: int) -> None:
+        if now_ms - self._reassured_ms >= self._config.timeouts.heartbeat_interval_ms:
+            self._reassured_ms = now_ms
+            for job in self._jobs.values():
+                for session in job.sessions.values():
+                    session.send_limits()
+
+    async def _set_health(self, is_serving: bool) -> None:
+        states = health_pb2.HealthCheckResponse
+        if self._health is not None:
+            for name in ("", SERVICE, TORCHFT_SERVICE):
+                await self._health.set(name, states.SERVING if is_serving else states.NOT_SERVING)
+
+    # --- jobs ---------------------------------------------------------------------------------------------------
+
     def _handle(self, job: Job, event: Connected | Received | Ponged | Disconnected | ExitSeen) -> None:
         """Pass an event to a job's core. The decision is deferred, so that events that arrive together are batched."""
-        self._note_and_schedule(job, lambda: job.note(event, self._now_ms()))
+        self._turns.add(partial(self._note_and_schedule, job, partial(job.note, event)))
 
     def _handle_torchft(self, job: TorchftJob, event: TorchftEvent) -> None:
-        self._note_and_schedule(job, lambda: job.note_torchft(event, self._now_ms()))
+        self._turns.add(partial(self._note_and_schedule, job, partial(job.note_torchft, event)))
 
-    def _note_and_schedule(self, job: Job, note: Callable[[], None]) -> None:
-        if self._stopping.done():
-            return
-        try:
-            settling = job.unsettled
-            note()
-            if job.unsettled and not settling:
-                pause_s = job.settled_s + SETTLE_PAUSE * job.settle_cpu_s - self._loop.time()
-                self._loop.call_later(max(0.0, pause_s), self._settle, job)
-        except (Superseded, StorageError) as error:
-            self._stopping.set_exception(error)
+    def _note_and_schedule(self, job: Job, note: Callable[[int], None]) -> None:
+        settling = job.unsettled
+        note(self._core_ms)
+        if job.unsettled and not settling:
+            pause_s = job.settled_s + SETTLE_PAUSE * job.settle_cpu_s - self._loop.time()
+            self._loop.call_later(max(0.0, pause_s), self._turns.add, partial(self._settle, job))
 
     def _settle(self, job: Job) -> None:
-        """Run a job's deferred decisions. Stop the whole Lighthouse if its store has failed or was taken over."""
-        if self._stopping.done():
-            return
-        before_s = self._cpu_s()  # CPU time, so that a slow disk does not lengthen the pause.
-        try:
-            job.settle(self._now_ms())
-        except (Superseded, StorageError) as error:
-            self._stopping.set_exception(error)
+        """Run a job's deferred decisions."""
+        before_s = self._cpu_s()
+        job.settle(self._core_ms)
         job.settle_cpu_s = self._cpu_s() - before_s
         job.settled_s = self._loop.time()
         deadline_ms = job.core.deadline_ms()
         if deadline_ms is not None and deadline_ms < self._wake_at_ms:
             self._wake.set()
 
-    def _job(self, job_id: str) -> Job:
-        job = self._jobs.get(job_id)
-        if job is None:
-            job = self._make_job(job_id, self._storage.load(job_id), time.time())
-            job.start()
-            self._jobs[job_id] = job
-            logger.info("[%s] job opened", job_id)
-        return job
+    def _open_job(self, job_id: str, only_stored: bool = False) -> None:
+        """A step that loads a job and claims its epoch, unless it is open."""
+        records: list[Record | None] = []
+
+        def claim() -> None:
+            if records[0] is not None or not only_stored:
+                job = self._make_job(job_id, records[0], time.time())
+                job.start()
+                self._turns.then(partial(self._add_job, job))
+
+        if job_id not in self._jobs:
+            self._turns.use_store(lambda: records.append(self._storage.load(job_id)))
+            self._turns.then(claim)
+
+    def _add_job(self, job: Job) -> None:
+        self._jobs[job.job_id] = job
+        logger.info("[%s] job opened", job.job_id)
 
     def _make_job(self, job_id: str, record: Record | None, unix_s: float) -> Job:
         if job_id == TORCHFT_JOB:
-            core = QuorumCore(core_config(self._config), record, unix_s, self._now_ms())
-            return TorchftJob(TorchftCore(core), self._storage, self._events)
+            core = QuorumCore(core_config(self._config), record, unix_s, self._core_ms)
+            return TorchftJob(TorchftCore(core), self._storage, self._events, self._turns)
         return Job(
-            job_id, QuorumCore(self._config, record, unix_s, self._now_ms()), self._storage, self._events
+            job_id,
+            QuorumCore(self._config, record, unix_s, self._core_ms),
+            self._storage,
+            self._events,
+            self._turns,
         )
 
     async def _torchft_job(self, context: Context) -> TorchftJob:
@@ -362,12 +467,16 @@ class LighthouseDaemon:
         return job
 
     async def _job_or_abort(self, job_id: str, context: Context) -> Job:
-        try:
-            return self._job(job_id)
-        except (Superseded, StorageError) as error:
-            if not self._stopping.done():
-                self._stopping.set_exception(error)
-            return await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+        if job_id not in self._jobs:
+            await self._step_or_abort(partial(self._open_job, job_id), context)
+        return self._jobs[job_id]
+
+    async def _step_or_abort(self, step: Step, context: Context) -> None:
+        self._turns.add(step)
+        await self._await_turn()
+        if self._stopping.done():
+            reason = self._stopping.exception() or "the Lighthouse is shutting down"
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(reason))
 
     # --- sessions -----------------------------------------------------------------------------------------------
 
@@ -391,9 +500,8 @@ class LighthouseDaemon:
             await context.abort(
                 grpc.StatusCode.INVALID_ARGUMENT, f"session {opening.session} is open already"
             )
-        session = job.sessions[key] = Session(*key, opening.hello.protocol)
-        if session.protocol > 1:
-            session.put(wire.encode_down(limits))
+        session = job.sessions[key] = Session(*key, opening.hello.protocol, wire.encode_down(limits))
+        session.send_limits()
         reader = asyncio.create_task(self._read(job, session, early, context))
         writer = asyncio.create_task(self._write(session, context))
         for task in (reader, writer):
@@ -402,7 +510,7 @@ class LighthouseDaemon:
             )  # A broken stream may cancel this call too, while it awaits the tasks.
         try:
             self._handle(job, Connected(*key, opening.hello))
-            job.answer(session)
+            self._turns.add(partial(job.answer, session))
             await asyncio.wait({reader, writer, self._stopping}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             reader.cancel()
@@ -473,7 +581,7 @@ class LighthouseDaemon:
                 case Heartbeat() as heartbeat:
                     self._handle(job, Received(process, number, heartbeat))
                     if not heartbeat.quiet:
-                        job.answer(session)
+                        self._turns.add(partial(job.answer, session))
                 case (QuorumRequest() | Fault() | Probed() | Prepared()) as message:
                     self._handle(job, Received(process, number, message))
                 case wire.Pong():
@@ -491,9 +599,8 @@ class LighthouseDaemon:
 
     async def _status(self, data: bytes, context: Context) -> bytes:
         request = await self._request(pb.StatusRequest, data, context)
-        now_ms = self._now_ms()
         jobs = [
-            job_status(job.job_id, job.core.view(now_ms))
+            job_status(job.job_id, self._view_of(job))
             for job in self._jobs.values()
             if request.job_id in ("", job.job_id)
         ]
@@ -509,12 +616,10 @@ class LighthouseDaemon:
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         self._board.exited(job_id, process)
-        try:
-            if job_id not in self._jobs and self._storage.load(job_id) is None:
-                return pb.ReportExitReply(known=False).SerializeToString()
-        except StorageError as error:
-            return await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
-        job = await self._job_or_abort(job_id, context)
+        # No receipt while the store does not answer: the launcher repeats the report, perhaps to a successor.
+        await self._step_or_abort(partial(self._open_job, job_id, only_stored=True), context)
+        if (job := self._jobs.get(job_id)) is None:
+            return pb.ReportExitReply(known=False).SerializeToString()
         known = job.core.knows(process)
         self._handle(job, ExitSeen(process))
         return pb.ReportExitReply(known=known).SerializeToString()

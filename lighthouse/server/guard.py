@@ -66,6 +66,9 @@ class TokenGuard:
                 if proof is None and for_readers is not None:
                     proof, chosen = self._challenger.verify(response, self._read_only_token), for_readers
                 if proof is None:
+                    if any(self._challenger.is_late(response, one) for one in (None, self._read_only_token)):
+                        # A refusal would be final.
+                        return await context.abort(grpc.StatusCode.UNAVAILABLE, "the challenge has expired")
                     reason = BEARER_TOKEN if response.startswith("Bearer ") else refusal
                     self._refusals.add(reason, context.peer())
                     return await context.abort(grpc.StatusCode.UNAUTHENTICATED, reason)

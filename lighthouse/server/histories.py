@@ -150,9 +150,8 @@ class JobHistory:
             self.run.record.unseen_events += 1
 
 
-async def fold_forever(histories: Callable[[], Mapping[str, JobHistory]]) -> None:
+async def fold_forever(histories: Callable[[], Mapping[str, JobHistory]], traces: Traces) -> None:
     """Add each job's events to its history as they become due, and send a trace of each recovery."""
-    traces = Traces()
     try:
         while True:
             is_behind = False

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Protocol
 
 from lighthouse.common import wire
@@ -14,6 +16,8 @@ from lighthouse.common.versions import PROTOCOL
 from lighthouse.core.interface import Close, Effect, Emit, Event, JobView, Send, SendPing, Store
 from lighthouse.server.histories import JobHistory
 from lighthouse.server.storage import Storage
+from lighthouse.server.storage import Superseded as Superseded
+from lighthouse.server.turns import Turns
 from lighthouse.torchft.interface import Reply
 
 logger = logging.getLogger(__name__)
@@ -65,14 +69,11 @@ class Core(Protocol):
         ...
 
 
-class Superseded(RuntimeError):
-    """Another Lighthouse has taken over the store, so this one must stop (F19)."""
-
-
 class Session:
     """One open stream and its queue of outgoing messages."""
 
-    def __init__(self, process: Process, number: int, protocol: int = PROTOCOL) -> None:
+    def __init__(self, process: Process, number: int, protocol: int = PROTOCOL, limits: bytes = b"") -> None:
+        self._limits = limits
         self.process = process
         self.number = number
         self.protocol = protocol
@@ -86,6 +87,11 @@ class Session:
         else:
             self._outbox.put_nowait(data)
 
+    def send_limits(self) -> None:
+        """Send the Lighthouse's settings. A repetition shows that it is alive, and acknowledges nothing (rule M8)."""
+        if self.protocol > 1:
+            self.put(self._limits)
+
     def end(self, reason: str) -> None:
         """End the stream after what was queued before."""
         if not self.end_reason:
@@ -98,9 +104,15 @@ class Session:
 
 
 class Job:
-    """Passes events to the core of one job, and executes the core's effects in order."""
+    """Passes events to the core of one job, and executes the core's effects in order.
 
-    def __init__(self, job_id: str, core: Core, storage: Storage, events: EventLog) -> None:
+    With ``turns``, each call belongs in a step of its own, and the store's errors go there.
+    """
+
+    def __init__(
+        self, job_id: str, core: Core, storage: Storage, events: EventLog, turns: Turns | None = None
+    ) -> None:
+        self._turns = turns or Turns()
         self.job_id = job_id
         self.core = core
         self.sessions: dict[tuple[Process, int], Session] = {}
@@ -118,11 +130,11 @@ class Job:
 
     def start(self) -> None:
         """Claim the epoch; raises Superseded, StorageError."""
-        self.carry_out(self.core.start())
+        self._apply(self.core.start())
 
     def handle(self, event: Event, now_ms: int) -> None:
         """Process an event and execute its effects. Raises Superseded or StorageError."""
-        self.carry_out(self.core.handle(event, now_ms))
+        self._apply(self.core.handle(event, now_ms))
 
     def note(self, event: Event, now_ms: int) -> None:
         """Record an event, and defer the decision to ``settle``."""
@@ -143,7 +155,10 @@ class Job:
     def settle(self, now_ms: int) -> None:
         """Decide on the events passed to ``note``. Raises Superseded or StorageError."""
         self.unsettled = False
-        self.carry_out(self.core.tick(now_ms))
+        self._apply(self.core.tick(now_ms))
+        self._turns.then(self._answer_all)
+
+    def _answer_all(self) -> None:
         for session in self._unanswered:
             session.put(HEARTBEAT_ANSWER)
         self._unanswered.clear()
@@ -152,7 +167,7 @@ class Job:
         """Advance the core's time if a deadline is due. Raises Superseded or StorageError."""
         deadline_ms = self.core.deadline_ms()
         if deadline_ms is not None and deadline_ms <= now_ms:
-            self.carry_out(self.core.tick(now_ms))
+            self._apply(self.core.tick(now_ms))
 
     def check_owner(self) -> None:
         """Check that no newer Lighthouse has taken over the store. Raises Superseded or StorageError.
@@ -162,6 +177,15 @@ class Job:
         """
         if self._storage.epoch(self.job_id) != self.core.stored_epoch:
             raise self._superseded()
+
+    def _apply(self, effects: Sequence[Effect | Reply]) -> None:
+        """What follows a write waits for it (rule L1). torchft's calls are answered last, when everything is stored."""
+        ordered = sorted(effects, key=lambda effect: isinstance(effect, Reply))
+        if not any(isinstance(effect, Store) for effect in ordered):
+            self.carry_out(ordered)
+            return
+        for is_write, run in itertools.groupby(ordered, lambda effect: isinstance(effect, Store)):
+            (self._turns.use_store if is_write else self._turns.then)(partial(self.carry_out, list(run)))
 
     def carry_out(self, effects: Sequence[Effect | Reply]) -> None:
         """Execute the core's effects in order. Raises Superseded or StorageError."""

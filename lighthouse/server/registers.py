@@ -7,18 +7,20 @@ import hashlib
 import os
 import re
 import ssl
+import time
 import uuid
 from typing import Any, Protocol
 
 from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.deadlines import service
 from lighthouse.common.kubernetes import KubernetesApi
 from lighthouse.common.web_api import ApiError, call_json
 
 SCHEMES = ("etcd://", "etcds://", "kubernetes://")
-_ETCD_CALL_S = 0.5
+_ETCD_CALL_S = service.ETCD_CALL.s
 """Short, because an etcd member without a leader blocks calls even when other members already have one."""
-_ETCD_LOGIN_S = 5.0
-_ETCD_LEASE_S = 2
+_ETCD_LOGIN_S = service.ETCD_LOGIN.s
+_ETCD_LEASE_S = round(service.ETCD_TERM.s)
 """The shortest lease that etcd grants with its default election timeout."""
 EXPIRES = " leased"
 """The suffix of a claim that the store itself removes when it is no longer renewed."""
@@ -81,6 +83,7 @@ class Etcd:
         self._urls = [f"http{'s' * tls}://{join_address(*parse_address(member))}/v3/" for member in members]
         self._prefix, self._member = f"/torchft-plus/{name}/", 0
         self._lease = self._token = ""
+        self._limit_s = _ETCD_CALL_S
         self._credentials = _etcd_credentials()
         self._context: ssl.SSLContext | None = None
         if tls:
@@ -119,19 +122,23 @@ class Etcd:
 
     def _call(self, path: str, body: object) -> Any:
         member = self._member
-        url = self._urls[member]
+        url, began_s = self._urls[member], time.monotonic()
         try:
             headers = self._login(url)
-            return call_json(
-                "POST", url + path, body, timeout_s=_ETCD_CALL_S, context=self._context, headers=headers
+            reply = call_json(
+                "POST", url + path, body, timeout_s=self._limit_s, context=self._context, headers=headers
             )[1]
         except ApiError as error:
             self._member = (member + 1) % len(self._urls)
+            if time.monotonic() - began_s >= self._limit_s:  # It doubles once all members have been too slow.
+                self._limit_s = min(self._limit_s * 2 ** (1 / len(self._urls)), _ETCD_LOGIN_S)
             if error.status:  # The token may have expired, or authentication may have just been enabled.
                 self._token = ""
             if hint := next((hint for text, hint in _ETCD_HINTS.items() if text in str(error)), ""):
                 raise AccessDenied(f"{error}; {hint}") from error
             raise
+        self._limit_s = min(self._limit_s, max(_ETCD_CALL_S, 2 * (time.monotonic() - began_s)))
+        return reply
 
     def _login(self, url: str) -> dict[str, str]:
         """Return the headers for a call, and get a token first if one is needed."""
@@ -154,7 +161,7 @@ class Leases:
     """Stores each key as a Lease in the pod's namespace. The value is an annotation; the version is the resourceVersion."""
 
     def __init__(self, name: str) -> None:
-        self._api, self._name = KubernetesApi(timeout_s=2.0), name
+        self._api, self._name = KubernetesApi(timeout_s=service.LEASE_CALL.s), name
         self._path = f"/apis/coordination.k8s.io/v1/namespaces/{self._api.namespace}/leases"
 
     def get(self, key: str) -> tuple[str, str]:

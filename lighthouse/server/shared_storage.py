@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from lighthouse.common import wire
+from lighthouse.common.deadlines import service
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.common.web_api import ApiError
@@ -27,11 +28,10 @@ from lighthouse.server.storage import StorageError
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-RENEW_S = 0.25
-TERM_S = 1.5
+RENEW_EVERY_S = 0.25
+TERM_S = service.LEASE_TERM.s
 """A standby takes over after it has watched the store for this long without a renewal, unless the claim expires itself."""
-RETRY_S = 30.0
-"""A Lighthouse exits if the store has not answered for this long."""
+_WARN_EVERY_S = 30.0
 RECORD_FORMAT = 1
 _HOLDER = "holder"
 
@@ -82,7 +82,7 @@ class SharedStorage:
             if seen[0] and not is_logged:
                 is_logged = True
                 logger.info("standing by for the Lighthouse %s", _name_in(seen))
-            time.sleep(RENEW_S / 2)
+            time.sleep(RENEW_EVERY_S / 2)
 
     def hold(self, on_lost: Callable[[str], object]) -> None:
         """Renew the claim until ``close``. ``on_lost`` is called on another thread, with the name of a successor."""
@@ -126,7 +126,7 @@ class SharedStorage:
     def _renew(self, on_lost: Callable[[str], object]) -> None:
         is_last = False
         while not is_last:
-            is_last = self._closing.wait(RENEW_S)
+            is_last = self._closing.wait(RENEW_EVERY_S)
             try:
                 holder = self._registers.get(_HOLDER)
                 if (name := _name_in(holder)) not in ("", self._me):
@@ -141,22 +141,22 @@ class SharedStorage:
 
     def _warn(self, problem: str, error: ApiError) -> None:
         if time.monotonic() >= self._quiet_until_s:
-            self._quiet_until_s = time.monotonic() + RETRY_S
+            self._quiet_until_s = time.monotonic() + _WARN_EVERY_S
             logger.warning(
                 "this Lighthouse %s in the store %s, and keeps trying: %s", problem, self._name, error
             )
 
     def _retrying(self, call: Callable[[], T]) -> T:
-        deadline_s = time.monotonic() + RETRY_S
+        deadline_s = time.monotonic() + service.STORE.s
         while True:
             try:
                 return call()
             except ApiError as error:
                 # Wrong credentials are final at the start. Later an operator may be in the middle of changing them.
-                if time.monotonic() >= deadline_s or (
-                    isinstance(error, AccessDenied) and self._renewer is None
-                ):
+                is_final = isinstance(error, AccessDenied) and self._renewer is None
+                if is_final or self._closing.is_set() or time.monotonic() >= deadline_s:
                     raise StorageError(f"the store {self._name} cannot be used: {error}") from error
+                self._warn("cannot read or write", error)
             time.sleep(0.05)
 
     def _encode(self, record: Record) -> str:

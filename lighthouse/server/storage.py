@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
 import sqlite3
 import threading
+from collections.abc import Generator
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from lighthouse.common import wire
+from lighthouse.common.deadlines import service
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.core.interface import Record
 from lighthouse.pb import lighthouse_pb2 as pb
+from lighthouse.server.folder_lock import folder_lock, has_locks
 
 SCHEMA_VERSION = 3
 OLDER_VERSION = 2
 """The previous schema, which has no ``gone`` column and counts epochs in seconds. It is migrated on opening."""
-LOCK_TIMEOUT_S = 5.0
 RESERVE_BYTES = 1 << 20
 
 
 class StorageError(RuntimeError):
     """The store cannot be used; the text says why and what to do."""
+
+
+class Superseded(RuntimeError):
+    """Another Lighthouse has taken over the store, so this one must stop (F19)."""
 
 
 class Storage(Protocol):
@@ -93,18 +100,41 @@ class SqliteStorage:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._in_use = threading.Lock()
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._database = sqlite3.connect(path, timeout=LOCK_TIMEOUT_S, isolation_level=None)
-            self._database.execute("PRAGMA synchronous = FULL")
-            self._database.execute("PRAGMA journal_mode = PERSIST")
-            self._create()
-            self._reserve()
+            file = path.resolve()
+            self._lock_folder = None if has_locks(file.parent) else Path(f"{file}.lock")
+            self._database = sqlite3.connect(
+                file.as_uri() + ("?vfs=unix-none" if self._lock_folder else ""),
+                timeout=service.STORE.s,
+                isolation_level=None,
+                check_same_thread=False,
+                uri=True,
+            )
+            with self._locked():
+                self._database.execute("PRAGMA synchronous = FULL")
+                self._database.execute("PRAGMA journal_mode = PERSIST")
+                self._create()
+                self._reserve()
         except FormatError as error:
             self._database.close()
             raise StorageError(f"{error}, or give another --store") from error
         except (OSError, sqlite3.Error) as error:
             raise StorageError(f"the store {path} cannot be opened: {error}; give another --store") from error
+
+    @contextlib.contextmanager
+    def _locked(self) -> Generator[None]:
+        with self._in_use, folder_lock(self._lock_folder) if self._lock_folder else contextlib.nullcontext():
+            yield
+
+    def _row(self, query: str, job_id: str) -> Any:
+        with self._locked():
+            return self._database.execute(query, (job_id,)).fetchone()
+
+    def _change(self, statement: str, values: tuple[object, ...]) -> bool:
+        with self._locked():
+            return self._database.execute(statement, values).rowcount == 1
 
     def _create(self) -> None:
         self._database.execute("BEGIN IMMEDIATE")
@@ -141,9 +171,7 @@ class SqliteStorage:
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
         try:
-            row = self._database.execute(
-                "SELECT epoch, quorum, ended, gone FROM job WHERE job_id = ?", (job_id,)
-            ).fetchone()
+            row = self._row("SELECT epoch, quorum, ended, gone FROM job WHERE job_id = ?", job_id)
             if row is None:
                 return None
             quorum = pb.Quorum.FromString(row[1]) if row[1] is not None else None
@@ -155,7 +183,7 @@ class SqliteStorage:
     def epoch(self, job_id: str) -> int | None:
         """See Storage."""
         try:
-            row = self._database.execute("SELECT epoch FROM job WHERE job_id = ?", (job_id,)).fetchone()
+            row = self._row("SELECT epoch FROM job WHERE job_id = ?", job_id)
         except sqlite3.Error as error:
             raise StorageError(f"the store {self._path} cannot be read: {error}") from error
         return row[0] if row is not None else None
@@ -167,22 +195,21 @@ class SqliteStorage:
         values = (record.epoch, quorum, record.ended, gone)
         try:
             if expected_epoch is None:
-                cursor = self._database.execute(
+                return self._change(
                     "INSERT OR IGNORE INTO job (job_id, epoch, quorum, ended, gone) VALUES (?, ?, ?, ?, ?)",
                     (job_id, *values),
                 )
-            else:
-                cursor = self._database.execute(
-                    "UPDATE job SET epoch = ?, quorum = ?, ended = ?, gone = ? WHERE job_id = ? AND epoch = ?",
-                    (*values, job_id, expected_epoch),
-                )
+            return self._change(
+                "UPDATE job SET epoch = ?, quorum = ?, ended = ?, gone = ? WHERE job_id = ? AND epoch = ?",
+                (*values, job_id, expected_epoch),
+            )
         except sqlite3.Error as error:
             raise StorageError(f"the store {self._path} cannot be written: {error}") from error
-        return cursor.rowcount == 1
 
     def close(self) -> None:
         """See Storage."""
-        self._database.close()
+        with self._in_use:
+            self._database.close()
 
 
 def default_path(port: int) -> Path:

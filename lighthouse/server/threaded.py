@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from lighthouse.common.events import EventLog
+from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
 from lighthouse.core.interface import CoreConfig
@@ -108,7 +109,8 @@ class LighthouseServer:
             storage = SqliteStorage(store) if store is not None else MemoryStorage()
             own_events = events or EventLog.from_environment("lighthouse", "lighthouse")
             try:
-                asyncio.run(self._serve(config, storage, own_events, tick_ms))
+                with vital_thread():
+                    asyncio.run(self._serve(config, storage, own_events, tick_ms))
             finally:
                 storage.close()
                 if events is None:

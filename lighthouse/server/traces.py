@@ -10,6 +10,7 @@ import logging
 import os
 from typing import Any
 
+from lighthouse.common.deadlines import service
 from lighthouse.history.timeline import HEALED, Failure
 
 logger = logging.getLogger(__name__)
@@ -36,7 +37,7 @@ class Traces:
             return
         resource = Resource.create({"service.name": os.environ.get("OTEL_SERVICE_NAME", "torchft-plus")})
         self._provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-        self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(timeout=2)))
+        self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(timeout=service.MONITORING.s)))
 
     def send(self, job_id: str, failure: Failure) -> None:
         """Send the trace of a recovered failure, with one span between each two moments of its timeline."""

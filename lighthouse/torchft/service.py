@@ -17,6 +17,7 @@ from lighthouse.core.interface import Effect
 from lighthouse.server.guard import TORCHFT_HAS_NO_TOKEN, TokenGuard
 from lighthouse.server.job import Job
 from lighthouse.server.storage import Storage
+from lighthouse.server.turns import Turns
 from lighthouse.torchft.core import TorchftCore
 from lighthouse.torchft.interface import (
     JOB_ID,
@@ -41,8 +42,10 @@ Context = grpc.aio.ServicerContext[Any, Any]
 class TorchftJob(Job):
     """The job of torchft's managers, which also completes their pending calls."""
 
-    def __init__(self, core: TorchftCore, storage: Storage, events: EventLog) -> None:
-        super().__init__(JOB_ID, core, storage, events)
+    def __init__(
+        self, core: TorchftCore, storage: Storage, events: EventLog, turns: Turns | None = None
+    ) -> None:
+        super().__init__(JOB_ID, core, storage, events, turns)
         self._torchft = core
         self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._created: tuple[int, float] = (0, 0.0)
@@ -60,7 +63,7 @@ class TorchftJob(Job):
         return call
 
     def carry_out(self, effects: Sequence[Effect | Reply]) -> None:
-        """See Job; calls are answered last, when everything is stored."""
+        """See Job."""
         super().carry_out(effects)
         for effect in effects:
             if isinstance(effect, Reply):

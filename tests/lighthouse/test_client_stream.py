@@ -18,7 +18,7 @@ def test_a_close_that_is_cancelled_still_ends_the_reader(monkeypatch: pytest.Mon
         raise ValueError("the channel was closed")
 
     async def cancel_the_close() -> None:
-        closing = asyncio.create_task(client._Stream("127.0.0.1:1", "slow reader", Security()).close())
+        closing = asyncio.create_task(client.Dialer("127.0.0.1:1", Security()).open("slow reader").close())
         await asyncio.sleep(0)
         closing.cancel()
 

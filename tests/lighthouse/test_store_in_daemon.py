@@ -16,7 +16,7 @@ from lighthouse.core.interface import CoreConfig, ExitSeen, Record
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import REPORT_EXIT
 from lighthouse.server.daemon import LighthouseDaemon
-from lighthouse.server.job import Superseded
+from lighthouse.server.job import Job, Superseded
 from lighthouse.server.storage import MemoryStorage, StorageError
 from lighthouse.torchft.service import TorchftJob
 
@@ -52,6 +52,10 @@ class Stage:
         self.now_ms = now_ms
         self.clock_read.clear()
         await self.clock_read.wait()
+        await self.daemon._await_turn()
+
+    async def job(self, job_id: str) -> Job:
+        return await self.daemon._job_or_abort(job_id, None)
 
     async def report_exit(self, name: str, job_id: str = "job") -> bool:
         request = pb.ReportExitRequest(job_id=job_id, process=wire.process_out(process(name)))
@@ -66,6 +70,7 @@ class Stage:
         assert await self.report_exit("a")
         while not self.storage.load("job").gone:
             await self.tick(0)
+        await self.daemon._await_turn()
         await scene(self)
         with pytest.raises(grpc.RpcError):
             await self.report_exit("c")
@@ -92,7 +97,7 @@ async def test_an_idle_daemon_checks_once_a_second_that_it_still_owns_its_store(
     stage.now_ms = 3_000
     with pytest.raises(Superseded):
         await stage.serving
-    stage.daemon._handle(job := stage.daemon._job("job"), ExitSeen(process("b")))
+    stage.daemon._handle(job := await stage.job("job"), ExitSeen(process("b")))
     assert job.core.gone_because(process("b")) is None, "it takes no more events"
 
 
@@ -103,20 +108,21 @@ async def test_exits_are_stored_under_one_epoch_and_open_no_unknown_job(stage: S
     while len(stage.storage.load("job").gone) < 2:
         await stage.tick(0)
     assert (stage.storage.epoch("job"), stage.storage.load("unknown")) == (epoch, None)
-    assert isinstance(stage.daemon._job("torchft"), TorchftJob) and stage.storage.epoch("torchft")
+    assert isinstance(await stage.job("torchft"), TorchftJob) and stage.storage.epoch("torchft")
     stage.daemon.stop()
     await stage.serving
 
 
 @staged
 async def test_the_pause_between_decisions_starts_at_the_end_of_the_last_one(stage: Stage) -> None:
-    job = stage.daemon._job("job")
+    job = await stage.job("job")
     for name, idle_s, is_delayed in (("b", 1_000, False), ("c", 0, True)):
         job.settle_cpu_s = 100
         job.settled_s -= idle_s
         stage.daemon._handle(job, ExitSeen(process(name)))
         assert job.unsettled
         await asyncio.sleep(0.01)
+        await stage.daemon._await_turn()
         assert job.unsettled == is_delayed
     stage.daemon.stop()
     await stage.serving
@@ -133,7 +139,7 @@ async def test_a_job_that_cannot_be_claimed_stops_the_daemon(stage: Stage) -> No
 
 @staged
 async def test_decisions_of_two_jobs_that_cannot_be_stored_stop_the_daemon_once(stage: Stage) -> None:
-    jobs = [stage.daemon._job(job_id) for job_id in ("job", "other")]
+    jobs = [await stage.job(job_id) for job_id in ("job", "other")]
     stage.storage.full = True
     for job in jobs:
         job.settle_cpu_s = 0
@@ -144,7 +150,7 @@ async def test_decisions_of_two_jobs_that_cannot_be_stored_stop_the_daemon_once(
 
 @staged
 async def test_a_write_that_fails_on_waking_from_a_pause_stops_the_daemon(stage: Stage) -> None:
-    job, stage.storage.full = stage.daemon._job("job"), True
+    job, stage.storage.full = await stage.job("job"), True
     for stage.paused in (False, True):
         stage.daemon._handle(job, ExitSeen(process("b")))
     stage.paused = False
@@ -154,8 +160,10 @@ async def test_a_write_that_fails_on_waking_from_a_pause_stops_the_daemon(stage:
 
 @staged
 async def test_a_store_failure_during_shutdown_is_ignored(stage: Stage) -> None:
+    loop = asyncio.get_running_loop()
+
     def stop_and_refuse(*_: object) -> bool:
-        stage.daemon.stop()
+        loop.call_soon_threadsafe(stage.daemon.stop)
         return False
 
     stage.storage.store = stop_and_refuse

@@ -263,7 +263,9 @@ class Runtime:
             self.events.close()
             self.events.share = self.unsent_events.put
             self._begin_events(self.events)
-            same_program.report(self.settings, self.events)
+            self._system.spawn(
+                "program", lambda: same_program.report(self.settings, self.events)
+            )  # It reads files.
 
     def _begin_events(self, events: EventLog) -> None:
         settings = self.settings

@@ -21,6 +21,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from lighthouse.common.deadlines import service
 from lighthouse.common.events import EventLog
 from lighthouse.history.stack_text import describe, event_fields
 from lighthouse.history.stacks import PYTHON, RUNNING, Doing, RankName, Stack, frame_of, stack_of
@@ -57,7 +58,7 @@ def serve(replica_id: str, rank: int) -> None:
     if (name := os.environ.get(VARIABLE)) and _own.serving_pid != os.getpid():
         link = socket.socket(socket.AF_UNIX)
         try:
-            link.settimeout(1.0)
+            link.settimeout(service.STACKS_LINK.s)
             link.connect(f"\0{name}")
             link.settimeout(None)
         except OSError as error:

@@ -18,6 +18,7 @@ from lighthouse.server.daemon import LighthouseDaemon
 from lighthouse.server.job import Job, Superseded
 from lighthouse.server.orders import give_order
 from lighthouse.server.storage import MemoryStorage, StorageError
+from lighthouse.server.turns import Step, Turns, call_here
 from torchft_plus.simulator.cluster import Cluster
 from torchft_plus.simulator.event_loop import EventLoop
 from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, End, Killed, Life
@@ -191,6 +192,9 @@ class _Daemon(LighthouseDaemon):
         request.process.replica_id, request.process.incarnation = process.replica_id, process.incarnation
         await self._report_exit(request.SerializeToString(), cast(Any, Call(None)))
 
+    def _start_store_call(self, call: Step) -> asyncio.Future[None] | None:
+        return call_here(call)
+
     def _cpu_s(self) -> float:
         self._spent_s += self._world.between(self._world.settings.pace.settle_ms) / 2_000
         return self._spent_s
@@ -198,13 +202,15 @@ class _Daemon(LighthouseDaemon):
     def _make_job(self, job_id: str, record: Record | None, unix_s: float) -> Job:
         job = super()._make_job(job_id, record, self._host.clock.read(record is None))
         if isinstance(job.core, QuorumCore):
-            job = _WatchedJob(self._host, job_id, job.core, self._events)
+            job = _WatchedJob(self._host, job_id, job.core, self._events, self._turns)
         return job
 
 
 class _WatchedJob(Job):
-    def __init__(self, host: Lighthouse, job_id: str, core: QuorumCore, events: EventLog) -> None:
-        super().__init__(job_id, core, host, events)
+    def __init__(
+        self, host: Lighthouse, job_id: str, core: QuorumCore, events: EventLog, turns: Turns
+    ) -> None:
+        super().__init__(job_id, core, host, events, turns)
         self._host = host
         self._view = host.view = LighthouseView(self, core, host.life.world.now_ms)
 

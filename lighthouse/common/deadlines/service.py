@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lighthouse.common.deadlines import START_S, Cost, Deadline
+from lighthouse.common.deadlines import START_S, Configured, Cost, Deadline
 
 LOG_WRITE = Deadline(
     0.1, "A log line to be written", "The thread continues, and the line stays queued.", Cost.NOTHING
@@ -15,4 +15,57 @@ LOG_CLOSE = Deadline(
 )
 LOGS_AT_EXIT = Deadline(
     START_S, "Queued log lines, at a normal exit", "The process exits without them.", Cost.REPORT
+)
+
+STORE = Deadline(START_S, "The Lighthouse's store", "The Lighthouse exits. Training continues.", Cost.PROCESS)
+STORE_LOCK = Deadline(
+    5.0, "The store's lock folder, on a file system without locks", "The lock is taken over.", Cost.NOTHING
+)
+ETCD_CALL = Deadline(0.5, "A reply of etcd", "The next member is asked, with a longer limit.", Cost.NOTHING)
+ETCD_LOGIN = Deadline(5.0, "A login at etcd", "It is repeated.", Cost.NOTHING)
+LEASE_CALL = Deadline(2.0, "A call for a Kubernetes Lease", "It is repeated.", Cost.NOTHING)
+ETCD_TERM = Deadline(
+    2.0, "The active Lighthouse's renewal in etcd", "A standby Lighthouse takes over.", Cost.PROCESS
+)
+LEASE_TERM = Deadline(
+    1.5, "The active Lighthouse's renewal of a Lease", "A standby Lighthouse takes over.", Cost.PROCESS
+)
+KUBERNETES_CALL = Deadline(10.0, "A reply of the Kubernetes API", "The call fails.", Cost.CALL)
+
+HANDSHAKE = Deadline(
+    5.0, "The handshake or first message of a connection", "The caller connects again.", Cost.NOTHING
+)
+CHALLENGE = Deadline(60.0, "The proof of the token", "The caller connects again.", Cost.NOTHING)
+TLS_PROBE = Deadline(2.0, "The diagnosis of a failed connection", "The caller connects again.", Cost.NOTHING)
+LIGHTHOUSE_SILENCE = Configured(
+    "`timeout_ms` / 12, but at least 1 s",
+    5.0,
+    "Any message from the Lighthouse",
+    "The group connects again, and keeps training.",
+    Cost.NOTHING,
+)
+ADDRESS_FILE = Deadline(
+    0.5,
+    "The Lighthouse's address file and the TLS files",
+    "The group connects with their last contents.",
+    Cost.NOTHING,
+)
+TORCHFT_RETURN = Deadline(
+    0.3, "A torchft manager whose connection broke", "It is left out of the quorum.", Cost.MEMBERSHIP
+)
+
+STATUS_CALL = Deadline(
+    5.0, "The Lighthouse's status, or its receipt for an exit", "The call fails.", Cost.CALL
+)
+ORDER_CALL = Deadline(10.0, "The Lighthouse's reply to a command", "The command fails.", Cost.CALL)
+SCALE_CALL = Deadline(30.0, "The Lighthouse's reply to `scale` or `stacks`", "The command fails.", Cost.CALL)
+LAUNCHER_CONTACT = Deadline(4.0, "A launcher to take an order", "The command fails.", Cost.CALL)
+LAUNCHER_ANSWER = Deadline(15.0, "The launcher to confirm an order", "The command fails.", Cost.CALL)
+
+STREAM_END = Deadline(1.0, "The last messages of a stream that ends", "The stream is closed.", Cost.NOTHING)
+SERVER_STOP = Deadline(0.5, "Open calls when the Lighthouse stops", "They are cancelled.", Cost.NOTHING)
+PAGE_REQUESTS = Deadline(0.1, "Open requests when the dashboard stops", "They are cancelled.", Cost.NOTHING)
+MONITORING = Deadline(2.0, "The export of a trace, or the dashboard's end", "It is given up.", Cost.REPORT)
+STACKS_LINK = Deadline(
+    1.0, "A rank's connection to its agent for stacks", "Only py-spy can read its stacks.", Cost.REPORT
 )

@@ -18,6 +18,7 @@ from lighthouse.common.security import (
     HANDSHAKE_DEADLINE_S,
     WRONG_TOKEN,
     Security,
+    Tls,
     client_context,
     describe_tls_error,
     is_mismatch,
@@ -54,10 +55,10 @@ class FrameServer:
         self._factory = factory
         self._challenger = Challenger(security.token, self.address)
         self._refusals = Refusals(logger, "a caller")
-        self._tls = None if security.tls is None else reporting_server_context(security.tls, self._refusals)
+        self._tls: ssl.SSLContext | None = None
         self._unproved: dict[asyncio.Task[None], None] = {}
         """The handshakes in progress, oldest first."""
-        self._accepting = asyncio.create_task(self._accept())
+        self._accepting = asyncio.create_task(self._accept(security.tls))
         self._accepting.add_done_callback(lambda _: self._socket.close())
 
     def close(self) -> None:
@@ -65,7 +66,9 @@ class FrameServer:
         for task in (self._accepting, *self._unproved):
             task.cancel()
 
-    async def _accept(self) -> None:
+    async def _accept(self, tls: Tls | None) -> None:
+        if tls is not None:
+            self._tls = await self._load(tls)
         while True:
             try:
                 caller, address = await asyncio.get_running_loop().sock_accept(self._socket)
@@ -84,6 +87,14 @@ class FrameServer:
             self._unproved[task] = None
             task.add_done_callback(lambda ended: self._unproved.pop(ended, None))
             await asyncio.sleep(0)  # A flood of clients must not delay votes and heartbeats.
+
+    async def _load(self, tls: Tls) -> ssl.SSLContext:
+        while True:
+            try:
+                return await asyncio.to_thread(reporting_server_context, tls, self._refusals)
+            except OSError as error:
+                self._refusals.add(f"the TLS files cannot be read: {error}")
+                await asyncio.sleep(_ACCEPT_PAUSE_S)
 
     async def _admit(self, caller: socket.socket, host: str) -> None:
         loop, connection, proof = asyncio.get_running_loop(), self._factory(), None

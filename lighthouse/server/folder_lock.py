@@ -1,0 +1,46 @@
+"""A lock for the SQLite store on a file system without locks, such as Lustre with ``noflock``."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import tempfile
+import time
+from collections.abc import Generator
+from pathlib import Path
+
+from lighthouse.common.deadlines.service import STORE_LOCK
+
+_POLL_S = 0.01
+_UNSUPPORTED = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.EINVAL)
+
+
+def has_locks(folder: Path) -> bool:
+    """Return False if the folder's file system is known to refuse POSIX locks."""
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return error.errno not in _UNSUPPORTED
+    return True
+
+
+@contextlib.contextmanager
+def folder_lock(path: Path) -> Generator[None]:
+    """Hold the lock that the existence of the folder ``path`` stands for.
+
+    A killed holder leaves the folder behind, so it is taken over after ``STORE_LOCK``. SQLite's own dot-file locks never are.
+    """
+    with contextlib.suppress(OSError):  # A full disk must not stop the Lighthouse.
+        for _ in range(round(STORE_LOCK.s / _POLL_S)):
+            try:
+                path.mkdir()
+                break
+            except FileExistsError:
+                time.sleep(_POLL_S)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            path.rmdir()

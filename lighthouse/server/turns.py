@@ -1,0 +1,124 @@
+"""Keeps the Lighthouse's decisions in order while its store is used on another thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from lighthouse.common.spool import Spool
+from lighthouse.server.storage import StorageError, Superseded
+
+Step = Callable[[], object]
+StartCall = Callable[[Step], "asyncio.Future[None] | None"]
+"""Starts a call of the store. Returns a future for its end, or None if it has already ended."""
+
+
+def call_here(call: Step) -> None:
+    """A ``StartCall`` for a store that cannot block."""
+    call()
+
+
+def call_on(spool: Spool, call: Step) -> asyncio.Future[None]:
+    """With a spool, a ``StartCall`` that uses its thread."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[None] = loop.create_future()
+
+    def run() -> None:
+        with contextlib.suppress(RuntimeError):  # The loop has closed meanwhile.
+            try:
+                call()
+            except Exception as error:  # noqa: BLE001 - The future raises it.
+                loop.call_soon_threadsafe(ended.set_exception, error)
+            else:
+                loop.call_soon_threadsafe(ended.set_result, None)
+
+    spool.submit(run, always=True)
+    return ended
+
+
+class Turns:
+    """Runs steps one after the other. While a step waits for the store, the rest of it and all later steps wait too.
+
+    To the cores, a slow store is therefore a pause of the Lighthouse, but the event loop keeps running. The steps that have
+    queued up meanwhile form one batch.
+
+    Args:
+        start_call: starts a call of the store.
+        begin_batch: returns the steps that must precede a batch.
+        fail: receives the error that ends all steps.
+    """
+
+    def __init__(
+        self,
+        start_call: StartCall = call_here,
+        begin_batch: Callable[[], Iterable[Step]] = tuple,
+        fail: Callable[[Exception], None] = lambda error: None,
+    ) -> None:
+        self._start_call, self._begin_batch, self._fail = start_call, begin_batch, fail
+        self._rest: deque[Step] = deque()
+        """The remaining parts of the current step."""
+        self._batch: deque[Step] = deque()
+        self._later: list[Step] = []
+        self._call: asyncio.Future[None] | None = None
+        self._is_running = self._is_closed = False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a call of the store is under way."""
+        return self._call is not None
+
+    def add(self, step: Step) -> None:
+        """Run a step after the earlier ones, which is usually at once."""
+        self._later.append(step)
+        self._run()
+
+    def use_store(self, call: Step) -> None:
+        """Within a step, call the store."""
+
+        def start() -> None:
+            self._call = self._start_call(call)
+            if self._call is not None:
+                self._call.add_done_callback(self._ended)
+
+        self.then(start)
+
+    def then(self, part: Step) -> None:
+        """Within a step, run ``part`` once the step's calls of the store have succeeded."""
+        if self.is_waiting:
+            self._rest.append(part)
+        else:
+            part()
+
+    def close(self) -> None:
+        """Run no further step."""
+        self._is_closed = True
+
+    def _ended(self, call: asyncio.Future[None]) -> None:
+        self._call = None
+        if isinstance(error := call.exception(), Exception):
+            self.close()
+            self._fail(error)
+        self._run()
+
+    def _run(self) -> None:
+        if self._is_running:
+            return
+        self._is_running = True
+        try:
+            while not (self.is_waiting or self._is_closed) and (self._rest or self._batch or self._later):
+                if self._rest:
+                    # What this part defers precedes the other parts.
+                    others, self._rest = self._rest, deque()
+                    others.popleft()()
+                    self._rest += others
+                elif self._batch:
+                    self._batch.popleft()()
+                else:
+                    self._batch, self._later = deque([*self._begin_batch(), *self._later]), []
+        except (Superseded, StorageError) as error:
+            self.close()
+            self._fail(error)
+        finally:
+            self._is_running = False
