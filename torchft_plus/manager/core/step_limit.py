@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import deque
 from statistics import median_low
 
+from lighthouse.common.deadlines.data import LEAST_STEP_LIMIT
 from lighthouse.common.timeouts import Timeouts
 
-FLOOR_MS = 10_000
+FLOOR_MS = LEAST_STEP_LIMIT.ms
 STEP_FACTOR = 5
 PAUSE_FACTOR = 2
 WARM_UP_STEPS = 3
