@@ -37,7 +37,7 @@ def train(probe):
         not accelerator.use_seedable_sampler
     ):  # That one needs equal seeds. Otherwise rank 0 decides the order.
         torch.manual_seed(1 + accelerator.process_index)
-    own = data.make_loader(kind)
+    own = data.make_loader(kind, **data.workers(options))
     model, optimizer, loader, scheduler = accelerator.prepare(inner, optimizer, own, scheduler)
     accelerator.register_for_checkpointing(average)
     probe.training_begins(lambda: accelerator.manager)

@@ -75,10 +75,15 @@ def make_dataset(kind):
         rows = [{key: one.tolist() for key, one in Texts()[index].items()} for index in range(198)]
         stream = datasets.Dataset.from_list(rows).to_iterable_dataset(num_shards=6)
         return stream.shuffle(seed=1, buffer_size=16).with_format("torch")
-    return {"stream": Stream, "running": RunningStream}.get(kind, Texts)()
+    return {"stream": Stream, "running": RunningStream, "fixed": FixedTexts}.get(kind, Texts)()
 
 
-def make_loader(kind):
+def workers(options):
+    """Return the arguments of a training loader for the option ``persistent``."""
+    return {"num_workers": 1, "persistent_workers": True} if options.get("persistent") else {}
+
+
+def make_loader(kind, **loading):
     dataset = make_dataset(kind)
     if kind == "buckets":
         return DataLoader(dataset, batch_sampler=Buckets())
@@ -86,4 +91,4 @@ def make_loader(kind):
         return DataLoader(dataset, BATCH, sampler=WeightedRandomSampler(range(1, SAMPLES + 1), SAMPLES))
     if kind == "generator":
         return DataLoader(dataset, BATCH, shuffle=True, generator=torch.Generator().manual_seed(7))
-    return DataLoader(dataset, BATCH, shuffle=kind == "map")
+    return DataLoader(dataset, BATCH, shuffle=kind in ("map", "fixed"), **loading)

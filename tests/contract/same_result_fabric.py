@@ -23,7 +23,7 @@ def loop(fabric, probe):
     with fabric.rank_zero_first():
         texts = data.FixedTexts()
     loader, held_out = fabric.setup_dataloaders(
-        DataLoader(texts, data.BATCH, shuffle=True), DataLoader(texts, 64)
+        DataLoader(texts, data.BATCH, shuffle=True, **data.workers(options)), DataLoader(texts, 64)
     )
     probe.training_begins(lambda: fabric.strategy.manager)
     state, last = {"model": model, "optimizer": optimizer, "scheduler": scheduler}, probe.folder / "last.ckpt"

@@ -39,6 +39,10 @@ class Probe:
         if self._disturbance:
             self._disturbance.after_step()
 
+    def after_training(self):
+        if self._disturbance:
+            self._disturbance.after_training()
+
     def finish(self, model, **numbers):
         """Save the model, and numbers or lists of numbers that must equal the stock job's. Call on every rank."""
         state = {name.removeprefix("module."): one for name, one in model.state_dict().items()}
@@ -56,3 +60,4 @@ if __name__ == "__main__":
         # threads, and deadlock if one of them still needs the GIL to free the last all-reduce.
         torch.distributed.destroy_process_group = lambda group=None: None
     importlib.import_module(f"same_result_{probe.options['framework']}").train(probe)
+    probe.after_training()

@@ -48,7 +48,8 @@ class Counter(lightning.Callback):
 class Module(lightning.LightningModule):
     def __init__(self, probe):
         super().__init__()
-        self.probe, self.options, self.texts = probe, probe.options, data.Texts()
+        self.probe, self.options = probe, probe.options
+        self.texts = data.FixedTexts() if self.options.get("data") == "fixed" else data.Texts()
         self.net = nn.Sequential(
             nn.Linear(data.LENGTH, 8, bias=False),
             nn.BatchNorm1d(8) if self.options.get("model") == "classifier" else nn.Tanh(),
@@ -81,7 +82,7 @@ class Module(lightning.LightningModule):
             generator = torch.Generator().manual_seed(7)
             sampler = WeightedRandomSampler(range(1, data.SAMPLES + 1), data.SAMPLES, generator=generator)
             return DataLoader(self.texts, data.BATCH, sampler=sampler)
-        return DataLoader(self.texts, data.BATCH, shuffle=True)
+        return DataLoader(self.texts, data.BATCH, shuffle=True, **data.workers(self.options))
 
     def val_dataloader(self):
         return DataLoader(data.Texts(), 64)

@@ -1,6 +1,8 @@
 """The recipe with torchft_plus, and the faults of a test. ``Disturbance`` is no part of the port."""
 
+import gc
 import json
+import multiprocessing
 import os
 import signal
 import time
@@ -56,6 +58,7 @@ def train(recipe, manager, disturbance):
     if dist.get_rank() == 0 and manager.is_participating():
         torch.save(result, recipe.folder / f"result-{disturbance.group}.pt")
     manager.shutdown()
+    disturbance.after_training()
 
 
 class Disturbance:
@@ -69,6 +72,8 @@ class Disturbance:
         self._recipe, self._options, self._manager = recipe, recipe.options, manager
         self.group = int(os.environ["REPLICA_ID"].rpartition("_")[2])
         self._batches, self._pause_s, self._is_leader = 0, 0.05, os.environ["RANK"] == "0"
+        if self._options.get("persistent"):
+            gc.disable()  # A collection would hide workers that nothing has closed.
         if self._options.get("fail_fetch") and list(recipe.folder.glob("fault-*")):
             self._fail_first_fetch()
 
@@ -96,6 +101,7 @@ class Disturbance:
             "groups": outcome.contributors,
             "contributed": outcome.contributed,
             "shards": outcome.micro_batches,
+            "workers": len(multiprocessing.active_children()),
         }
         if self._is_leader:
             with (self._recipe.folder / "steps.jsonl").open("a") as file:
@@ -109,6 +115,11 @@ class Disturbance:
         elif outcome.contributed and "slow" not in self._options:
             self._pause_s = min(3.0, self._pause_s * 1.6)
             time.sleep(self._pause_s)
+
+    def after_training(self):
+        (self._recipe.folder / f"workers-{self.group}").write_text(
+            str(len(multiprocessing.active_children()))
+        )
 
     def _act(self, action, argument=""):
         if action == "scale":

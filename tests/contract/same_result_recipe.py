@@ -25,11 +25,12 @@ class Points(Dataset):
         points = torch.randn(SAMPLES, 16, generator=torch.Generator().manual_seed(1), dtype=torch.float32)
         self.points, self.labels = points.to(torch.get_default_dtype()), points[:, :4].argmax(1)
         self.epoch, self.noise = 0, options.get("noise")
+        self.is_fixed = options.get("persistent")  # Such workers would not see the epoch.
         if options.get("tokens"):  # Batches have very different numbers of labels, and some have none.
             self.labels[torch.rand(SAMPLES, generator=torch.Generator().manual_seed(2)) < 0.7] = -100
 
     def set_epoch(self, epoch):
-        self.epoch = epoch
+        self.epoch = 0 if self.is_fixed else epoch
 
     def __len__(self):
         return SAMPLES
@@ -116,7 +117,13 @@ class Recipe:
             rows = split_dataset_by_node(rows.shuffle(seed=3, buffer_size=20), rank, world_size)
             return StatefulDataLoader(rows, 2, collate_fn=self._look_up)
         sampler = DistributedSampler(self.points, world_size, rank, seed=3)
-        return DataLoader(self.points, 8, sampler=sampler, num_workers=self.options.get("workers", 0))
+        return DataLoader(
+            self.points,
+            8,
+            sampler=sampler,
+            num_workers=self.options.get("workers", self.options.get("persistent", 0)),
+            persistent_workers="persistent" in self.options,
+        )
 
     def _look_up(self, rows):
         indices = [row["index"] for row in rows]

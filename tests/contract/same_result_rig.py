@@ -1,6 +1,7 @@
 """Runs a job twice: as the stock script under torchrun, and as its port under the launcher."""
 
 import functools
+import itertools
 import json
 import os
 import subprocess
@@ -118,6 +119,13 @@ class Run:
             processes = {row["process"] for row in self.steps if row["group"] == group and row["contributed"]}
             assert len(processes) == 1 + killed.count(group), self
         assert bool(self.events("top_up")) == top_up, self
+
+    def assert_workers_ended(self):
+        """Check that group 0 had a second worker only while it stood in for group 1, and that none outlived training."""
+        counts = [row["workers"] for row in self.steps if row["group"] == 0]
+        assert [count for count, _ in itertools.groupby(counts)] == [1, 2, 1], counts
+        assert [row["workers"] for row in self.steps if row["group"] == 1][-1] == 1, self
+        assert [file.read_text() for file in self.folder.glob("workers-*")] == ["0", "0"], self
 
 
 def read_lines(file):

@@ -119,6 +119,7 @@ def train(probe):
         include_num_input_tokens_seen="all",
         restore_callback_states_from_checkpoint=True,
         train_sampling_strategy=options.get("sampling", "random"),
+        **{f"dataloader_{name}": value for name, value in data.workers(options).items()},
         accelerator_config=options.get("loading"),
         **({"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 2}} if options.get("fsdp") else {}),
     )

@@ -15,7 +15,18 @@ __test__ = ENVIRONMENT == "own"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 long = pytest.mark.long
 
-RECIPE_OPTIONS = {"data", "epochs", "accumulate", "float64", "norm", "tokens", "scaler", "ema", "fsdp"}
+RECIPE_OPTIONS = {
+    "data",
+    "epochs",
+    "accumulate",
+    "float64",
+    "norm",
+    "tokens",
+    "scaler",
+    "ema",
+    "fsdp",
+    "persistent",
+}
 CONSTANT = {"batch": "constant"}
 
 
@@ -43,6 +54,13 @@ def test_two_kills_change_nothing(tmp_path, stock, options):
     run.assert_recovered()
     # Without buffers, the two batches of a map-style turn are dealt one by one.
     assert {row["shards"] for row in run.steps} == {6 if options.get("data") == "buckets" else 3}
+
+
+def test_persistent_workers_end_with_their_virtual_rank(tmp_path, stock):
+    options = {"persistent": 1, "accumulate": 1, "epochs": 1, "prepare": CONSTANT | {"balance": False}}
+    run = Run(tmp_path, groups=2, faults=[("kill", 1, 3, 1)], **options)
+    run.assert_equals(stock)
+    run.assert_workers_ended()
 
 
 @pytest.mark.feature("FSDP2", "plain")

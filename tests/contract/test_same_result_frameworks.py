@@ -100,6 +100,25 @@ def test_one_group_trains_as_three_ranks(tmp_path, stock, framework, options):
     assert_equals(run, stock, world_size=3)
 
 
+@pytest.mark.parametrize(
+    ("framework", "options"),
+    [
+        case("trainer", "map", data="fixed"),
+        case("accelerate", "map", data="fixed"),
+        case("accelerate", "dealt_stream", data="running"),
+        case("lightning", "map", data="fixed"),
+        case("fabric", "map", batch="constant"),
+    ],
+)
+def test_persistent_workers_end_with_their_virtual_rank(tmp_path, stock, framework, options):
+    keys = virtual_groups(2) + "fault_tolerance.balance = false"  # Otherwise load moves virtual ranks too.
+    run = launch(
+        tmp_path, framework, groups=2, keys=keys, persistent=1, faults=[("kill", 1, 4, 2)], **options
+    )
+    assert_equals(run, stock)
+    run.assert_workers_ended()
+
+
 @long
 def test_trainer_refuses_groups_that_start_with_different_max_steps(tmp_path):
     run = launch(tmp_path, "trainer", groups=2, misestimate="start")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import closing
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
 
+from torchft_plus.data.closing import one_pass, stop_workers
 from torchft_plus.data.seeding import generators_kept, seed_all
 
 _OPTIONS = (
@@ -38,26 +40,34 @@ class IndexLoader:
         named: dict[str, Any] = {"generator": self._generator, **options, "batch_sampler": self._batches}
         self._loader: Any = DataLoader(dataset, **named)
 
-    def load(self, batches: Iterable[list[int]], worker_seed: int) -> Iterator[Any]:
+    def load(self, batches: Iterable[list[int]], worker_seed: int) -> Generator[Any]:
         """Load ``batches``, which are lists of indices. Random augmentation depends on what was loaded before."""
         self._batches.given = batches
         self._generator.manual_seed(worker_seed)
-        return iter(self._loader)
+        with one_pass(self._loader) as loaded:
+            yield from loaded
 
-    def load_seeded(self, batches: Iterable[tuple[list[int], int]]) -> Iterator[Any]:
+    def load_seeded(self, batches: Iterable[tuple[list[int], int]]) -> Generator[Any]:
         """Load each list of indices under the seed that comes with it. The global generators are left as they were."""
+        has_workers = (
+            self._loader.num_workers > 0
+        )  # The loader keeps seeded(), which must not refer back to it.
 
         def seeded() -> Iterator[list[int]]:
             for indices, seed in batches:
-                yield _SeedsWorker(indices, seed) if self._loader.num_workers else _seed_for(indices, seed)
+                yield _SeedsWorker(indices, seed) if has_workers else _seed_for(indices, seed)
 
-        loaded = self.load(seeded(), 0)
-        while True:
-            with generators_kept():
-                batch = next(loaded, _END)
-            if batch is _END:
-                return
-            yield batch
+        with closing(self.load(seeded(), 0)) as loaded:
+            while True:
+                with generators_kept():
+                    batch = next(loaded, _END)
+                if batch is _END:
+                    return
+                yield batch
+
+    def close(self) -> None:
+        """End the persistent workers. Others end when the result of ``load`` is closed."""
+        stop_workers(self._loader)
 
 
 class _Batches:

@@ -14,10 +14,12 @@ import copy
 import itertools
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from lighthouse.common.formats import check_format
 from torchft_plus.data.batch_digest import LABEL_BITS, contents_of
+from torchft_plus.data.closing import close_reader, keeps_workers, one_pass, stop_workers
 from torchft_plus.data.hugging_face import HuggingFaceStreams
 from torchft_plus.data.reader_state import FORMAT, from_json, to_json
 from torchft_plus.manager.training.readers import ReaderState
@@ -63,7 +65,7 @@ class CheckedReader:
         note_every: batches between two calls of ``state_dict``. Values below ``CHECK_EVERY`` are raised to it.
         state_every: batches between two references that are shared with the other groups.
         identify: returns the part of a batch that is fingerprinted; None: all of it.
-        iterate: returns the batches of one pass, in place of ``set_epoch`` and ``iter`` on ``loader``.
+        iterate: begins one pass at the given position, in place of ``set_epoch`` and ``iter`` on ``loader``.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class CheckedReader:
         note_every: int,
         state_every: int,
         identify: Callable[[Any], object] | None = None,
-        iterate: Callable[[], Iterator[Any]] | None = None,
+        iterate: Callable[[int], AbstractContextManager[Iterator[Any]]] | None = None,
     ) -> None:
         self._loader, self._name, self._emit, self._saver = loader, name, emit, saver
         self._epochs, self._identify, self._iterate = epochs, identify, iterate
@@ -109,7 +111,8 @@ class CheckedReader:
         return next(self._batches)
 
     def close(self) -> None:
-        """Drop the running iteration, which ends the loader's workers."""
+        """End the running pass. Workers that the loader keeps between passes are left to its owner."""
+        close_reader(self._batches)
         self._batches = None
 
     # --- saving ---
@@ -196,7 +199,8 @@ class CheckedReader:
     def _add_check(self, position: int, digest: int) -> None:
         if self._checks.get(position, digest) != digest:
             # This process has read a different batch at that position.
-            self._batches, self._places = None, []
+            self.close()
+            self._places = []
         self._checks = {**self._checks, position: digest}
 
     def _settle(self, position: int) -> tuple[int, int] | None:
@@ -321,13 +325,16 @@ class CheckedReader:
     # --- reading ---
 
     def _open(self, place: _Place) -> None:
-        self._batches = None  # This ends the workers of the last iteration.
+        self.close()
         self._places, self._checks = [], {}
         if self._saver is not None:
+            script_has_workers = self._pristine is None and keeps_workers(self._loader)
             if self._pristine is None:
                 self._pristine = self._loader_state()
             else:
                 self._streams.rewind()
+            if not script_has_workers:
+                stop_workers(self._loader)  # A loader that is given a state only drops them.
             self._saver.load_state_dict(copy.deepcopy(self._pristine if place.state is None else place.state))
             if place.state is not None:
                 self._streams.state_loaded()
@@ -343,31 +350,36 @@ class CheckedReader:
         ):
             if self._iterate is None and hasattr(self._loader, "set_epoch"):
                 self._loader.set_epoch(epoch)
-            began, iterator = self.position, self._iterate() if self._iterate else iter(self._loader)
-            while True:
-                position = self.position
-                starts_epoch = position == began and not mid_epoch
-                due = position > began and position % self._note_every == 0 and position >= self._keep_from
-                state = self._loader_state() if starts_epoch or due else None
-                batch = next(iterator, _END)
-                # A state from the end of an epoch is dropped, because loaders differ in what loading it means.
-                if batch is _END:
-                    break
-                self._streams.batch_read()
-                contents = contents_of(self._identify(batch) if self._identify else batch)
-                digest = contents.digest(position, epoch)
-                self._labels_vary |= self._labels not in (None, contents.labels)
-                self._labels = contents.labels
-                if starts_epoch or state is not None:
-                    first = digest if starts_epoch else None
-                    self._places.append(_Place(position, epoch, state, self._digest, first))
-                self.position, self._digest = position + 1, (self._digest + digest) & MASK
-                if self.position >= self._keep_from and (
-                    self.position % CHECK_EVERY == 0 or self.position - began in _EARLY_CHECKS
-                ):
-                    self._checks[self.position] = self._digest
-                yield batch, epoch
+            began = self.position
+            with self._iterate(began) if self._iterate else one_pass(self._loader) as iterator:
+                yield from self._read_pass(iterator, epoch, mid_epoch)
             if self.position == began and epoch > first_epoch:
                 raise ValueError(f"the data has no batches in epoch {epoch}: it cannot be iterated again")
             self._streams.epoch_ended()
             mid_epoch = False
+
+    def _read_pass(self, iterator: Iterator[Any], epoch: int, mid_epoch: bool) -> Iterator[tuple[Any, int]]:
+        began = self.position
+        while True:
+            position = self.position
+            starts_epoch = position == began and not mid_epoch
+            due = position > began and position % self._note_every == 0 and position >= self._keep_from
+            state = self._loader_state() if starts_epoch or due else None
+            batch = next(iterator, _END)
+            # A state from the end of an epoch is dropped, because loaders differ in what loading it means.
+            if batch is _END:
+                return
+            self._streams.batch_read()
+            contents = contents_of(self._identify(batch) if self._identify else batch)
+            digest = contents.digest(position, epoch)
+            self._labels_vary |= self._labels not in (None, contents.labels)
+            self._labels = contents.labels
+            if starts_epoch or state is not None:
+                first = digest if starts_epoch else None
+                self._places.append(_Place(position, epoch, state, self._digest, first))
+            self.position, self._digest = position + 1, (self._digest + digest) & MASK
+            if self.position >= self._keep_from and (
+                self.position % CHECK_EVERY == 0 or self.position - began in _EARLY_CHECKS
+            ):
+                self._checks[self.position] = self._digest
+            yield batch, epoch

@@ -11,6 +11,7 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
 from lighthouse.common.events import EventLog
+from torchft_plus.data.closing import close_with
 from torchft_plus.data.source import Cursors, Source
 from torchft_plus.manager.training.readers import Reader, ReaderState
 from torchft_plus.manager.training.step_data import DataOfSteps, LoopPhase
@@ -114,6 +115,7 @@ class CommittedData:
         """The draw that the seeking thread read at its target position."""
         manager.follow(self)
         manager.add_reader(self)
+        close_with(manager, self.close)
 
     # --- for the training loop -----------------------------------------------------------------------------------------
 
@@ -157,7 +159,7 @@ class CommittedData:
         return given[0] if self._accumulate is None else given
 
     def close(self) -> None:
-        """Stop reading, and shut down the worker processes."""
+        """Stop reading, and shut down the worker processes. The Manager's ``shutdown`` calls this."""
         self._cursors.keep()
 
     # --- for the Manager (DataOfSteps) ---------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -68,7 +69,7 @@ class EpochSource(ABC):
 
     @abstractmethod
     def keep(self, shares: Collection[int] = ()) -> None:
-        """Free the loaders of all shares but ``shares``."""
+        """Close the loaders of all shares but ``shares``."""
 
     def readable(self, position: int) -> int:
         """Return ``position``, or the start of the next epoch if no batch is left in this one."""
@@ -178,9 +179,10 @@ class SplitSource(EpochSource):
             numbered = enumerate(batches, self.batches_before(position))
             seeded = ((item, seed_of(self._seed, "load", share, epoch, at)) for at, item in numbered)
             loaded = self._loaders[share].load_seeded(seeded)
-        for batch in loaded:
-            position = plan.after_batch(position)
-            yield Read(batch, position, position % self.period == 0)
+        with closing(loaded):
+            for batch in loaded:
+                position = plan.after_batch(position)
+                yield Read(batch, position, position % self.period == 0)
 
     def committed(self, positions: Mapping[str, int]) -> int:
         return positions.get(self.name, 0)
@@ -198,7 +200,8 @@ class SplitSource(EpochSource):
         return min(batches * self._plan.batch_size, self._plan.samples_left(start))
 
     def keep(self, shares: Collection[int] = ()) -> None:
-        self._loaders = {share: loader for share, loader in self._loaders.items() if share in shares}
+        for share in self._loaders.keys() - shares:
+            self._loaders.pop(share).close()
 
     def readable(self, position: int) -> int:
         return self._plan.first_readable(position)

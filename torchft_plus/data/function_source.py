@@ -7,8 +7,8 @@ generator and then takes its rank's part splits the data correctly. Only map-sty
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sized
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sized
+from contextlib import closing, contextmanager
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Se
 from torchft_plus.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.data.by_index import IndexLoader, options_of
 from torchft_plus.data.checked_reader import CheckedReader
+from torchft_plus.data.closing import keeps_workers, one_pass, stop_workers
 from torchft_plus.data.committed import FollowedManager
 from torchft_plus.data.epoch_source import EpochSource, epoch_takers, set_epoch
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
@@ -29,15 +30,26 @@ LoaderFunction = Callable[[int, int], Any]
 _END = object()
 
 
-@dataclass(slots=True)
 class _Share:
     """The loader of one virtual rank."""
 
-    loader: Any
-    epoch: int = -1
-    """The last epoch that the loader has begun."""
-    by_index: IndexLoader | None = None
-    checked: CheckedReader | None = None
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self.epoch = -1
+        """The last epoch that the loader has begun."""
+        self.by_index: IndexLoader | None = None
+        self.checked: CheckedReader | None = None
+        inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrappers have that name, and ours.
+        self._unused = None if keeps_workers(inner) else inner
+        """The torch loader, unless the script has already started its workers."""
+
+    def close(self) -> None:
+        """End the workers that were started for this share."""
+        if self.by_index is not None:
+            self.by_index.close()
+        if self.checked is not None:
+            self.checked.close()
+            stop_workers(self._unused)
 
 
 class FunctionSource(EpochSource):
@@ -94,11 +106,10 @@ class FunctionSource(EpochSource):
 
     def read(self, share: int, position: int) -> Iterator[Read]:
         epoch, start = divmod(position, self.period)
-        own = self._shares.pop(share, None)
+        own = self._shares.get(share)
         if own is None or own.epoch >= epoch or self._lasts_one_epoch:
-            own = None  # This shuts down its workers.
-            own = _Share(self._build(share))
-        self._shares[share] = own
+            self.keep(self._shares.keys() - {share})
+            own = self._shares[share] = _Share(self._build(share))
         batches = (self._stream if self.is_stream else self._by_index)(share, own, epoch, start)
         return with_ends(batches, position)
 
@@ -120,7 +131,8 @@ class FunctionSource(EpochSource):
         return count * (self.batch_size or 0)
 
     def keep(self, shares: Collection[int] = ()) -> None:
-        self._shares = {share: opened for share, opened in self._shares.items() if share in shares}
+        for share in self._shares.keys() - shares:
+            self._shares.pop(share).close()
 
     def states(self) -> Mapping[str, ReaderState]:
         epoch, done = divmod(self.committed(self._manager.positions), self.period)
@@ -164,8 +176,9 @@ class FunctionSource(EpochSource):
             if self._needs_history:
                 for earlier in range(own.epoch + 1, epoch):
                     # As far as the group that trained on it has read, which was one batch ahead.
-                    for _ in itertools.islice(self._iterate(loader, earlier), self._length(earlier) + 1):
-                        pass
+                    with self._iterate(loader, earlier) as batches:
+                        for _ in itertools.islice(batches, self._length(earlier) + 1):
+                            pass
             own.epoch = epoch
             seed_all(seed_of(self._seed, "order", epoch))
             set_epoch(loader, epoch)
@@ -179,31 +192,33 @@ class FunctionSource(EpochSource):
                 epochs=1,
                 note_every=1,
                 state_every=DEFAULT_READER_STATE_EVERY,
-                iterate=lambda: self._iterate(loader, epoch, checked.position),
+                iterate=lambda position: self._iterate(loader, epoch, position),
             )
             saved = self._manager.reader_states.items()
             checked.adopt({name: (at - base, text) for name, (at, text) in saved if 0 <= at - base <= start})
             checked.seek(start)
-        while True:
-            with generators_kept():
-                read = next(checked, None)
-            if read is None:
-                return
-            yield read[0]
+        with closing(checked):
+            while True:
+                with generators_kept():
+                    read = next(checked, None)
+                if read is None:
+                    return
+                yield read[0]
 
-    def _iterate(self, loader: Any, epoch: int, start: int = 0) -> Iterator[Any]:
+    @contextmanager
+    def _iterate(self, loader: Any, epoch: int, start: int = 0) -> Generator[Iterator[Any]]:
         """Begin a pass over a stream whose next batch is number ``start``. This seeds the global generators."""
         seed_all(seed_of(self._seed, "order", epoch))
-        batches = iter(loader)
 
-        def seeded() -> Iterator[Any]:
+        def seeded(batches: Iterator[Any]) -> Iterator[Any]:
             for at in itertools.count(start):
                 seed_all(seed_of(self._seed, "read", epoch, at))
                 if (batch := next(batches, _END)) is _END:
                     return
                 yield batch
 
-        return seeded()
+        with one_pass(loader) as batches:
+            yield seeded(batches)
 
     def _length_name(self, epoch: int) -> str:
         return f"{NOT_DATA}{self._loader_name}: batches of epoch {epoch}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -172,12 +173,12 @@ class _Samples:
     def read(self, share: int, position: int) -> Iterator[Read]:
         """See ``Source``. Samples before ``position`` are not read."""
         own, rest = replace(self._share, group=share), (position, self._batch_size, self._epochs)
-        loader = IndexLoader(self._dataset, self._options).load(
-            own.batches(*rest, self._rank), own.seed + position
-        )
-        parts = own.parts(*rest)
-        for batch, part in zip(loader, parts, strict=True):
-            yield Read(batch, part.end, part.ends_epoch)
+        with (
+            closing(IndexLoader(self._dataset, self._options)) as loader,
+            closing(loader.load(own.batches(*rest, self._rank), own.seed + position)) as loaded,
+        ):
+            for batch, part in zip(loaded, own.parts(*rest), strict=True):
+                yield Read(batch, part.end, part.ends_epoch)
 
     def is_over(self, group: int, position: int) -> bool:
         """See ``OwnShares``."""

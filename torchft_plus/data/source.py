@@ -9,6 +9,8 @@ import itertools
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple, Protocol
 
+from torchft_plus.data.closing import close_reader
+
 
 class Read(NamedTuple):
     """A batch that was read from a source."""
@@ -27,6 +29,14 @@ class Source(Protocol):
         ...
 
 
+class _Cursor(NamedTuple):
+    position: int
+    """The position of the next batch."""
+    ahead: list[Read]
+    """That batch, if it has been taken from ``reader`` already."""
+    reader: Iterator[Read]
+
+
 class Cursors:
     """Reads shares of a source, and opens a share again whenever it is asked for another position than the next.
 
@@ -37,40 +47,50 @@ class Cursors:
 
     def __init__(self, source: Source, spans_epochs: bool = False) -> None:
         self._source, self._spans_epochs = source, spans_epochs
-        self._open: dict[int, tuple[int, Iterator[Read]]] = {}
-        """By share, the position of the next batch, and the reader that yields it."""
+        self._open: dict[int, _Cursor] = {}
 
     def is_at(self, share: int, position: int) -> bool:
         """Return whether ``share`` is open at ``position``."""
-        return share in self._open and self._open[share][0] == position
+        return share in self._open and self._open[share].position == position
 
     def seek(self, share: int, position: int) -> None:
         """Open ``share`` at ``position`` and read its first batch, unless it is there. That can take long for a stream."""
         if not self.is_at(share, position):
-            self._open.pop(share, None)  # This shuts down the previous reader's workers.
+            self._close(share)
             reader = self._source.read(share, position)
-            self._open[share] = position, itertools.chain(list(itertools.islice(reader, 1)), reader)
+            self._open[share] = _Cursor(position, list(itertools.islice(reader, 1)), reader)
 
     def take(self, share: int, position: int, count: int) -> list[Read]:
         """Return the next ``count`` batches from ``position`` on, or fewer if the epoch ends."""
         self.seek(share, position)
-        reader, reads = self._open.pop(share)[1], list[Read]()
-        for read in reader:
+        cursor = self._open.pop(share)
+        reads: list[Read] = []
+        for read in itertools.chain(cursor.ahead, cursor.reader):
             reads.append(read)
             if read.ends_epoch or len(reads) == count:
                 if self._spans_epochs or not read.ends_epoch:
-                    self._open[share] = read.end, reader
+                    self._open[share] = _Cursor(read.end, [], cursor.reader)
+                else:
+                    close_reader(cursor.reader)
                 break
         return reads
 
     def keep(self, shares: Collection[int] = ()) -> None:
         """Close all readers but those of ``shares``."""
-        self._open = {share: opened for share, opened in self._open.items() if share in shares}
+        for share in self._open.keys() - shares:
+            self._close(share)
+
+    def _close(self, share: int) -> None:
+        if cursor := self._open.pop(share, None):
+            close_reader(cursor.reader)
 
 
 def with_ends(batches: Iterator[Any], position: int) -> Iterator[Read]:
     """Yield the rest of an epoch, where each batch advances ``position`` by one. Reads one batch ahead."""
-    ahead = list(itertools.islice(batches, 1))
-    while ahead:
-        batch, ahead, position = ahead[0], list(itertools.islice(batches, 1)), position + 1
-        yield Read(batch, position, not ahead)
+    try:
+        ahead = list(itertools.islice(batches, 1))
+        while ahead:
+            batch, ahead, position = ahead[0], list(itertools.islice(batches, 1)), position + 1
+            yield Read(batch, position, not ahead)
+    finally:
+        close_reader(batches)

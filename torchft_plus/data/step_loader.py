@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
 from torchft_plus.data.across_epochs import AcrossEpochs
+from torchft_plus.data.closing import close_with
 from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
@@ -142,6 +143,7 @@ class StepLoader(EpochLoop):
         super().__init__(manager, name, accumulate)
         follower = _Follower(self._first_start, self._step_finished, lambda: self._source.states())
         manager._observe(follower)  # pyright: ignore[reportPrivateUsage]
+        close_with(manager, lambda: self._keep([]))
         if self._chosen.is_stream:
             manager.add_reader(follower)
         self._absent: float = 0
@@ -282,6 +284,10 @@ class StepLoader(EpochLoop):
     def _accumulate_across_epochs(self) -> None:
         """Call before the first step. See ``AcrossEpochs``."""
         self._is_across_epochs = True
+        self._replace_source()
+
+    def _replace_source(self) -> None:
+        self._keep([])
         self._chosen = self._make_source(self._data)
         self._cursors = Cursors(self._chosen)
 
@@ -309,8 +315,7 @@ class StepLoader(EpochLoop):
             data = self._as_split(data)
         if data is not self._data or groups != self._groups:
             self._data, self._groups = data, groups
-            self._chosen = self._make_source(data)
-            self._cursors = Cursors(self._chosen)
+            self._replace_source()
 
     def _has_split_position(self, positions: Mapping[str, int]) -> bool:
         return any(position.startswith(f"{self._name}: {ALL_GROUPS},") for position in positions)
@@ -433,7 +438,7 @@ class StepLoader(EpochLoop):
 
     def _keep(self, shares: list[int]) -> None:
         self._cursors.keep(shares)
-        self._source.keep(shares)
+        self._chosen.keep(shares)
 
     def _open(self, shard: int, position: int | None = None) -> None:
         """Seek within a phase, so that a group which reads a stream again is not taken to hang."""

@@ -108,7 +108,7 @@ class CommittedStream(CommittedData):
         return self._checked.states(abs(self.position))
 
     def close(self) -> None:
-        """Stop reading, and shut down the worker processes."""
+        """Stop reading, and shut down the worker processes, except those that the script's loader keeps for itself."""
         super().close()
         self._checked.close()
 

@@ -14,6 +14,7 @@ from accelerate.utils import concatenate, find_batch_size, slice_tensors
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler
 
 from torchft_plus.data.by_index import options_of
+from torchft_plus.data.closing import keeps_workers
 from torchft_plus.data.epoch_source import split_of
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.integrations.job import Job
@@ -170,7 +171,8 @@ class VirtualLoaders:
     def copy(self, loader: Any) -> Any:
         """Return ``loader`` with a sampler or stream of its own."""
         self._keep(loader)
-        return copy.deepcopy(loader, self._kept | {id(part): part for part in self._shared()})
+        workers = {id(loader._iterator): None} if keeps_workers(loader) else {}  # They stay with the script.
+        return copy.deepcopy(loader, self._kept | workers | {id(part): part for part in self._shared()})
 
 
 def can_split(loader: Any) -> bool:
@@ -208,7 +210,7 @@ def _refuse_other_split(loader: Any, rank: int, ranks: int) -> None:
 def _epoch_takers(loader: Any) -> list[Any]:
     """Return the parts that learn the epoch. As under Accelerate, a sampler that does so hides the dataset."""
     dispatches = isinstance(loader, _Dispatched)
-    samplers, dataset = _samplers(loader.whole if dispatches else loader), loader.dataset
+    samplers, dataset = _samplers(loader.base_dataloader if dispatches else loader), loader.dataset
     takers = [sampler for sampler in samplers if hasattr(sampler, "set_epoch")]
     if any(hasattr(sampler, "set_epoch") for sampler in samplers[1 if dispatches else 2 :]):
         return takers
@@ -234,14 +236,14 @@ class _Dispatched:
     lasts_one_epoch: bool
 
     def __init__(self, loader: Any, rank: int, ranks: int, drop_last: bool, cut: Callable[..., Any]) -> None:
-        self.whole, self._rank, self._ranks, self._drop_last = loader, rank, ranks, drop_last
+        self.base_dataloader, self._rank, self._ranks, self._drop_last = loader, rank, ranks, drop_last
         self._cut, self.dataset, self.batch_size = cut, loader.dataset, loader.batch_size
 
     def __len__(self) -> int:
-        return (len(self.whole) + (0 if self._drop_last else self._ranks - 1)) // self._ranks
+        return (len(self.base_dataloader) + (0 if self._drop_last else self._ranks - 1)) // self._ranks
 
     def __iter__(self) -> Iterator[Any]:
-        rounds, padding = self._rounds(iter(self.whole)), None
+        rounds, padding = self._rounds(iter(self.base_dataloader)), None
         ahead = next(rounds, None)
         while (batch := ahead) is not None:
             padding = self._rows(batch, 0, self._ranks) if padding is None else padding

@@ -40,6 +40,14 @@ class FakeManager:
         self.events = Events()
         self.followed: list[DataOfSteps] = []
         self.reader_states: dict[str, list[Any]] = {}
+        self._observers: list[Any] = []
+
+    def _observe(self, observer: Any) -> None:
+        self._observers.append(observer)
+
+    def shutdown(self) -> None:
+        for observer in self._observers:
+            observer.close(wait=True)
 
     def replica_id(self) -> str:
         return f"replica_{self._group}"

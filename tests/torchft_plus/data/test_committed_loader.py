@@ -108,6 +108,7 @@ def test_batches_prefetched_by_workers_are_not_counted() -> None:
         world.step()
     first = committed(world)
     assert sum(first.values()) == 12 and list(world.committed.values()) == [12]
+    world.managers[0].shutdown()
     world.start(0)
     world.step()  # Drawn at position 0 before the state arrived, so it does not count.
     assert committed(world) == first
@@ -213,6 +214,7 @@ def test_the_global_generator_is_not_advanced() -> None:
     torch.manual_seed(5)
     world = world_of(32, 1, batch_size=4, epochs=2, num_workers=1)
     world.step()
+    world.managers[0].shutdown()
     assert torch.equal(torch.rand(3), expected)
 
 

@@ -211,7 +211,7 @@ class _Port(StockPort):
         return getattr(self.loader, "num_workers", 0)
 
     def close_loader(self, loader: Loader) -> None:
-        """The workers end when the loader is released."""
+        """Do nothing, because these loaders have only worker processes, which their reader ends."""
 
     def tokens_of(self, batch: Any) -> int:
         return self._trainer.tokens_of(batch[1])

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 
 from torchft_plus.data.checked_reader import CheckedReader
+from torchft_plus.data.closing import stop_workers
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, CommittedBatches
@@ -73,9 +74,14 @@ class ShareReader:
         """See ``Reader``. With ``newest``, a state is shared even if none is due."""
         return self._checked.states(self.batches.position, newest)
 
+    def stop(self) -> None:
+        """End the running pass and the loader's worker processes."""
+        self._checked.close()
+        stop_workers(self._loader)
+
     def close(self) -> None:
         """Release the loader and its workers. This object is in a reference cycle, and torchtitan disables the collector."""
-        self._checked.close()
+        self.stop()
         self._context.port.close_loader(self._loader)
         del self.batches, self._checked, self._loader
 

@@ -382,3 +382,4 @@ class Session:
         elif self.context.joined is not None:
             self.manager.shutdown()
         self._mode.close()
+        self.reader.stop()
