@@ -16,8 +16,9 @@ Assumptions and gaps:
 - A lost store with no reachable member may start a second run. A process that was replaced or falsely reported
   dead may extend an abandoned chain. Until such a process learns of this, it is checked against its own chain.
 - The announced size of a total loss omits the steps since the last heartbeat.
-- A hung group terminates itself after ``busy_timeout_ms``, which is 15 s here (M9). No other group may do so. The
-  profiles "hangs" and "hangs_and_more" add a model of the launcher's watchdog, and lower the floor of the learned limit.
+- ``busy_timeout_ms`` is 15 s here, and only a hung group may terminate itself (M9). The profiles "hangs",
+  "hangs_and_more" and "waits" add the launcher's watchdog, and lower the floor of the learned limit.
+- Promise P14 is checked in the profile "waits", whose only faults are pauses. A held GIL stops a rank's communicator too.
 - Two mechanisms save time but protect no promise, so the simulator does not notice their removal: the Lighthouse's
   running clock, and stored exits.
 - Seeds rarely reach some schedules. ``tests/simulation/schedules.py`` scripts those that a planted bug needs.

@@ -193,7 +193,23 @@ class _Daemon(LighthouseDaemon):
         await self._report_exit(request.SerializeToString(), cast(Any, Call(None)))
 
     def _start_store_call(self, call: Step) -> asyncio.Future[None] | None:
-        return call_here(call)
+        life, store_ms = self._host.life, self._world.settings.pace.store_ms
+        delay_ms = max(0, life.storage_back_ms - self._world.now_ms)
+        delay_ms += self._world.between(store_ms) if store_ms else 0
+        if not delay_ms:
+            return call_here(call)
+        ended: asyncio.Future[None] = self._loop.create_future()
+
+        def run() -> None:
+            try:
+                call()
+            except (Superseded, StorageError) as error:
+                ended.set_exception(error)
+            else:
+                ended.set_result(None)
+
+        self._loop.call_later(delay_ms / 1000, run)
+        return ended
 
     def _cpu_s(self) -> float:
         self._spent_s += self._world.between(self._world.settings.pace.settle_ms) / 2_000

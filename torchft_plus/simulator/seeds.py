@@ -71,6 +71,8 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         slow_reduction_chance=0.05 if slow.random() < 0.15 else 0.0,
         max_recorded_steps=3 if slow.random() < 0.15 else None,
     )
+    if seed >= FIRST_SEED_WITH_SPIKES:
+        settings = settings.but(store_ms=slow.choice((None, (1, 3), (1, 40))))
     if profile is not None:
         changes["profile"] = profile
     settings = _fit(settings.but(**changes))

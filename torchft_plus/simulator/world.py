@@ -51,6 +51,8 @@ class Pace:
     """The fraction by which a clock may run fast or slow."""
     build_ms: tuple[int, int] = (0, 10)
     """How long a communicator's build takes once all members have begun it."""
+    store_ms: tuple[int, int] | None = None
+    """How long a call of the Lighthouse's store takes. With None, nothing else happens during one."""
     settle_ms: tuple[int, int] = (0, 0)
     """How long the Lighthouse collects messages before it processes them together."""
 

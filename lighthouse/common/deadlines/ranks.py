@@ -73,6 +73,7 @@ BUILD = Configured(
 MESH = Configured(
     "3 x `timeout_ms` / 16", 11.25, "The leaders to connect", "A new quorum forms.", Cost.NOTHING
 )
+"""This limit does not grow. A connection takes a few round trips, and over a cut link healthy groups wait all of it."""
 REDUCTION = Configured(
     "`timeout_ms`", 60, "A step's gradients to move", "A new quorum repeats the reduction.", Cost.NOTHING
 )

@@ -211,7 +211,10 @@ class Mesh:
             for rank, task in tasks.items():
                 if task in pending:
                     self._attempts.pop(rank, None)
-                    raise MeshError(f"{self._name(rank)} did not connect within {timeout_ms} ms", rank)
+                    raise MeshError(
+                        f"{self._name(rank)} did not connect within {timeout_ms} ms (3/16 of timeout_ms)",
+                        rank,
+                    )
                 hellos[rank] = task.result()
         self._carry_out(self._relay.connected(hellos))
         if not self._hellos.done():
