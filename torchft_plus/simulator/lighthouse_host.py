@@ -235,6 +235,8 @@ class _WatchedJob(Job):
             self._host.life.world.hit("events are decided together")
         if isinstance(event, Connected) and sum(process == event.process for process, _ in self.sessions) > 1:
             self._host.life.world.hit("a process is heard on two streams")
+        if isinstance(event, Connected):
+            self._view.greeted.add((event.process, event.session))
         super().note(event, now_ms)
 
     def carry_out(self, effects: Sequence[Any]) -> None:

@@ -66,6 +66,8 @@ class LighthouseView:
     job: Job
     core: QuorumCore
     started_ms: int
+    greeted: set[tuple[Process, int]] = field(default_factory=set[tuple[Process, int]])
+    """The sessions whose hello has reached the core. One that opens while a decision is being stored is too late for it."""
 
     def replaced(self, process: Process) -> bool:
         """Return True if this Lighthouse accepted a newer process with the same replica id."""
@@ -82,4 +84,4 @@ class LighthouseView:
 
     def connected(self, process: Process) -> bool:
         """Return True if ``process`` has an open session with this Lighthouse."""
-        return any(key[0] == process for key in self.job.sessions)
+        return any(key[0] == process and key in self.greeted for key in self.job.sessions)
