@@ -2,8 +2,10 @@
 
 import json
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 
 import accelerate
 import fsspec
@@ -16,11 +18,13 @@ from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from ports import free_port
 from torch.utils.data import DataLoader
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError, StateError
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.staging import Staging
+from torchft_plus.integrations.storage import Storage
 from torchft_plus.integrations.transformers import Trainer
 from torchft_plus.manager.job import loading
 
@@ -288,3 +292,32 @@ def test_lightning_saves_again_after_a_background_write_has_failed_at_once(fit, 
     monkeypatch.setattr("lightning.pytorch.plugins.io.async_plugin.ThreadPoolExecutor", Immediate)
     fit(tmp_path, 6, save_last=False, plugins=[AsyncCheckpointIO()])
     assert [path.name for path in tmp_path.iterdir()] == ["step=6.ckpt"]
+
+
+def test_lightning_skips_periodic_checkpoints_while_a_background_write_hangs(fit, tmp_path, monkeypatch):
+    answers, written = threading.Event(), []
+
+    def save(io, checkpoint, path, stock=TorchCheckpointIO.save_checkpoint, **kwargs):
+        answers.wait(60)
+        written.append(checkpoint["global_step"])
+        stock(io, checkpoint, path, **kwargs)
+
+    def on_save_checkpoint(self, checkpoint):
+        if checkpoint["global_step"] == 6:
+            threading.Timer(0.3, answers.set).start()
+
+    monkeypatch.setattr(deadlines, "EARLIER_WRITE", replace(deadlines.EARLIER_WRITE, s=0.1))
+    monkeypatch.setattr(TorchCheckpointIO, "save_checkpoint", save)
+    monkeypatch.setattr(Model, "on_save_checkpoint", on_save_checkpoint)
+    fit(tmp_path, 6, plugins=[AsyncCheckpointIO()])
+    assert written == [2, 2, 6, 6]
+    assert torch.load(tmp_path / "last.ckpt", weights_only=False)["global_step"] == 6
+
+
+@pytest.mark.parametrize("has_peers", [False, True])
+def test_only_a_group_without_peers_waits_for_a_silent_folder(new_manager, monkeypatch, has_peers):
+    answers, storage = threading.Event(), Storage(new_manager())
+    monkeypatch.setattr(deadlines, "LISTING", replace(deadlines.LISTING, s=0.1))
+    monkeypatch.setattr(loading, "peers_hold_state", lambda *_: answers.set() or has_peers)
+    chosen = storage.resume(lambda: answers.wait(60) and ["newest"], lambda _: None)
+    assert (chosen, storage.from_peers) == (None if has_peers else "newest", has_peers)

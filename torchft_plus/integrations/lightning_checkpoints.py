@@ -39,6 +39,8 @@ class Checkpointing(_Base):
     """Whether this group has written the last checkpoint that was due. Otherwise no older one is removed."""
     _upload: Future[Any] | None = None
     """The last write of an ``AsyncCheckpointIO``."""
+    _saved_step = -1
+    """The last step of which this group has begun a write. Further files of that step queue behind it."""
 
     # --- saving ---
 
@@ -63,8 +65,10 @@ class Checkpointing(_Base):
         refuse_unsafe_path(filepath)
         path = self._path_to_stage(filepath)
         staging = path and storage.staging(path)
+        step = self._job.manager.current_step()
 
         def write(save: RunningSave) -> None:
+            self._saved_step = step
             save.resumable = "optimizer_states" in checkpoint
             manual = self._manual if save.resumable else None
             progress = save.progress | (self._monitors.for_checkpoint() if self._monitors else {})
@@ -87,13 +91,22 @@ class Checkpointing(_Base):
                 staging.commit(hidden)
 
         name, last = str(filepath), self._is_over
+        is_replaced_later = False
         for index, saver in enumerate(self._savers):
             # A file's name, and whether it is among the best, may depend on a group's own training metrics.
             if filepath == saver.last_model_path:
                 name = f"last checkpoint {index}"
+                is_replaced_later = True
             elif filepath == saver.best_model_path or filepath in saver.best_k_models:
                 name, last = f"checkpoint {index}", None if last and saver.monitor else last
-        self._last_written = storage.save(name, write, last, discard=staging and staging.discard)
+                # The best checkpoint, and the target of a link, must exist.
+                is_replaced_later = not saver.monitor and saver.save_last != "link"
+        periodic = (
+            is_replaced_later and isinstance(self.checkpoint_io, in_background) and step != self._saved_step
+        )
+        self._last_written = storage.save(
+            name, write, last, periodic=periodic, discard=staging and staging.discard
+        )
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint that a newer one has replaced, unless that could not be written."""

@@ -9,7 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.integrations.staging import UPDATE, Staging, complete_update, files_in, leftovers
+from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of, is_failure, is_storage_error
@@ -105,7 +107,18 @@ class Storage:
         def list_checkpoints() -> tuple[list[str], bool]:
             return [str(path) for path in find()], folder is not None and bool(leftovers(folder))
 
-        candidates, interrupted = services.from_leader(list_checkpoints)
+        def list_unless_silent() -> tuple[list[str], bool] | None:
+            listing = start_reading(list_checkpoints)
+            if not ends_within(listing, deadlines.LISTING.s) and services.peers_hold_state():
+                return None
+            return listing.result()
+
+        # The checkpoint is read if possible, because a framework also restores state from it that peers do not send.
+        while (listed := services.from_leader(list_unless_silent)) is None:
+            if services.rely_on_peers("the storage of the checkpoints does not answer"):
+                self.from_peers = True
+                return None
+        candidates, interrupted = listed
         with self.within_group():
             chosen = services.newest_usable(candidates, load)
         self.from_peers = bool(candidates) and chosen is None

@@ -905,7 +905,7 @@ class Manager:
         if self._shut:
             return
         if reason is None:  # A checkpoint in the background would be lost with the process.
-            self._job.checkpoints.await_background()
+            self._job.checkpoints.complete(hold=False)
         self._shut = True
         self._log_end(reason, at_exit=True)
         if process_end.is_refusal(process_end.unhandled_exception()):

@@ -325,7 +325,8 @@ class Manager(NativeManager):
             every_group: let every group that holds the state write, for local disks.
             strict: raise if the write fails.
             background: copy the state, and write it while training continues. If the last such write still runs, the
-                call waits for it first, so there is at most one copy.
+                call waits for it first, so there is at most one copy. If that takes too long, a periodic save is
+                skipped and reported.
 
         Raises:
             OSError: the write failed with ``strict``, or it is the job's first and ``folder`` seems to be wrong.
@@ -337,10 +338,11 @@ class Manager(NativeManager):
             self._checkpoints.between_steps()
 
     def load_checkpoint(self, folder: str | os.PathLike[str]) -> bool:
-        """Resume from the newest intact checkpoint of ``save_checkpoint``, and return whether one was loaded.
+        """Resume from the newest intact checkpoint of ``save_checkpoint``, and return whether the job resumes.
 
         Call it on every rank at every start, once the model, optimizers, schedulers and loaders exist, and before the first step.
-        If other groups are further ahead, this group then catches up with them. If they hold the state, a checkpoint that
+        If other groups hold the state, this group reads only a checkpoint that is named. It gets their state and step once its
+        first step begins. The result is then True if ``folder`` has a checkpoint or does not answer, and a checkpoint that
         cannot be loaded gives only a warning.
 
         Args:
@@ -359,6 +361,9 @@ class Manager(NativeManager):
                 "load_checkpoint() was called after the first step: call it before training starts"
                 + (", and before `with DiLoCo`" if self.windowed else "")
             )
+        if self._checkpoints.leave_to_peers(folder):
+            self.script_state.register_found()
+            return True
         head = self._checkpoints.load(folder, self.script_state.register_found)
         if head is not None:
             self.restore_head(head, self.positions, self.reader_states)

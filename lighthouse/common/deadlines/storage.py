@@ -10,7 +10,7 @@ SILENCES = 5
 OTHER_RANKS = Configured(
     "`busy_timeout_ms` + `timeout_ms`, at least 30 min at start-up",
     1860,
-    "The other ranks of the group, in a save, a load or a collective of TorchTitan",
+    "The other ranks of the group, in a save or a load",
     "The rank raises an error.",
     Cost.STATE,
 )
@@ -72,6 +72,18 @@ WRITERS_REPORT = Deadline(
     3.0, "The Lighthouse, before the writer's last save", "The writer saves without it.", Cost.NOTHING
 )
 BOARD_THREAD = Deadline(1.0, "The thread that reports saves, at exit", "The process exits.", Cost.NOTHING)
+EARLIER_WRITE = Deadline(
+    15.0,
+    "The last background write, in a periodic save; longer if earlier writes were slow",
+    "Periodic saves are skipped and reported until it ends.",
+    Cost.CHECKPOINT,
+)
+LISTING = Deadline(
+    10.0,
+    "The list of checkpoints, in a restarted group whose peers hold the state",
+    "The group fetches their state.",
+    Cost.NOTHING,
+)
 BACKGROUND_WRITE = Configured(
     "`busy_timeout_ms`",
     1800,

@@ -2,6 +2,8 @@
 
 import importlib.util
 import shutil
+import threading
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +14,9 @@ if importlib.util.find_spec("torchtitan") is None:
 import torch
 import torch.distributed as dist
 from save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint, stamp_of
+from torch.distributed.checkpoint import FileSystemWriter
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
 from torchft_plus.titan import versions
@@ -24,8 +28,9 @@ from torchft_plus.titan.training.disk import Disk
 pytestmark = [pytest.mark.titan, pytest.mark.filterwarnings("ignore:Detected an existing checkpoint")]
 
 
-def stock_checkpointer(folder, model, moments):
+def stock_checkpointer(folder, model, moments, **more):
     options = {"folder": str(folder), "interval": 1, "keep_latest_k": 2, "last_save_model_only": False}
+    options |= more
     parts = {
         "model_parts": [model],
         "optimizers": {"exp_avg": moments},
@@ -83,8 +88,13 @@ class TitanSweep(Sweep):
 
 
 @pytest.fixture
-def sweep(tmp_path):
+def sweep(tmp_path, writer):
     (tmp_path / "notes.txt").write_text("the user's")
+    return TitanSweep(tmp_path, writer)
+
+
+@pytest.fixture
+def writer():
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         manager = Manager(
             lighthouse_addr=lighthouse.address(),
@@ -99,7 +109,7 @@ def sweep(tmp_path):
             optimizer.zero_grad()
             model(torch.ones(1)).backward()
             optimizer.step()  # The group is now the writer.
-            yield TitanSweep(tmp_path, manager)
+            yield manager
         finally:
             manager.shutdown()
             dist.destroy_process_group()
@@ -126,3 +136,31 @@ def test_a_save_that_prunes(sweep, is_last):
 def test_a_second_save_of_the_same_step(sweep):
     sweep.save(OLD)
     sweep.run(OLD)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("silent", "ending"), [("write", "stop"), ("listing", "last step")])
+def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer, monkeypatch, silent, ending):
+    monkeypatch.setattr(deadlines, "EARLIER_WRITE", replace(deadlines.EARLIER_WRITE, s=0.5))
+    stock = stock_checkpointer(tmp_path, torch.nn.Linear(4, 1), torch.zeros(4), async_mode="async")
+    port = StockCheckpoints(stock, write_timeout_s=60)
+    context = SimpleNamespace(
+        manager=writer,
+        port=SimpleNamespace(checkpoints=port, device="cpu"),
+        plugin=SimpleNamespace(fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000)),
+    )
+    disk, answers, staged_in = Disk(context, CommittedCheckpoints(port)), threading.Event(), []
+    owner, name = (FileSystemWriter, "write_data") if silent == "write" else (port, "list_folder")
+    call, wait = getattr(owner, name), stock.maybe_wait_for_staging
+    monkeypatch.setattr(owner, name, lambda *arguments: answers.wait(60) and call(*arguments))
+    monkeypatch.setattr(stock, "maybe_wait_for_staging", lambda: staged_in.append(writer._activity) or wait())
+    try:
+        assert [disk.save(step, False) for step in (1, 2, 3)] == [silent == "write", False, False]
+        threading.Timer(0.2, answers.set).start()
+        disk.save_before_leaving(3) if ending == "stop" else disk.save(4, True)
+        assert (port.complete_steps(), staged_in) == (
+            ([3, 1], ["saving"]) if silent == "write" else ([4], [])
+        )
+    finally:
+        answers.set()
+        stock.close()

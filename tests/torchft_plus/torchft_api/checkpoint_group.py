@@ -3,16 +3,23 @@
 import os
 import signal
 import sys
+import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 from checkpoint_jobs import Job, manager_of
 
+from lighthouse.common.deadlines import storage as deadlines
+
 
 def run_group(folder, address, group, mode):
     def fsync(descriptor, real=os.fsync):
-        if "/step-4-" in (path := os.readlink(f"/proc/self/fd/{descriptor}")) and path.endswith(".tmp"):
+        path = os.readlink(f"/proc/self/fd/{descriptor}")
+        if mode == "skipped, no shutdown":
+            script_ended.wait()
+        elif "/step-4-" in path and path.endswith(".tmp"):
             if mode == "no shutdown":
                 time.sleep(2)  # The script has ended by then.
             elif not (killed := Path(folder, "killed")).exists():
@@ -20,10 +27,14 @@ def run_group(folder, address, group, mode):
                 os.kill(os.getpid(), signal.SIGKILL)
         real(descriptor)
 
+    script_ended = threading.Event()
+    if mode.startswith("skipped"):
+        deadlines.EARLIER_WRITE = replace(deadlines.EARLIER_WRITE, s=0.1)
     os.fsync = fsync
     job = Job(manager_of(SimpleNamespace(address=lambda: address), group))
     job.train(4, folder, keep=1, background=mode != "foreground")
-    if mode != "no shutdown":
+    script_ended.set()
+    if not mode.endswith("no shutdown"):
         job.manager.shutdown()
 
 

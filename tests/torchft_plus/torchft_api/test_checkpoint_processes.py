@@ -15,7 +15,12 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 @pytest.mark.parametrize(
     ("mode", "statuses"),
-    [("foreground", [-signal.SIGKILL, 0]), ("background", [-signal.SIGKILL, 0]), ("no shutdown", [0])],
+    [
+        ("foreground", [-signal.SIGKILL, 0]),
+        ("background", [-signal.SIGKILL, 0]),
+        ("no shutdown", [0]),
+        ("skipped, no shutdown", [0]),
+    ],
 )
 def test_the_last_checkpoint_is_complete(tmp_path, mode, statuses):
     groups, log = len(statuses), tmp_path / "log"

@@ -7,7 +7,8 @@ import os
 import shutil
 import threading
 import weakref
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -27,10 +28,12 @@ from checkpoint_jobs import (
 from safetensors.torch import load_file
 from small_loops import net
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import DiLoCo, GracefulExit, LocalSGD, SettingsError, StateError, prepare
+from torchft_plus import DiLoCo, GracefulExit, LocalSGD, ManagerError, SettingsError, StateError, prepare
 from torchft_plus.manager.job.loading import peers_hold_state
+from torchft_plus.manager.job.storage import LocalStorage
 from torchft_plus.state.donor.version_memory import VersionMemory
 from torchft_plus.state.model import manifest
 
@@ -180,11 +183,11 @@ def test_a_run_that_resumes_from_its_last_step_still_writes_its_output(saved, tm
 
 
 @pytest.mark.slow
-def test_a_save_waits_for_a_rank_that_pauses(tmp_path, caplog):
+def test_a_save_waits_for_a_rank_that_pauses(tmp_path):
     def script(job):
         job.train(2)
-        while threading.current_thread().name == "0.1" and "waiting for its rank 1" not in caplog.text:
-            threading.Event().wait(0.05)
+        if threading.current_thread().name == "0.1":
+            threading.Event().wait(3.5)  # Rank 0 looks for a skipped call after half of timeout_ms.
         job.manager.save_checkpoint(tmp_path)
         return job.train(3)
 
@@ -300,7 +303,19 @@ def test_a_start_beside_a_newer_checkpoint_without_its_file_is_reported(saved, e
     assert "starts from step 4, because the checkpoint" in events("warning")[0]["text"]
 
 
-def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved):
+@pytest.fixture
+def impatient(monkeypatch):
+    for name, seconds in {"EARLIER_WRITE": 0.1, "LISTING": 1}.items():
+        monkeypatch.setattr(deadlines, name, replace(getattr(deadlines, name), s=seconds))
+
+
+@pytest.mark.parametrize("folder", ["damaged", "silent", "empty", "named and damaged"])
+def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved, folder, impatient, monkeypatch):
+    answers, reads, read = threading.Event(), [], LocalStorage.read
+    monkeypatch.setattr(LocalStorage, "read", lambda self, path: reads.append(path) or read(self, path))
+    if folder == "silent":
+        monkeypatch.setattr(LocalStorage, "names", lambda *_: answers.wait() and [])
+    place = {"empty": saved / "none", "named and damaged": file_of(saved, 4).parent}.get(folder, saved)
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         first, stop = Job(manager_of(lighthouse)), [10**9]
         first.train(2)
@@ -319,14 +334,41 @@ def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved):
                 flip_bit(file_of(saved, step))
             while not peers_hold_state(lighthouse.address(), "default", "replica_1", None):
                 assert peer.is_alive()  # The Lighthouse learns of the steps from a heartbeat.
-            assert not second.manager.load_checkpoint(saved)
+            assert second.manager.load_checkpoint(place) == (place == saved)
+            assert bool(reads) == (folder == "named and damaged")
             train(second)
         finally:
+            answers.set()
             stop[0] = min(stop[0], first.manager.current_step() + 2)
             peer.join(60)
             first.manager.shutdown()
             second.manager.shutdown()
     assert weights_of(second.net) == weights_of(first.net)
+
+
+def test_a_group_whose_peers_die_after_its_load_resumes_from_the_checkpoint(tmp_path):
+    options = {"expected_replicas": 1, "restart_timeout_ms": 100}
+    with LighthouseServer(bind="127.0.0.1:0", **options) as lighthouse, ExitStack() as stack:
+
+        def start(group):
+            job = Job(manager_of(lighthouse, group))
+            stack.callback(job.manager.shutdown)
+            return job
+
+        first = start(0)
+        first.train(3, tmp_path)
+        while not peers_hold_state(lighthouse.address(), "default", "replica_1", None):
+            threading.Event().wait(0.05)
+        second = start(1)
+        assert second.manager.load_checkpoint(tmp_path)
+        first.manager.end("killed")
+        with pytest.raises((ManagerError, SystemExit), match="restart"):
+            second.train(5)
+        assert second.manager.last_outcome is None
+        second.manager.end("it has no state")
+        third = start(1)
+        assert third.manager.load_checkpoint(tmp_path) and third.manager.current_step() == 2
+        assert third.train(5) == plain_weights(5)
 
 
 def test_the_ranks_of_a_group_agree_on_the_checkpoint(tmp_path, saved):
@@ -436,6 +478,33 @@ def test_a_save_waits_for_the_one_in_the_background_before_it_copies(tmp_path, d
         job.manager.save_checkpoint(tmp_path, background=True)
     assert order == ["copy", 2, "copy", 4]
     assert resume(tmp_path) == (4, plain_weights(8))
+
+
+@pytest.mark.parametrize("ending", ["shutdown", "every group", "other folder", "more steps"])
+def test_silent_storage_costs_periodic_checkpoints_but_not_the_last(
+    tmp_path, disk, events, impatient, ending
+):
+    answers = threading.Event()
+    disk.on_write = lambda step, rank: rank == 0 or answers.wait(60)
+
+    def script(job):
+        job.train(6, tmp_path, background=True, keep=None, every_group=ending == "every group")
+        assert not events("saved")
+        threading.Timer(0.3, answers.set).start()
+        if ending == "other folder":
+            job.train(7, tmp_path / "best", every=7, background=True)
+            job.train(8)
+        elif ending == "more steps":
+            while not events("saved"):
+                threading.Event().wait(0.05)
+            job.train(9, tmp_path, background=True)
+
+    assert run_all(script, ranks=2) == [None] * 2
+    last = {"other folder": 7, "more steps": 8}.get(ending, 6)
+    assert [event["step"] for event in events("not_saved")] == [4, 6]
+    assert [event["step"] for event in events("saved")] == [2, last]
+    stored = load_file(file_of(tmp_path / "best" if last == 7 else tmp_path, last, rank=1))
+    assert [stored[f"model/{name}"].tolist() for name in net().state_dict()] == plain_weights(last)
 
 
 def test_without_memory_for_a_copy_training_waits_for_the_save(tmp_path, monkeypatch):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import sys
 import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
@@ -16,6 +17,7 @@ from typing import Any, Protocol
 
 from lighthouse.common.messages import Head
 from lighthouse.core.board import Verdict
+from torchft_plus.manager.job.backlog import Backlog
 from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import cause_of, is_storage_error
@@ -24,6 +26,7 @@ from torchft_plus.manager.settings import Settings
 logger = logging.getLogger(__name__)
 
 _MAX_NAME = 300
+_SKIPPED = "a checkpoint was skipped, because the storage is too slow or does not answer"
 
 
 class Save:
@@ -52,6 +55,8 @@ class RunningSave(Save):
 
     resumable = True
     """Whether training can resume from what is written. Such checkpoints are reported to the Lighthouse."""
+    skipped = False
+    """This group is the writer, but the storage is behind. ``is_writer_group`` is then False."""
     background: Future[Any] | None = None
     """Set this if the write continues after the block. On rank 0 its result must cover all ranks."""
     committed: Callable[[], object] = staticmethod(lambda: None)
@@ -76,6 +81,10 @@ class Request:
     """Every group that holds the state writes."""
     strict: bool = False
     """A failed write raises ``OSError`` at once."""
+    periodic: bool = False
+    """A write in the background that a later one replaces. It is skipped if the storage is behind. Equal on all ranks."""
+    probe: Callable[[], object] | None = None
+    """Reads the storage, on a thread of rank 0. A periodic save needs it if its block would wait for silent storage."""
     misuse: str = ""
     """Advice for a script that makes the call only on rank 0. If given, that is detected once rank 1 has continued."""
 
@@ -87,6 +96,8 @@ class Host(Protocol):
     def settings(self) -> Settings: ...
     @property
     def is_writer_group(self) -> bool: ...
+    @property
+    def is_leaving(self) -> bool: ...
     def emit(self, kind: str, **fields: Any) -> None: ...
     def busy(self, activity: str) -> AbstractContextManager[object]: ...
     def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]: ...
@@ -109,6 +120,9 @@ class _Call:
     logged_as_saved: bool = False
     reported: threading.Event = field(default_factory=threading.Event)
 
+    def make_last(self) -> None:
+        self.request = replace(self.request, last=True, strict=False, periodic=False, misuse="")
+
 
 @dataclass(slots=True)
 class _Repeatable:
@@ -125,7 +139,10 @@ class Checkpoints:
         self._host, self._role, self._meetings = host, role, meetings
         self._repeatable: list[_Repeatable] = []
         """The calls of ``save`` since the last commit. They are the final ones if the script ends now."""
+        self._skipped: list[_Repeatable] = []
+        """Those calls that this group has skipped. It writes them after all if the script ends now."""
         self._in_background: list[_Call] = []
+        self._backlog = Backlog(host.settings.busy_timeout_ms / 4000)
         self.any_written = False
         """Whether this process has completed a save."""
 
@@ -156,34 +173,39 @@ class Checkpoints:
         with self._saving(call) as save:
             if save.is_writer_group:
                 write(save)
+        if save.skipped:
+            self._skipped.append(_Repeatable(call, write, self._host.weights_probe()))
         return save.written
 
     def forget_earlier_saves(self) -> None:
         """Call after a step. The saves before it are not the final ones, and their callbacks may hold much memory."""
         self._repeatable = [save for save in self._repeatable if save.call.head == self._role.head]
+        self._skipped = [save for save in self._skipped if save.call.head == self._role.head]
 
     def complete(self, hold: bool) -> OSError | None:
-        """Wait for background writes. With ``hold``, also until the saves since the last commit are written somewhere.
+        """Complete this group's saves. With ``hold``, wait until those since the last commit are written somewhere.
 
         Returns:
             The error to raise, if such a save has failed in every group and this was the last to try.
         """
         self.await_background()
+        skipped, self._skipped = self._skipped, []
+        if self._role.holds_state and isinstance(sys.exception(), SystemExit | None):
+            for earlier in skipped:
+                earlier.call.make_last()
+                self._repeat(earlier)
         repeatable, self._repeatable = self._repeatable, []
         if not hold or not self._role.holds_state:
             return None
         error = None
         for earlier in (earlier for earlier in repeatable if earlier.call.head == self._role.head):
             call = earlier.call
-            call.request = replace(call.request, last=True, strict=False, misuse="")
+            call.make_last()
             if call.request.local and self._host.settings.group_rank:
                 continue
             verdict = self._await(call)
             if verdict is Verdict.WRITE:
-                with self._writing(call) as save:
-                    if self._host.weights_probe() != earlier.weights:
-                        raise OSError("the script has changed the weights since it asked for this save")
-                    earlier.write(save)
+                self._repeat(earlier)
                 verdict = self._await(call)
             error = error or self._error_after(call, verdict)
         return error
@@ -197,6 +219,12 @@ class Checkpoints:
                     if not call.reported.wait(self._host.settings.busy_timeout_ms / 1000):
                         self._report(call, "the write did not end within busy_timeout_ms", discard=False)
             self._mark(call, "failed" if call.failure else "written")
+
+    def _repeat(self, earlier: _Repeatable) -> None:
+        with self._writing(earlier.call) as save:
+            if self._host.weights_probe() != earlier.weights:
+                raise OSError("the script has changed the weights since it asked for this save")
+            earlier.write(save)
 
     def _begin(self, request: Request) -> _Call:
         self._in_background = [
@@ -235,6 +263,9 @@ class Checkpoints:
         with host.busy("saving"):
             if request.misuse and not request.local:
                 host.check_all_ranks(request.misuse)
+            if request.periodic and not request.last and not self._wait_for_storage(request):
+                yield self._skip(call)
+                return
             try:
                 yield save
                 if request.last and save.background is not None:
@@ -252,7 +283,22 @@ class Checkpoints:
         save.written = not cause
         if save.background is not None and not cause:
             self._in_background.append(call)
+            self._backlog.add(save.background)
             save.background.add_done_callback(lambda ended: self._ended(call, ended, save.resumable))
+
+    def _wait_for_storage(self, request: Request) -> bool:
+        """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
+        host = self._host
+        is_free = self._backlog.wait(request.probe if host.settings.group_rank == 0 else None)
+        answers = host.exchange([is_free, host.is_leaving])
+        return all(free for free, _ in answers) or any(leaving for _, leaving in answers)
+
+    def _skip(self, call: _Call) -> RunningSave:
+        logger.warning("step %d: %s", self._step(call), _SKIPPED)
+        self._emit("not_saved", call, text=_SKIPPED)
+        save = RunningSave(False, 0, self._host.progress)
+        save.skipped = True
+        return save
 
     def _ended(self, call: _Call, future: Future[Any], resumable: bool) -> None:
         """Report a background write, on its own thread."""

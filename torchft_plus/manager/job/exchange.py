@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import time
 from collections.abc import Callable
 from typing import Any
@@ -17,8 +16,6 @@ from torchft_plus.manager import group_store
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.reduce.within_group import WithinGroup
-
-logger = logging.getLogger(__name__)
 
 _PLACE_KEY = "place of rank 1"
 
@@ -63,9 +60,12 @@ class GroupExchange:
         def check(failure: str) -> None:
             nonlocal look_at_s
             self._check_alive(failure)
-            if not failure and time.monotonic() >= look_at_s:
+            if advice and not failure and time.monotonic() >= look_at_s:
                 look_at_s = time.monotonic() + every_s
-                self._report_late_ranks(topic, advice)
+                if self._was_skipped(topic):
+                    raise ManagerError(
+                        f"rank 1 of this group has continued without making this call. {advice}"
+                    )
 
         try:
             return self._collectives(timeout_ms or self.limit_ms, check).exchange(topic, value)
@@ -86,15 +86,11 @@ class GroupExchange:
             with contextlib.suppress(dist.DistError):
                 self._store.set(_PLACE_KEY, str(place))
 
-    def _report_late_ranks(self, topic: str, advice: str) -> None:
-        store, settings = self._connect(), self._runtime.settings
+    def _was_skipped(self, topic: str) -> bool:
+        store = self._connect()
         # The place is read first, because rank 1 may make the call and continue at any time.
         is_ahead = store.check([_PLACE_KEY]) and float(store.get(_PLACE_KEY)) > self._place
-        late = [rank for rank in range(settings.group_world_size) if not store.check([f"{topic}/{rank}"])]
-        if advice and is_ahead and 1 in late:
-            raise ManagerError(f"rank 1 of this group has continued without making this call. {advice}")
-        if late:
-            logger.warning("%s is waiting for its rank %s", settings.replica_id, ", ".join(map(str, late)))
+        return is_ahead and not store.check([f"{topic}/1"])
 
     def _collectives(self, limit_ms: int, check: Callable[[str], None]) -> WithinGroup:
         settings = self._runtime.settings

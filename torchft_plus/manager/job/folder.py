@@ -36,6 +36,11 @@ class RankFolder:
         """Return this rank's file for ``head``."""
         return f"{self._folder(head)}/{self._file}"
 
+    def looks_named(self) -> bool:
+        """Return whether the location's name alone shows that it is one checkpoint. Does not touch the storage."""
+        last = self.root.rpartition("/")[2]
+        return bool(_STEP.fullmatch(last)) or last.endswith(".safetensors")
+
     def named_file(self) -> str | None:
         """Return this rank's file if the location is one checkpoint instead of a folder of them. It may be missing."""
         parent, _, last = self.root.rpartition("/")

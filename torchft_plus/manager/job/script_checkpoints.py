@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import sys
 import threading
 from collections.abc import Callable
@@ -13,9 +14,11 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.device.threads import become_helper
-from torchft_plus.manager.job import folder_save, loading
+from torchft_plus.manager.job import folder_save
+from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.contents import copied_contents, live_contents
 from torchft_plus.manager.job.exchange import GroupExchange
@@ -80,6 +83,8 @@ class ScriptCheckpoints(StepObserver):
         self._damaged: set[str] = set()
         self._is_first = True
         """This process has neither found a checkpoint nor been asked for one."""
+        self._asked_at: dict[str, int] = {}
+        """The step of the last order for each series of folders, whose names differ only in numbers."""
         self._closed = False
         self._uploads = 0
         self._upload: Future[None] | None = None
@@ -134,14 +139,20 @@ class ScriptCheckpoints(StepObserver):
 
     def _save(self, order: _Order, last: bool) -> None:
         is_first, self._is_first = self._is_first, False
+        series = re.sub(r"\d+", "", order.folder.name)
+        step = self._runtime.loop.core.head.step
+        is_periodic = self._asked_at.get(series, step) < step
+        self._asked_at[series] = step
         self._job.save(
             order.folder.name,
             lambda save: self._write(order, save),
             last=last,
             every_group=order.every_group,
             strict=order.strict,
+            periodic=order.background and is_periodic,
             misuse=_MISUSE,
         )
+        order.background = False  # It is repeated only when the script ends, where no thread may start.
         if is_first and order.failure is not None and folder_save.may_be_wrong_place(order.failure):
             order.failure.add_note(
                 f"The job's first checkpoint could not be written to {order.folder.name}: check that folder."
@@ -218,6 +229,30 @@ class ScriptCheckpoints(StepObserver):
 
     # --- loading ---
 
+    def leave_to_peers(self, folder: str | os.PathLike[str]) -> bool:
+        """If other groups hold the state, prepare to fetch it instead of reading a checkpoint, and return True.
+
+        The folder is only listed. If it is one checkpoint or has none, ``load`` must still answer the script.
+        """
+        job = self._job
+        place = RankFolder(folder, job.settings.group_rank)
+
+        def can_skip() -> bool:
+            if place.looks_named() or not job.peers_hold_state():
+                return False
+            found = start_reading(lambda: place.committed(place.listing()))
+            if not ends_within(found, deadlines.LISTING.s):
+                logger.warning("%s does not answer", place.name)
+                return True
+            return found.exception() is None and bool(found.result())
+
+        if not job.from_leader(can_skip):
+            return False
+        logger.info("other groups hold the state: no checkpoint is read")
+        self._runtime.rely_on_peers()
+        self._is_first = False
+        return True
+
     def load(self, folder: str | os.PathLike[str], register: Callable[[], object]) -> Head | None:
         """Load a checkpoint, and return its head. ``register`` completes the registered state before that."""
         job, state = self._job, self._runtime.state
@@ -246,8 +281,7 @@ class ScriptCheckpoints(StepObserver):
     def _report_unfinished(self, name: str, step: int) -> None:
         """Warn of a start from ``step`` beside a newer, incomplete checkpoint, unless a running group is just writing it."""
         own = self._job.settings
-        place = (own.lighthouse_address, own.job_id, own.replica_id, own.security)
-        if name and own.group_rank == 0 and not loading.peers_hold_state(*place):
+        if name and own.group_rank == 0 and not self._job.peers_hold_state():
             text = f"{own.replica_id} starts from step {step}, because the checkpoint {name} is incomplete"
             logger.warning("%s", text)
             self._job.warn(text)

@@ -113,14 +113,18 @@ class JobServices:
                 raise
             return None
 
-    def rely_on_peers(self, problem: str) -> bool:
-        """Return whether other groups hold the state. If so, report ``problem``, and fetch from them. Call on all ranks."""
+    def peers_hold_state(self) -> bool:
+        """Ask the Lighthouse whether this starting group could fetch the state from others. Not a collective."""
         settings = self.settings
         place = (settings.lighthouse_address, settings.job_id, settings.replica_id, settings.security)
-        if self._manager.started or not self.from_leader(lambda: loading.peers_hold_state(*place)):
+        return not self._manager.started and loading.peers_hold_state(*place)
+
+    def rely_on_peers(self, problem: str) -> bool:
+        """Return whether other groups hold the state. If so, report ``problem``, and fetch from them. Call on all ranks."""
+        if self._manager.started or not self.from_leader(self.peers_hold_state):
             return False
         logger.warning("%s; fetching the state from the other groups instead", problem)
-        self.warn(f"{settings.replica_id} fetched the state from its peers: {problem}")
+        self.warn(f"{self.settings.replica_id} fetched the state from its peers: {problem}")
         self._manager.rely_on_peers()
         return True
 
@@ -182,6 +186,12 @@ class JobServices:
             self._runtime.events.emit(kind, **fields)
 
     # --- for Checkpoints ---
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this rank knows that its group was asked to leave, or has left."""
+        core = self._runtime.loop.core
+        return core.leaving or core.ended
 
     def busy(self, activity: str) -> AbstractContextManager[object]:
         """Like ``Manager.busy``, at any time."""

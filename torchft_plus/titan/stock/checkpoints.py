@@ -70,10 +70,13 @@ class StockCheckpoints:
 
     # --- CheckpointPort, which documents these -------------------------------------------------------------------------
 
-    def complete_steps(self) -> list[int]:
+    def list_folder(self) -> list[str]:
         files, folder = url_to_fs(self.folder)
         # Unlike torchtitan's listing, this raises if the storage cannot be reached, so that no run starts over.
-        names = RemoteStorage(files).names(folder)
+        return RemoteStorage(files).names(folder)
+
+    def complete_steps(self) -> list[int]:
+        names = self.list_folder()
         steps = {int(match[1]) for name in names if (match := re.fullmatch(r"step-(\d+)", name))}
         return sorted((step for step in steps if self._is_complete(self.path_of(step))), reverse=True)
 
@@ -112,6 +115,15 @@ class StockCheckpoints:
         self._saving = step
         url_to_fs(self.folder)[0].invalidate_cache()  # Other groups may have written since.
         return bool(self._save(step, last_step=last_step))
+
+    def is_asynchronous(self) -> bool:
+        # Not every checkpoint manager of 0.4 has a mode.
+        return (
+            getattr(self._checkpointer, "async_mode", "disabled") != "disabled" or self.upload() is not None
+        )
+
+    def wait_for_staging(self) -> None:
+        self._checkpointer.maybe_wait_for_staging()
 
     def upload(self, *, forget: bool = False) -> Future[Any] | None:
         future = getattr(self._checkpointer, "save_future", None)

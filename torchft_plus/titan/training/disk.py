@@ -40,6 +40,8 @@ class Disk:
 
     def __init__(self, context: Context, checkpoints: CommittedCheckpoints) -> None:
         self._context, self._checkpoints = context, checkpoints
+        self._has_staged = False
+        self._skipped_step: int | None = None
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
 
@@ -111,6 +113,8 @@ class Disk:
             step=step,
             last=last_step,
             every_group=every_group,
+            periodic=port.is_asynchronous() and not every_group,
+            probe=port.list_folder,  # torchtitan looks for old checkpoints on the training thread.
             # A partial checkpoint would use disk space and count among the newest ones that are kept.
             discard=lambda: port.remove(step),
         ) as save:
@@ -118,10 +122,15 @@ class Disk:
                 self._await_upload(port)
                 save.resumable = self._checkpoints.save(step, last_step)
                 save.background = port.upload()
+                if save.background is not None and not self._has_staged:
+                    # The first copy also pins its memory. torchtitan would wait for that within the next step.
+                    port.wait_for_staging()
+                    self._has_staged = True
+        self._skipped_step = step if save.skipped else None
         return save.written
 
     def save_before_leaving(self, step: int) -> None:
-        """Write a checkpoint, unless it was due anyway or another leaving group has started to write it."""
+        """Write a checkpoint, unless it was written anyway or another leaving group has started to write it."""
         context, port = self._context, self._context.port.checkpoints
         if port is None or port.load_only:
             reason = "checkpoints are not enabled" if port is None else "checkpoint.load_only is true"
@@ -130,9 +139,8 @@ class Disk:
             context.warn(text)
             return
         with context.manager.busy("saving"):
-            if not port.is_due(step, False) and by_leader(
-                lambda: self._claim(port.path_of(step)), context.port.device
-            ):
+            is_missing = step == self._skipped_step or not port.is_due(step, False)
+            if is_missing and by_leader(lambda: self._claim(port.path_of(step)), context.port.device):
                 port.make_due()
                 self.save(step, False, every_group=True)
             self._await_upload(port)

@@ -89,6 +89,18 @@ class CheckpointPort(Protocol):
         """Write a checkpoint if one is due."""
         ...
 
+    def is_asynchronous(self) -> bool:
+        """Return whether periodic saves continue in the background."""
+        ...
+
+    def list_folder(self) -> list[str]:
+        """Return the names in ``folder``. Any thread."""
+        ...
+
+    def wait_for_staging(self) -> None:
+        """Wait until the last asynchronous save has copied the state."""
+        ...
+
     def upload(self, *, forget: bool = False) -> Future[Any] | None:
         """Return the last asynchronous save, if any. With ``forget``, torchtitan no longer waits for it."""
         ...

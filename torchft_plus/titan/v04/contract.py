@@ -41,6 +41,7 @@ CALLS = {
     "components.data.sources:pickle": "",
     "components.checkpointer:BaseCheckpointManager.load": "step",
     "components.checkpointer:BaseCheckpointManager.save": "curr_step last_step",
+    "components.checkpointer:BaseCheckpointManager.maybe_wait_for_staging": "",
     "components.checkpointer:BaseCheckpointManager._is_valid_checkpoint": "",
     "components.checkpointer:BaseCheckpointManager._should_save": "curr_step last_step",
     "components.checkpointer:BaseCheckpointManager._create_checkpoint_id": "step",

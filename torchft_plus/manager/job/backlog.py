@@ -1,0 +1,86 @@
+"""Bounded waits for storage that may not answer."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from concurrent.futures import Future
+from statistics import median_low
+from typing import Any, TypeVar
+
+from lighthouse.common.deadlines import storage as deadlines
+
+T = TypeVar("T")
+_SLICE_S = 0.1
+_KEPT_DURATIONS = 5
+
+
+def start_reading(read: Callable[[], T]) -> Future[T]:
+    """Run ``read`` on a thread that the process does not wait for when it exits."""
+    future = Future[T]()
+
+    def run() -> None:
+        try:
+            future.set_result(read())
+        except Exception as error:  # noqa: BLE001 - the future reports it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="storage-reader", daemon=True).start()
+    return future
+
+
+def ends_within(future: Future[Any], seconds: float) -> bool:
+    """Wait for ``future``, and return whether it has ended. A pause of this process does not count."""
+    while seconds > 0 and not future.done():
+        futures.wait([future], _SLICE_S)
+        seconds -= _SLICE_S
+    return future.done()
+
+
+class Backlog:
+    """What one rank has asked of the storage in the background. Each request is waited for only once.
+
+    Args:
+        longest_wait_s: limits the extra patience with storage that is known to be slow.
+    """
+
+    def __init__(self, longest_wait_s: float) -> None:
+        self._longest_wait_s = longest_wait_s
+        self._newest: Future[Any] | None = None
+        self._given_up: Future[Any] | None = None
+        self._expected_by_s = 0.0
+        self._durations_s = deque[float](maxlen=_KEPT_DURATIONS)
+
+    def add(self, write: Future[Any]) -> None:
+        """Follow a write that has just begun, and that ends after all earlier ones."""
+        began_s = time.monotonic()
+
+        def learn(ended: Future[Any]) -> None:
+            if not ended.cancelled() and ended.exception() is None:
+                self._durations_s.append(time.monotonic() - began_s)
+
+        self._newest = write
+        self._expected_by_s = began_s + 2 * median_low(self._durations_s.copy() or [0.0])
+        write.add_done_callback(learn)
+
+    def wait(self, probe: Callable[[], object] | None = None) -> bool:
+        """Wait for the last write, and then for a call of ``probe``. Return whether both have ended."""
+        if not self._wait_for_newest():
+            return False
+        self._newest = None if probe is None else start_reading(probe)
+        return self._wait_for_newest()
+
+    def _wait_for_newest(self) -> bool:
+        newest = self._newest
+        if newest is None:
+            return True
+        if newest is self._given_up:
+            return newest.done()
+        expected_s = min(self._expected_by_s - time.monotonic(), self._longest_wait_s)
+        if ends_within(newest, max(deadlines.EARLIER_WRITE.s, expected_s)):
+            return True
+        self._given_up = newest
+        return False
