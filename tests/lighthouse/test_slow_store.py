@@ -44,6 +44,7 @@ def lighthouse_on(disk: FileCalls) -> Iterator[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize("pause_s", [3, pytest.param(150, marks=pytest.mark.long)])
 def test_a_pause_of_storage_without_locks_loses_nobody(
     tmp_path: Path, members: list[FakeMember], pause_s: int
