@@ -33,7 +33,9 @@ def test_each_compilation_of_a_forward_or_backward_is_a_phase() -> None:
         seen.append(becomes_busy(True) and compiler.Compiler().is_running())
         return make_boxed_func(graph)
 
-    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, heartbeat_timeout_ms=1_000) as lighthouse:
+    with LighthouseServer(
+        bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=100, heartbeat_timeout_ms=1_000
+    ) as lighthouse:
         manager, model = a_manager(lighthouse), net()
         wrapped, optimizer = wrap(manager, model), sgd(manager, model)
         backend = aot_autograd(fw_compiler=slowly, bw_compiler=slowly)
