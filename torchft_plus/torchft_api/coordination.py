@@ -17,7 +17,7 @@ from lighthouse.pb import torchft_pb2 as pb
 from lighthouse.rpc import Login, open_channel, target_of
 from torchft_plus.torchft_api.absent import absent
 
-DEFAULT_JOIN_TIMEOUT_MS = 100
+DEFAULT_JOIN_TIMEOUT_MS = deadlines.FIRST_QUORUM.ms
 """torchft's default. ``torchft-plus lighthouse`` waits longer for the first quorum, unless given the expected replicas."""
 
 

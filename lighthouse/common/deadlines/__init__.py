@@ -3,7 +3,8 @@
 No timeout destroys the newest state (promise P14). A deadline that can do so must therefore be a long limit.
 ``lighthouse.common.timeouts`` computes the limits that follow from ``timeout_ms``.
 
-The interval of a poll or a heartbeat is not a deadline, and stays beside its loop.
+The interval of a poll or a heartbeat is not a deadline, and stays beside its loop. Its name has one of the words POLL,
+EVERY, PAUSE, SLICE, LOOK, TICK or BACKOFF. docs/deadlines.md is generated from these modules.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Configured:
     """Describes a deadline whose limit follows from the run's settings. The last fields are those of ``Deadline``."""
 
     set_by: str
-    """The formula in Markdown, such as "`timeout_ms` / 4"."""
+    """The formula in Markdown, such as "`timeout_ms` / 4". A test evaluates it. Any words follow after a comma."""
     default_s: float
     waits_for: str
     then: str

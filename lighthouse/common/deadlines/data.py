@@ -16,10 +16,9 @@ SLOW_WORK = Configured(
     "The group counts as hung.",
     Cost.MEMBERSHIP,
 )
-WORKER_END = Configured(
-    "5 s, fixed by torch",
+WORKER_END = Deadline(
     5.0,
     "Each worker of a closed loader to end",
-    "The worker is terminated.",
+    "torch terminates it.",
     Cost.NOTHING,
 )

@@ -26,6 +26,13 @@ HUNG_GROUP = Configured(
 QUIET_GROUP = Deadline(
     10.0, "An event from a group", "The launcher asks the Lighthouse for its heartbeats.", Cost.NOTHING
 )
+FIRST_MANAGER = Configured(
+    "3 x `busy_timeout_ms`, or `launch.hang_timeout_s` + `busy_timeout_ms`",
+    5400.0,
+    "Progress of a group that has never trained, before it creates its Manager",
+    "The group is killed and restarted.",
+    Cost.PROCESS,
+)
 FROZEN_LIGHTHOUSE = Configured(
     "max(`timeout_ms` / 4, 5 s)",
     15.0,
@@ -143,7 +150,7 @@ FINISH = Configured(
 STOP_GRACE = Configured(
     "`launch.stop_grace_s`, or `busy_timeout_ms` in a save",
     15.0,
-    "Ranks to exit after an order to stop or a time limit",
+    "Ranks to exit after an order to stop or `launch.deadline_s`",
     "They are killed.",
     Cost.STATE,
 )

@@ -87,9 +87,9 @@ BOUNDARY = Deadline(
 LEAVE = Configured(
     "`timeout_ms` / 4",
     15,
-    "The Lighthouse or a joiner to release a leaving group",
+    "The Lighthouse or a joiner to release a group that was asked to leave",
     "It leaves anyway.",
-    Cost.PROCESS,
+    Cost.STATE,
 )
 LEAVE_IN_A_WAIT = Deadline(
     0.4, "Other groups, in a group that was asked to leave", "It leaves anyway.", Cost.PROCESS

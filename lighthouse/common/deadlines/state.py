@@ -95,6 +95,12 @@ WEIGHTS_NEEDED = Deadline(
 
 # --- the torchft API ---
 
+FIRST_QUORUM = Deadline(
+    0.1,
+    "More than `min_replicas` groups, in torchft's `LighthouseServer` (`join_timeout_ms`)",
+    "The quorum forms without them.",
+    Cost.MEMBERSHIP,
+)
 PROCESS_GROUP = Deadline(
     60,
     "A torchft process group that is used without a Manager (`timeout`)",
