@@ -693,8 +693,17 @@ class Supervisor:
                 )
                 announced = announced or next(told, 0)
             is_done = self._is_done(incarnation)
+            is_behind = (
+                self._history.progress.replicas[incarnation.replica_id].step < self._history.record.step
+            )
             exited = RankExited(
-                incarnation.replica_id, exit_.rank, announced or status, is_done, incarnation.injected, alone
+                incarnation.replica_id,
+                exit_.rank,
+                announced or status,
+                is_done,
+                incarnation.injected,
+                alone,
+                is_behind,
             )
             if self._updater is not None:
                 cause = cause_of(exit_.rank, status, incarnation.errors, exit_.last_lines)

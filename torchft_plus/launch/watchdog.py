@@ -17,7 +17,7 @@ from torchft_plus.launch.fleet import Fleet
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.groups import ACTIVE, SupervisedGroup
+from torchft_plus.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vitals
 from torchft_plus.launch.policy.interface import Hung
 from torchft_plus.launch.policy.scaling import names_of
@@ -120,13 +120,21 @@ class Watchdog:
         self._probe.asks = any(
             now_s - watched.signed_s >= self._quiet_s for watched in self._watched.values()
         )
-        is_over = self._policy.is_ending or any(map(self._finish.is_at_end, running.values()))
-        if any(group.trains and group.incarnation.outlasts for group in self._policy.groups.values()):
-            is_over = False
+        is_over = self._final_step(running) >= max((signs.step for signs in vitals.values()), default=0)
         overruns = self._clocks.advance(vitals, is_over, int(1000 * now_s))
         self._watch_standstill(now_s)
         self._watch_starts(running, now_s)
         return [self._condemn(running[overrun.incarnation], overrun) for overrun in overruns]
+
+    def _final_step(self, running: Mapping[str, Incarnation]) -> int:
+        """Return the newest step at which a group has finished training, or -1. Others may have trained on."""
+        names = [
+            name
+            for name, group in self._policy.groups.items()
+            if group.phase is Phase.FINISHED or group.incarnation.completed
+        ]
+        names += [one.replica_id for one in running.values() if self._finish.is_at_end(one)]
+        return max((self._history.progress.replicas[name].step for name in names), default=-1)
 
     def _vitals(
         self, incarnation: Incarnation, group: SupervisedGroup, replica: ReplicaProgress, now_s: float

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -69,6 +70,14 @@ def test_a_group_with_more_steps_to_take_gets_the_long_limit_for_each() -> None:
     assert policy.deadline_ms() == 7 + LIMIT_MS
     policy.at(8, Progressed(B))
     assert policy.next_at(8 + LIMIT_MS) == terminated(B)
+
+
+def test_a_group_that_finishes_early_sets_no_short_limit_for_the_others() -> None:
+    policy = Policy(trained="abc")
+    policy.at(5, replace(exited(A, 0, 0, True), is_behind=True), gone(A))
+    assert policy.deadline_ms() == 5 + LIMIT_MS
+    policy.finish(B, 9)
+    assert policy.next_at(9 + GRACE_MS) == terminated(C)
 
 
 def test_a_takeover_before_the_last_step_does_not_name_the_final_writer() -> None:

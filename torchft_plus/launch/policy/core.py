@@ -762,7 +762,7 @@ class RestartPolicy:
 
     def _let_finish(self, group: SupervisedGroup) -> None:
         if not group.incarnation.finishing:
-            group.incarnation.finishing, group.incarnation.outlasts = True, False
+            group.incarnation.finishing = True
             group.until_ms = self._now_ms + round(1000 * self._options.finish_timeout_s)
 
     def _rank_ended(self, group: SupervisedGroup, event: RankExited) -> None:
@@ -770,12 +770,22 @@ class RestartPolicy:
         ended = group.incarnation.ended_ranks
         if group.phase is Phase.RUNNING and event.finished:
             self._let_finish(group)
+            self._note_who_outlasts(event)
         elif group.phase is Phase.RUNNING:
             group.incarnation.outlasts = False
             self._grant_grace(group)
         ended[event.rank] = event.finished
         if group.phase is Phase.RUNNING and group.incarnation.finishing and len(ended) == self._ranks:
             group.until_ms = self._now_ms + self._limits.stop_grace_ms
+
+    def _note_who_outlasts(self, finished: RankExited) -> None:
+        """The groups that still train are needed if the first one finishes early, and until one finishes at the newest step."""
+        for group in self.groups.values():
+            if not self._ending:
+                group.incarnation.outlasts = finished.is_behind and group.trains
+            elif group.trains and group.incarnation.outlasts and not finished.is_behind:
+                group.incarnation.outlasts = False
+                self._grant_grace(group)
 
     def _end_overdue(self, group: SupervisedGroup) -> None:
         """Kill a group that should have exited by now."""

@@ -38,6 +38,8 @@ class RankExited:
     """Whether a fault was injected into this incarnation."""
     alone: bool = True
     """Whether the group's other ranks are alive, as far as is known."""
+    is_behind: bool = False
+    """Whether other groups have committed later steps."""
 
 
 @dataclass(frozen=True, slots=True)
