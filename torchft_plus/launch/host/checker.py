@@ -64,7 +64,8 @@ class Checker:
         self._stuck = [child for child in self._stuck if not child.reap()]
         results: list[tuple[str, pb.CheckResult]] = []
         for name, check in list(self._running.items()):
-            limit_s, factor = self._run.launch.restarts.host_check_timeout_s, 2 ** self._expiries[check.host]
+            limit_s = self._run.launch.restarts.host_check_timeout_s
+            factor = 1 << self._expiries[check.host]
             if check.until_s is None:
                 check.until_s = now_s + factor * limit_s
             if check.child.reap() or (check.failure and now_s >= check.until_s):
