@@ -6,7 +6,6 @@ That import would double the Lighthouse's startup time, and so delay every resta
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures.thread  # noqa: F401 - asyncio.to_thread would import it on the event loop.
 import importlib
 import logging
 import socket
@@ -18,6 +17,7 @@ from lighthouse.common.security import Security
 from lighthouse.page.source import Source
 
 logger = logging.getLogger(__name__)
+importlib.import_module("concurrent.futures.thread")  # asyncio.to_thread would import it on the event loop.
 
 
 class Door:
