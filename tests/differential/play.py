@@ -59,6 +59,8 @@ class Player:
             with self._launch(case, folder / "second", _launcher, _our_imports(case)) as launch:
                 launch.finish()
             records.append(_record(launch))
+        misordered = self._tools / "misordered"  # The fake CUDA writes it.
+        assert case.device != "cuda" or not misordered.exists(), misordered.read_text()
         return Result(folder / "output", records, unfinished)
 
     def _launch(self, case, folder, make_command, preload):

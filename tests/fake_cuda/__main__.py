@@ -17,4 +17,7 @@ with tempfile.TemporaryDirectory() as folder:
     except Unavailable as error:
         print(error, file=sys.stderr)
         sys.exit(77)
-    sys.exit(subprocess.call(command, env=variables) if command else 0)
+    status = subprocess.call(command, env=variables) if command else 0
+    if (misordered := Path(folder, "misordered")).exists():
+        sys.exit(f"fake CUDA: VIOLATION:\n{misordered.read_text()[:4000]}")
+    sys.exit(status)

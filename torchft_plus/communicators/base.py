@@ -72,6 +72,8 @@ class Communicator(ABC):
 
     shares_queues = False
     """True if its kernels may share a hardware queue with the trainer's, so that gradients are best reduced after the backward."""
+    launches_ahead = False
+    """True if a collective that it has run before is launched on the GPU without waiting for peers or earlier collectives."""
 
     def __init__(self, spec: CommunicatorSpec) -> None:
         self.spec = spec
@@ -127,6 +129,14 @@ class Communicator(ABC):
     @abstractmethod
     def process_group(self) -> Any:
         """Return an object that offers the remaining collectives under the names of torch's ``ProcessGroup``."""
+
+    def wait_for_launches(self, timeout_s: float) -> bool:
+        """With ``launches_ahead``, wait until the posted collectives are on the GPU's stream or have failed. False on timeout.
+
+        Those behind a place that is still only reserved do not count.
+        """
+        del timeout_s
+        return True
 
     def progress(self) -> int:
         """Return a counter that grows while data is moving. Thread-safe and non-blocking."""

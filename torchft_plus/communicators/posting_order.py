@@ -58,6 +58,11 @@ class PostingOrder:
         """True while a thread drains the queue. If it is False, the first entry is not ready."""
         self._broken = False
 
+    @property
+    def is_posting(self) -> bool:
+        """True while a thread is posting collectives, which may include those that other threads have made ready."""
+        return self._posting
+
     def post(self, start: Start, place: Place | None = None) -> PostedOperation:
         """Post a collective in ``place``, by default the next one, as soon as everything before it is posted."""
         if place is not None:

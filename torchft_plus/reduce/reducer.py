@@ -26,6 +26,7 @@ from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.exact import ExactBucket
 from torchft_plus.reduce.finite import examine, extremes, norm_of
 from torchft_plus.reduce.late_changes import LateChanges
+from torchft_plus.reduce.launch_gate import AfterBackward, LaunchGate
 from torchft_plus.reduce.layout import (
     DEFAULT_BUCKET_BYTES,
     FIRST_BUCKET_BYTES,
@@ -56,7 +57,7 @@ class WireOptions(TypedDict):
 
     bucket_bytes: int
     codec: Codec | None
-    after_backward: Literal["auto", "always", "never"]
+    after_backward: AfterBackward
     exact: bool
 
 
@@ -94,7 +95,8 @@ class GradientReducer:
         late_changes: detect code that changes a gradient after its hook, and from then on post only at the end of the
             backward. Always on with ``module``. Without either, the caller must call ``hold`` if such code may exist.
         after_backward: with "always", hooks only count, and buckets are posted at the end of the backward. "auto" does so
-            on a communicator that shares GPU queues with the trainer, where overlapping collectives could deadlock.
+            on a communicator that shares GPU queues with the trainer, or if the ranks could not launch in one order
+            (see ``launch_gate``).
         exact: reduce the sums that ``add_exactly`` has collected, in place of ``.grad``. Their bits do not depend on
             which replica has added what. Nothing is posted before ``post``.
 
@@ -117,7 +119,7 @@ class GradientReducer:
         error_feedback: bool = False,
         before_gradient: Callable[[int, torch.Tensor], bool | None] | None = None,
         late_changes: bool = False,
-        after_backward: Literal["auto", "always", "never"] = "auto",
+        after_backward: AfterBackward = "auto",
         exact: bool = False,
     ) -> None:
         if exact and codec is not None:
@@ -156,6 +158,7 @@ class GradientReducer:
         self._lock = threading.Lock()
         device = local_part(self._parameters[0][1].detach()).device
         self._streams = streams_for(device)
+        self._gate = LaunchGate(device, after_backward, has_stages=codec is not None)
         self._buckets = [self._staged(bucket) for bucket in self._layout.buckets]
         own = [
             [slot for slot in planned.slots if slot.index < len(entries)] for planned in self._layout.buckets
@@ -278,6 +281,7 @@ class GradientReducer:
         """Start a step. Within a step, change the weight, so that everything is posted again."""
         with self._lock:
             if not self._in_step:
+                self._gate.cancel()
                 self._buffers.save()
                 self._drop_exact_sums()
             self._in_step = True
@@ -306,6 +310,7 @@ class GradientReducer:
                 self._restart(communicator)
             self._check_late_changes()
             self._readiness.learn()
+            self._gate.learn()
             self._streams.produced()
             if self._sends_nothing(communicator):
                 if self._shards is None:
@@ -356,6 +361,7 @@ class GradientReducer:
     def write_back(self, total_weight: float) -> None:
         """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
         self._in_step, self.share = False, 1.0
+        self._gate.committed(self._communicator)
         self._gathered_scale, self._total_weight = None, total_weight
         if self._communicator is None or self._sends_nothing(self._communicator):
             if self.unit is None:
@@ -442,6 +448,9 @@ class GradientReducer:
         """Sum within the group first. Call before the first step. ``_write_gathered`` then completes ``write_back``."""
         self._shards, always = shards, self._layout.always
         self._buckets[:always] = map(shards.add, self._layout.buckets[:always])
+        self._gate = LaunchGate(self._device_of(0), self._after_backward, has_stages=True)
+        if self._after_backward == "always":
+            shards.serialize()
 
     def _scatter_rest(self) -> None:
         """Scatter the complete gradients although there is no communicator, because the other ranks may have done so."""
@@ -598,12 +607,15 @@ class GradientReducer:
             order, missing, late = self._order, self._readiness.missing, self._late
             if late is not None and late.thorough:
                 late.fired(index)
+            if not self._held:
+                self._gate.watch()
             if self._overlaps() and self._may_launch() and not self._streams.capturing():
                 for place in range(order.posted, order.first_unready(missing)):
                     if late is not None and not late.may_post(self._members[order.buckets[place]]):
                         break
                     if not self._guarded_launch(place + 1):
                         break
+                self._gate.await_launches()
             if late is not None and late.thorough:
                 self._due = 0
             elif self._overlaps() and self._has_peers() and not order.is_complete():
@@ -636,7 +648,9 @@ class GradientReducer:
         if self._held or self._after_backward == "always" or (self._late is not None and self._late.found):
             return False
         shares_queues = self._communicator is not None and self._communicator.shares_queues
-        return self._after_backward == "never" or not shares_queues
+        if shares_queues and self._after_backward == "auto":
+            return False
+        return self._gate.is_open(self._communicator)
 
     def _check_late_changes(self) -> None:
         """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""

@@ -10,6 +10,9 @@ Collectives are matched by order, and the ranks of a group learn of a new quorum
 scatter depends on the quorum: every rank scatters every bucket exactly once in each *round*. A round ends with the
 leader's command to retry, or with the step, which all ranks see in the same order. A rank whose gradients or weight
 change after it has scattered them reports that the round is stale, which causes that command.
+
+On GPUs, all ranks must also launch scatters and offers in one order. On the communicator of the last commit, which every
+rank has from the start of the round, they alternate. On any other one, the offers follow the end of the last scatter.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ from torchft_plus.reduce.within_group import WithinGroup
 
 _ALIGNMENT = 8
 """Shards begin at multiples of this many elements, which is at least 16 bytes."""
+_LAUNCH_SLICE_S = 1.0
 
 
 class ShardedBucket(StagedBucket):
@@ -113,7 +117,10 @@ class GroupShards:
         self._within = group.connect(device)
         self._streams = streams_for(device)
         self._serial = self._within.shares_queues or (device.type == "cuda" and torch.version.hip is not None)
-        """Offers wait for the round's last scatter, because kernels of two communicators in one hardware queue can deadlock."""
+        """Offers always wait for the round's last scatter, as when both communicators may share a hardware queue."""
+        self._offered_on: Communicator | None = None
+        self._settled: Communicator | None = None
+        """The communicator of the last commit."""
         self._power = 1 << (ranks - 1).bit_length()
         """Dividing by it first is exact, and the sum cannot overflow."""
         self._buckets: list[ShardedBucket] = []
@@ -124,7 +131,7 @@ class GroupShards:
         self.stale = False
         """Whether what this rank has scattered in this round no longer matches its gradients."""
         self._held_offers: list[Callable[[], None]] = []
-        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._failure: Exception | None = None
         self._factors: list[float] = []
@@ -135,6 +142,10 @@ class GroupShards:
         """Return the staging for ``bucket``, which is scattered after those that were added before."""
         self._buckets.append(ShardedBucket(bucket, self._device, self._ranks, len(self._buckets)))
         return self._buckets[-1]
+
+    def serialize(self) -> None:
+        """Never run a scatter and an offer on a GPU at the same time. Call before the first round."""
+        self._serial = True
 
     # --- rounds ------------------------------------------------------------------------------------------------------
 
@@ -156,6 +167,9 @@ class GroupShards:
                 staged.pack([], 0)
                 self.scatter(staged, 0.0)
             self.next_round()
+        if self._device.type == "cuda":  # The script's next collective must not overtake the scatters.
+            self._submit((scattered := PostedOperation()).finish)
+            self._group.wait(scattered)
 
     def raise_if_failed(self) -> None:
         """Raise the error that has ended a scatter, if any. The group cannot continue then."""
@@ -168,10 +182,11 @@ class GroupShards:
         """Start to scatter a bucket that was packed on the current stream. ``weight`` is this rank's."""
         with self._lock:
             assert staged.number == self._scattered, "buckets are scattered in their order"
+            packed = self._streams.mark()
             if not self._scattered:
                 self.weight = weight
-                self._submit(partial(self._exchange_weights, weight))
-            self._submit(partial(self._scatter, staged, self._streams.mark()))
+                self._submit(partial(self._exchange_weights, weight, packed))
+            self._submit(partial(self._scatter, staged, packed))
             self._scattered += 1
             self._release_offers()
 
@@ -184,6 +199,7 @@ class GroupShards:
         place = communicator.reserve(last=True) if communicator.spec.world_size > 1 else None
         operation = staged.operation = PostedOperation()
         with self._lock:
+            self._offered_on = communicator
             self._held_offers.append(
                 partial(self._offer, staged, communicator, scale_exponent, place, operation)
             )
@@ -192,6 +208,7 @@ class GroupShards:
     @torch.no_grad()
     def gather(self) -> None:
         """After the commit, give every bucket all reduced shards, and the flags of all ranks. This is a collective."""
+        self._settled = self._offered_on
         within, flags = self._within, [staged.flags() for staged in self._buckets]
         present = torch.cat(flags).gt(0).to(torch.int32)
         operations = [within.all_gather(staged.values(), staged.shard()) for staged in self._buckets]
@@ -213,13 +230,27 @@ class GroupShards:
 
     # --- the helper thread -------------------------------------------------------------------------------------------
 
+    def _alternates(self) -> bool:
+        communicator = self._offered_on
+        if self._device.type != "cuda":
+            return True
+        if self._serial or communicator is None:
+            return False
+        return communicator is self._settled and communicator.launches_ahead
+
+    def _await_launches(self) -> None:
+        """Let the earlier collectives between groups go first. Their communicator's deadline ends this wait."""
+        communicator = self._offered_on if self._device.type == "cuda" else None
+        while communicator is not None and not communicator.wait_for_launches(_LAUNCH_SLICE_S):
+            pass
+
     def _release_offers(self) -> None:
-        if not self._serial or self._scattered == len(self._buckets):
+        if self._alternates() or self._scattered == len(self._buckets):
             for offer in self._held_offers:
                 self._submit(offer)
             self._held_offers.clear()
 
-    def _submit(self, job: Callable[[], None]) -> None:
+    def _submit(self, job: Callable[[], object]) -> None:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="gradient shards", daemon=True)
             self._thread.start()
@@ -239,7 +270,9 @@ class GroupShards:
         self._failure = self._failure or error
         self._within.abort(str(self._failure))
 
-    def _exchange_weights(self, weight: float) -> None:
+    def _exchange_weights(self, weight: float, packed: Any) -> None:
+        self._await_launches()
+        self._streams.follow(packed)  # This also follows the script's collectives.
         own = torch.full((1,), weight, dtype=torch.float64, device=self._device)
         gathered = own.new_empty(self._ranks)
         self._group.wait(self._within.all_gather(gathered, own))
@@ -250,6 +283,7 @@ class GroupShards:
     def _scatter(self, staged: ShardedBucket, packed: Any) -> None:
         if self._failure is not None:
             return
+        self._await_launches()
         self._streams.follow(packed)
         parts = torch.empty_like(staged.values()) if self.heaviest else None
         if parts is not None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 import torch
 
 from torchft_plus.communicators.base import Communicator
+from torchft_plus.reduce.launch_gate import LaunchGate
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
@@ -22,12 +23,17 @@ class FragmentReduction:
     Args:
         reducers: the reducer of each fragment's pseudo-gradients.
         turn: returns the index of the fragment for the step after the last committed one.
+        gates: for each fragment, whether it may be reduced during inner steps.
     """
 
-    def __init__(self, reducers: Sequence[GradientReducer], turn: Callable[[], int]) -> None:
+    def __init__(
+        self, reducers: Sequence[GradientReducer], turn: Callable[[], int], gates: Sequence[LaunchGate]
+    ) -> None:
         self._reducers = list(reducers)
         self._turn = turn
+        self._gates = dict(zip(reducers, gates, strict=True))
         self._current = self._reducers[0]
+        self._posted_on: Communicator | None = None
         self._launched = False
         self._weight = 1.0
         self._norm = 0.0
@@ -42,6 +48,15 @@ class FragmentReduction:
         """
         self._launched = True
         self._norm = norm * math.sqrt(sum(self._sizes) / self._sizes[self._turn()])
+        self._gates[self._current].learn()
+
+    def may_post_early(self, communicator: Communicator) -> bool:
+        """Return whether the fragment may be posted although inner steps follow."""
+        return self._gates[self._current].is_open(communicator)
+
+    def await_launches(self) -> None:
+        """See ``LaunchGate``. Call before the next inner step."""
+        self._gates[self._current].await_launches()
 
     def memory_bytes(self) -> dict[str, int]:
         """See ``AttachedReduction``."""
@@ -72,9 +87,11 @@ class FragmentReduction:
         """Begin to reduce the fragment whose turn it is. This is called again once the weight is known."""
         self._current, self._weight = self._reducers[self._turn()], weight
         self._current.begin(communicator, weight)
+        self._gates[self._current].watch()
 
     def post(self, communicator: Communicator) -> Posted:
         """See ``Reduction``."""
+        self._posted_on = communicator
         return replace(self._current.post(communicator), norm=self._norm if self._launched else 0.0)
 
     def reweigh(self, weight: float) -> None:
@@ -90,6 +107,7 @@ class FragmentReduction:
         """See ``Reduction``. The averages are written to ``.grad`` of the global copy."""
         self._launched = False
         self._current.write_back(total_weight)
+        self._gates[self._current].committed(self._posted_on)
 
     def discard(self) -> None:
         """See ``Reduction``."""

@@ -16,6 +16,7 @@ import torch
 
 from torchft_plus.manager.training.outcome import Left, StepOutcome, StepPlan
 from torchft_plus.reduce.codec import Codec
+from torchft_plus.reduce.launch_gate import AfterBackward, LaunchGate
 from torchft_plus.reduce.layout import DEFAULT_BUCKET_BYTES
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
@@ -76,6 +77,7 @@ class OuterLoop:
         bucket_bytes: size of the buckets for pseudo-gradients.
         codec: compresses the pseudo-gradients.
         error_feedback: add the codec's rounding error to the fragment's next pseudo-gradient.
+        after_backward: whether a delayed sync may run beside the script's own collectives. See ``LaunchGate``.
         syncs: number of the run's last sync. A group that is still catching up then stops waiting for its state.
         on_commit: called with each committed sync before the next window begins, also while this group is catching up.
         before_step: like ``on_commit``, but called before the outer optimizer steps.
@@ -95,6 +97,7 @@ class OuterLoop:
         bucket_bytes: int = DEFAULT_BUCKET_BYTES,
         codec: Codec | None = None,
         error_feedback: bool = False,
+        after_backward: AfterBackward = "auto",
         syncs: int | None = None,
         on_commit: Callable[[StepOutcome], None] | None = None,
         before_step: Callable[[StepOutcome], None] | None = None,
@@ -135,7 +138,9 @@ class OuterLoop:
             )
             for fragment in fragments
         ]
-        self._reduction = FragmentReduction(reducers, self._turn)
+        devices = [reducer.held_parameters()[0][1].device for reducer in reducers]
+        gates = [LaunchGate(device, after_backward, has_stages=codec is not None) for device in devices]
+        self._reduction = FragmentReduction(reducers, self._turn, gates)
         manager.use_windows()
         manager.attach(self._reduction)
         self._register(manager.state)
@@ -278,6 +283,7 @@ class OuterLoop:
         self._launched_weight = self._weight(turn)
         self._reduction.launch(norm)
         self._manager.launch_step(self._launched_weight)
+        self._reduction.await_launches()
 
     def _weight(self, turn: int) -> float:
         """Return the weight of this group's pseudo-gradient."""

@@ -143,6 +143,7 @@ class DiLoCo:
             timed=timed_window(sync_seconds, min_groups, sync_grace_seconds),
             bucket_bytes=wire["bucket_bytes"],
             codec=wire["codec"],
+            after_backward=wire["after_backward"],
             error_feedback=error_feedback,
             on_commit=self._committed,
             before_step=self._outer_schedule.before_outer_step,

@@ -30,6 +30,12 @@ LAST_RESULTS = Deadline(
     "The step is reduced again in a new quorum.",
     Cost.NOTHING,
 )
+LAUNCH = Deadline(
+    2,
+    "NCCL to launch our collective before the script's next one",
+    "This step continues without a fixed order of launches.",
+    Cost.NOTHING,
+)
 REVOKE = Deadline(
     2,
     "An NCCL call to return, or the peers' kernels to stop, after a failure",

@@ -121,6 +121,7 @@ def _opposite_orders(rank: Rank, max_ctas: str) -> bool:
     os.environ["TORCHFT_PLUS_NCCL_MAX_CTAS"] = max_ctas
     ours, fake = _groups(rank, timeout_s=4 if max_ctas else 30), Fake()
     fake["multiprocessors"] = 108  # As an A100. A kernel without a limit takes 64.
+    fake["any_launch_order"] = 1
     first, second = (ours, None) if rank.rank else (None, ours)
     works = {first: dist.all_reduce(torch.ones(1, device="cuda"), group=first, async_op=True)}
     eventually(lambda: fake["kernels_running"])
@@ -158,6 +159,7 @@ def _opposite_orders_on_rocm(rank: Rank, priority: str) -> bool:
         with torch.cuda.stream(fsdp):
             dist.all_reduce(tensors[1])
 
+    fake["any_launch_order"] = 1
     first, second = (between_groups, within_group) if rank.rank else (within_group, between_groups)
     first()
     eventually(lambda: fake["kernels_running"])

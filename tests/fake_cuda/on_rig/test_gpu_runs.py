@@ -149,12 +149,17 @@ def test_gpu_check_passes(rocm: bool, tmp_path: Path) -> None:
     }
     command = [sys.executable, ROOT / "scripts" / "gpu-check", "--size-mb", "16", "--backend", "nccl"]
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=500)
-    assert ended.returncode == 0 and "VIOLATION" not in ended.stderr, ended.stdout + ended.stderr
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    # Only the probe of opposite orders has collectives of this size.
+    assert "VIOLATION" not in re.sub(
+        r"VIOLATION: .* different orders; their sizes:( 1536)+\n", "", ended.stderr
+    )
     assert "not tried" not in ended.stdout and "hidden" not in ended.stdout + ended.stderr
     rows = (
         "init of 4 ranks",
         "peer dies in a collective",
         "peer dies 0% into an init",
         "reduced during the backward",
+        'replicated ranks, reduce_after_backward = "always"',
     )
     assert all(row in ended.stdout for row in rows), ended.stdout

@@ -13,12 +13,14 @@
 #include <fstream>
 #include <map>
 #include <memory>
+#include <optional>
 #include <random>
 #include <thread>
 #include <vector>
 
 #include "costs.h"
 #include "fake.h"
+#include "order.h"
 #include "wire.h"
 
 // It is never deleted, so that a use after its abort is found and does not crash.
@@ -36,6 +38,8 @@ struct ncclComm {
   std::atomic<bool> stop{false}, revoked{false}, aborted{false}, lost_peer{false};
   std::atomic<int> callers{0}, launched{0}, ended{0};
   double premultiplier = 1;
+  long collectives = 0, exchanges = 0;  // Launched so far. An exchange is a send to, and a receive from, every rank.
+  bool has_pairs = false;               // After other sends or receives, the ranks' counts of exchanges may differ.
 
   bool stopped() const { return stop || (parent && parent->stop) || fake::sticky_error(device); }
 };
@@ -145,6 +149,7 @@ ncclComm* make(const std::string& path, int size, int rank, const ncclConfig_t* 
   unsigned magic = config.magic;
   if (given) memcpy(&config, given, std::min(given->size, sizeof config));
   if (config.magic != magic || config.minCTAs > config.maxCTAs || rank < 0 || rank >= size || size > kMaxRanks) return nullptr;
+  launch_order();
   auto* comm = new ncclComm{path, size, rank};
   cudaGetDevice(&comm->device);
   comm->blocking = config.blocking != 0 || is_set("NCCL_COMM_BLOCKING", "1");
@@ -239,10 +244,23 @@ Clock::time_point book_links(ncclComm* comm, const Kernel& kernel) {
   return end;
 }
 
-void run(ncclComm* comm, Kernel kernel, int turn) {
+// Describes the launch of a kernel for the check of the order. Nothing if only some ranks may take part in it.
+std::optional<Launch> count_launch(ncclComm* comm, const Kernel& kernel) {
+  bool point_to_point = kernel.algorithms >> 2 * kPointToPoint;
+  std::set<std::pair<bool, int>> ways;
+  for (auto& one : kernel.transfers) ways.emplace(one.sends, one.peer);
+  comm->has_pairs |= point_to_point && int(ways.size()) < 2 * comm->size;
+  if (point_to_point && comm->has_pairs) return {};
+  long number = point_to_point ? -++comm->exchanges : ++comm->collectives;
+  return Launch{std::hash<std::string>()(comm->path + " " + std::to_string(number)), long(getpid()) << 8 | comm->device,
+                Clock::now().time_since_epoch().count(), kernel.transfers[0].label >> 8};
+}
+
+void run(ncclComm* comm, Kernel kernel, int turn, std::optional<Launch> launch) {
   await(comm, [&] { return comm->ended >= turn; });  // Kernels of one communicator keep their order across streams.
   bool resident = await(comm, [&] { return fake::take_multiprocessors(comm->device, comm->ctas); });
   fake::add("kernels_running");
+  if (fake::get("kernels_running") > 1) fake::add("concurrent_kernels");
   fault_point(comm, "kernel", true);
   fault_point(comm, "deaf_kernel", false);
   bool good = resident && await(comm, [&] {
@@ -260,6 +278,7 @@ void run(ncclComm* comm, Kernel kernel, int turn) {
   good = good && pay(comm, book_links(comm, kernel));
   for (auto& one : kernel.transfers)
     if (!one.sends && (!good || one.moved < sizeof one.label + one.count)) memset(one.bytes, 0x4b + comm->rank, one.count);
+  if (good && launch && !fake::get("any_launch_order")) launch_order().add(*launch);
   for (auto& finish : kernel.folds) finish();
   if (resident) fake::take_multiprocessors(comm->device, -comm->ctas);
   fake::add("kernels_running", -1);
@@ -368,7 +387,8 @@ ncclResult_t ncclGroupEnd() {
       int priority;
       cudaStreamGetPriority(kernel.stream, &priority);
       if (!comm->blocking) fake::exchange("priority", priority);
-      fake::launch(kernel.stream, [=, turn = comm->launched++] { run(comm, kernel, turn); });
+      auto launch = count_launch(comm, kernel);
+      fake::launch(kernel.stream, [=, turn = comm->launched++] { run(comm, kernel, turn, launch); });
       if (!comm->blocking && fake::get("launch.skip")) fake::add("launch.skip", -1);
       else fault_point(comm, "launch", true);
       return ncclSuccess;

@@ -35,7 +35,7 @@ from torchft_plus.device.threads import become_helper
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 0.02
-_STOP_POLL_S = 0.001
+_POLL_S = 0.001
 _POST_S = 0.02
 """A call that stays in progress for longer than this is assumed to be waiting for a peer to connect."""
 
@@ -56,6 +56,8 @@ class NcclCommunicator(Communicator):
 
     A failed communicator stops its kernels but keeps its handle, which the next build may ``claim``.
     """
+
+    launches_ahead = True
 
     def __init__(
         self, spec: CommunicatorSpec, settings: NcclSettings, handle: Handle, plan: BuildPlan
@@ -100,6 +102,14 @@ class NcclCommunicator(Communicator):
 
     def process_group(self) -> NcclGroup:
         return NcclGroup(self.spec, self._settings.device, self._calls, self._start)
+
+    def wait_for_launches(self, timeout_s: float) -> bool:
+        while self._order.is_posting and not self._broken.wait(_POLL_S):
+            pass  # Posting never blocks.
+        with self._changed:
+            return self._changed.wait_for(
+                lambda: self.error is not None or not (self._queued or self._posting), timeout_s
+            )
 
     def progress(self) -> int:
         """Return how many operations have succeeded. NCCL does not report progress within an operation."""
@@ -280,7 +290,7 @@ class NcclCommunicator(Communicator):
             # A call that has failed may have launched a kernel, which the launcher is about to hand over.
             if waited_s > _POST_S and not self._running and handle.state is not HandleState.FAILED:
                 self.stopped.set()  # The builder aborts it as soon as the peers have stopped too.
-            self.quiet.wait(_STOP_POLL_S)
+            self.quiet.wait(_POLL_S)
         # Only a communicator whose revoke has ended can be shrunk.
         with suppress(NcclError):
             handle.confirm(lambda: watch.tick() > grace_s)

@@ -244,7 +244,9 @@ class StepLoop:
         """Post a window's complete inputs with their final weight now, if there is a communicator."""
         with self._lock:
             communicator = self.weigh(weight, at_once=True)
-            if communicator is not None:
+            # A reduction that cannot be ordered against the inner steps' collectives waits for ``finish``.
+            gates = [getattr(reduction, "may_post_early", None) for reduction in self.reductions]
+            if communicator is not None and all(is_open(communicator) for is_open in gates if is_open):
                 for reduction in self.reductions:
                     reduction.post(communicator)
 

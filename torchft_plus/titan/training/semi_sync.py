@@ -107,6 +107,7 @@ class Windows:
             timed=timed_window(table.sync_seconds, table.sync_least_groups, table.sync_grace_seconds),
             bucket_bytes=wire["bucket_bytes"],
             codec=wire["codec"],
+            after_backward=wire["after_backward"],
             error_feedback=table.error_feedback,
             syncs=self._port.total_steps // self.steps_per_commit,
             on_commit=self._committed,
