@@ -192,7 +192,7 @@ class GlooCommunicator(Communicator):
         progress, now_s = self.progress(), time.monotonic()
         if progress != self._moved[0] or not self._pending:
             self._moved = (progress, now_s)
-        if standstill.look(max(self._moved[1], self.renewed_s)):
+        if standstill.look(max(self._moved[1], self.renewed_s), self.spec.timeout_ms / 1000):
             self._break(
                 CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
             )
@@ -257,7 +257,7 @@ def _watch(
 ) -> None:
     """Fail the communicator when a connection breaks or an operation stalls. An abort closes them, which ends this thread."""
     look_ms = min(_MAX_LOOK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS))
-    standstill = Standstill(group.spec.timeout_ms / 1000, look_ms / 1000)
+    standstill = Standstill(look_ms / 1000)
     while not group.sockets.wait_broken(look_ms if keeps_deadline else None):
         if (communicator := communicator_reference()) is not None:
             communicator._check_deadline(standstill)  # pyright: ignore[reportPrivateUsage]

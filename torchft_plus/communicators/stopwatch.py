@@ -34,16 +34,15 @@ def wait_awake(wait: Callable[[float], object], limit_s: float) -> bool:
 
 
 class Standstill:
-    """Tells a communicator's watcher when nothing has moved for ``limit_s``. A pause of the watcher does not count."""
+    """Tells a communicator's watcher when nothing has moved for too long. A pause of the watcher does not count."""
 
-    def __init__(self, limit_s: float, every_s: float) -> None:
-        self._limit_s = limit_s
+    def __init__(self, every_s: float) -> None:
         self._watch = Stopwatch(every_s)
         self._moved_s: float | None = None
 
-    def look(self, moved_s: float) -> bool:
+    def look(self, moved_s: float, limit_s: float) -> bool:
         """Return whether the limit has passed since ``moved_s``, the monotonic time of the last progress."""
         self._watch.tick()
         if moved_s != self._moved_s:
             self._moved_s, self._watch.elapsed_s = moved_s, 0.0
-        return min(self._watch.elapsed_s, time.monotonic() - moved_s) >= self._limit_s
+        return min(self._watch.elapsed_s, time.monotonic() - moved_s) >= limit_s

@@ -25,7 +25,7 @@ def test_a_wait_lasts_its_limit_beyond_a_pause(clock, pause_s):
 
 
 def test_a_standstill_counts_from_the_last_progress_and_without_a_pause(clock, pause_s):
-    standstill = stopwatch.Standstill(120, every_s=1)
-    while not standstill.look(moved_s=min(clock.now_s, 200)):
+    standstill = stopwatch.Standstill(every_s=1)
+    while not standstill.look(moved_s=min(clock.now_s, 200), limit_s=120):
         clock.now_s += 1 + pause_s * (clock.now_s == 250)
     assert clock.now_s == 200 + 120 + pause_s

@@ -251,7 +251,7 @@ class NcclCommunicator(Communicator):
     # --- the watcher ---
 
     def _watch(self) -> None:
-        standstill = Standstill(self.spec.timeout_ms / 1000, _LOOK_S)
+        standstill = Standstill(_LOOK_S)
         while not self._broken.wait(_LOOK_S):
             self._check_health(standstill)
         self._stop_kernels()
@@ -268,7 +268,7 @@ class NcclCommunicator(Communicator):
             self.handle.poll()
         except NcclError as error:
             self.abort(str(error))
-        if standstill.look(max(oldest.queued_s, self.renewed_s)):
+        if standstill.look(max(oldest.queued_s, self.renewed_s), self.spec.timeout_ms / 1000):
             self._break(CommunicatorTimeout(f"an operation did not end within {self.spec.timeout_ms} ms"))
 
     def _stop_kernels(self) -> None:

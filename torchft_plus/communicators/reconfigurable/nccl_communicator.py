@@ -196,11 +196,11 @@ class TorchNcclCommunicator(Communicator):
 
     def _watch(self) -> None:
         timeout_ms = self.spec.timeout_ms
-        standstill = Standstill(timeout_ms / 1000, _LOOK_S)
+        standstill = Standstill(_LOOK_S)
         while not self._broken.wait(_LOOK_S):
             with self._changed:
                 since_s = max(self._tasks[0].queued_s, self.renewed_s) if self._tasks else time.monotonic()
-            if standstill.look(since_s):
+            if standstill.look(since_s, timeout_ms / 1000):
                 self._break(CommunicatorTimeout(f"an operation did not end within {timeout_ms} ms"))
         run_in_background(timeout_ms, self._revoke_and_free, "nccl abort")
         if not wait_awake(self.quiet.wait, collectives.KERNELS_STOP.s):
