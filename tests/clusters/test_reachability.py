@@ -67,7 +67,7 @@ PAUSED = {"silent": "1", "members": "b", "has_ended": False, "silence_s": 150}
         (PAUSED | {"other": Pulse(held_step=4)}, ""),
         (PAUSED | {"other": Pulse(held_step=5, is_unheard=True)}, ""),
         (PAUSED | {"members": "", "step": 0}, ""),
-        (PAUSED | {"members": "", "step": 0, "silence_s": 301}, "1"),
+        (PAUSED | {"members": "", "step": 0, "silence_s": 1_801}, "1"),
     ],
 )
 def test_a_silent_host_is_lost_only_when_the_run_continues_without_it(

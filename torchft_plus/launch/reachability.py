@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.progress import RunProgress
 from torchft_plus.launch.incarnations import Incarnation
 
@@ -19,7 +20,7 @@ class Patience:
     """How long a host may be silent, in seconds."""
 
     at_start_s: float
-    """The limit for a host that has never connected, and for any host before the first step."""
+    """The limit for a host that has never connected and runs nothing."""
     paused_s: float
     """The limit for a host that is still connected, while the run continues without its group."""
     at_most_s: float
@@ -81,8 +82,8 @@ def lost_hosts(
             silence.has_ended and (incarnation.ending or not progress.step)
         ):
             lost[host] = "its agent is unreachable"
-        elif not progress.step and silence.for_s > patience.at_start_s:
-            lost[host] = f"its agent has been silent for launch.host_start_s = {patience.at_start_s:g}"
+        elif not progress.step and silence.for_s > deadlines.LOADING_HOST.s:
+            lost[host] = f"its agent has been silent for {deadlines.LOADING_HOST.s:g} s"
         elif is_out and ((others_train and is_given_up) or silence.for_s > patience.at_most_s):
             lost[host] = f"its agent is unreachable, and {incarnation.replica_id} is out of the quorum"
         elif silence.for_s > patience.at_most_s and not others_train:

@@ -146,7 +146,9 @@ class RemoteFleet:
     def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
         """Raises Superseded."""
         updates = Updates(self._follower.read())
-        if not lighthouse:
+        if not lighthouse:  # No agent is answered yet, so none is to blame for this time.
+            for agent in self._agents.values():
+                agent.heard_s = now_s
             return updates
         self._state.lighthouse, self._state.calm = lighthouse, calm
         if self._leave_by_s is None and (address := self._successors.poll(now_s)) is not None:

@@ -427,7 +427,11 @@ class Supervisor:
             poller.register(descriptor, select.POLLIN)
         poller.poll(POLL_MS)
         paused_s, now_s = self._clock.paused_s, self._clock.tick()
-        if self._clock.paused_s - paused_s > deadlines.SILENT_LAUNCHER.s / 2:
+        self._excuse_agents(self._clock.paused_s - paused_s, now_s)
+
+    def _excuse_agents(self, unanswered_s: float, now_s: float) -> None:
+        """Give the agents time to return, if the launcher has been silent for so long that they may have disconnected."""
+        if unanswered_s > deadlines.SILENT_LAUNCHER.s / 2:
             self._reconnected_s = now_s + 2 * deadlines.SILENT_LAUNCHER.s
 
     def _poll(self, now_s: float) -> None:
@@ -807,15 +811,16 @@ class Supervisor:
         if self._keeper is None:
             return
         self._log.emit("spawn", replica_id="lighthouse", pids=[self._keeper.start()])
-        deadline = self._clock.now_s() + deadlines.LISTEN.s
+        began_s = self._clock.now_s()
         while not self._keeper.address and not self._signals:
             self._wait()
             self._poll(self._clock.now_s())
             if text := self._start_watch.waiting(["the Lighthouse"], self._clock.now_s()):
                 self._observer.say(text)
-            if self._keeper.reap() or self._clock.now_s() >= deadline:
+            if self._keeper.reap() or self._clock.now_s() >= began_s + deadlines.LISTEN.s:
                 output = " ".join(self._keeper.last_lines(3)) or "its log is empty"
                 raise LighthouseFailed(f"The Lighthouse did not start: {output}")
+        self._excuse_agents(self._clock.now_s() - began_s, self._clock.now_s())
 
     def _publish_address(self) -> None:
         """Write the Lighthouse's address to the run folder, for commands such as ``torchft-plus top FOLDER``."""

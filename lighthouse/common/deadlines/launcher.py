@@ -61,8 +61,14 @@ LISTEN = Deadline(
 HOST_START = Configured(
     "`launch.host_start_s`",
     300.0,
-    "An agent, before the first step",
+    "An agent to connect",
     "Its group moves to a spare, or waits for the host.",
+    Cost.PROCESS,
+)
+LOADING_HOST = Deadline(
+    START_S,
+    "A connected but silent host with ranks, before the first step",
+    "Its group restarts on a spare, or when the host is back.",
     Cost.PROCESS,
 )
 HOST_WAIT = Configured(
