@@ -123,7 +123,8 @@ class Run:
     def assert_workers_ended(self):
         """Check that group 0 had a second worker only while it stood in for group 1, and that none outlived training."""
         counts = [row["workers"] for row in self.steps if row["group"] == 0]
-        assert [count for count, _ in itertools.groupby(counts)] == [1, 2, 1], counts
+        # If the groups start with different seeds, group 0 also stands in while group 1 fetches the state.
+        assert [count for count, _ in itertools.groupby(counts)] in ([1, 2, 1], [2, 1, 2, 1]), counts
         assert [row["workers"] for row in self.steps if row["group"] == 1][-1] == 1, self
         assert [file.read_text() for file in self.folder.glob("workers-*")] == ["0", "0"], self
 
