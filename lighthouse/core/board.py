@@ -157,7 +157,7 @@ class Board:
             training = _training(view, report.head)
             names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
             if not self._run_continues(report.head, training):
-                alive = training.keys() | self._paused(view)
+                alive = training.keys() | self._paused(now_ms)
                 present = [name for name in names if self._is_present(meeting, name, alive, now_ms)]
                 decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
                 verdict, awaited = decide(meeting, report, present)
@@ -207,15 +207,12 @@ class Board:
         connection = self._connections.get(name)
         return connection is not None and now_ms - connection.heard_ms < self._silence_ms
 
-    def _paused(self, view: JobView | None) -> set[str]:
-        """Return the groups that were evicted for silence, perhaps before they could report to the board."""
+    def _paused(self, now_ms: int) -> set[str]:
+        """Return the groups whose stream is open but silent. They may not have reported their last commit yet."""
         return {
-            peer.process.replica_id
-            for peer in (() if view is None else view.peers)
-            if peer.connected
-            and peer.position is not None
-            and peer.position.in_sync
-            and self._timeouts.heartbeat_timeout_ms <= peer.silent_ms < self._silence_ms
+            name
+            for name, connection in self._connections.items()
+            if MIN_ABSENCE_MS <= now_ms - connection.heard_ms < self._silence_ms
         }
 
     def _is_present(self, meeting: _Meeting, name: str, alive: set[str], now_ms: int) -> bool:

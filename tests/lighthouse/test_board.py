@@ -216,11 +216,10 @@ def test_a_barrier_waits_for_a_paused_group():
 
 
 @pytest.mark.parametrize(("silent_ms", "verdict"), [(150_000, Verdict.WAIT), (300_000, Verdict.WRITE)])
-def test_a_writer_that_pauses_before_its_first_report_keeps_its_role(silent_ms, verdict):
+def test_a_writer_that_pauses_before_it_reports_its_last_step_keeps_its_role(silent_ms, verdict):
     groups = Groups()
-    groups.training("a", step=HEAD.step - 1)
-    evicted = replace(groups.view.peers[0], state="lost", silent_ms=silent_ms)
-    groups.view = replace(groups.view, peers=(evicted,))
+    groups.ask("a", head=Head(4, 3))
+    groups.now_ms += silent_ms
     groups.save("b")
     groups.now_ms += GONE_MS
     assert groups.save("b").verdict is verdict

@@ -41,7 +41,7 @@ def two_groups(tmp_path, monkeypatch):
     """Run a script in two groups, and return their results. A group that raises ``Killed`` vanishes."""
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
 
-    def run(script):
+    def run(script, **more):
         def one(index):
             manager = Manager(
                 ProcessGroupGloo(),
@@ -60,7 +60,7 @@ def two_groups(tmp_path, monkeypatch):
                 manager.end(None)
                 job_of(manager)._meetings.close(script_ended=False)
 
-        options = {"min_replicas": 2, "heartbeat_timeout_ms": 3000, "security": SECURITY}
+        options = {"min_replicas": 2, "heartbeat_timeout_ms": 3000, "security": SECURITY} | more
         with LighthouseServer(bind="127.0.0.1:0", **options) as lighthouse, ThreadPoolExecutor(2) as pool:
             return list(pool.map(one, range(2)))
 
@@ -220,3 +220,27 @@ def test_a_second_manager_is_refused_under_a_launcher(monkeypatch):
         manager.shutdown()
         with pytest.raises(SettingsError, match="second Manager"):
             Manager(ProcessGroupGloo(), **options)
+
+
+@pytest.mark.long
+def test_a_writer_that_was_left_behind_does_not_claim_the_output(two_groups):
+    left_behind, refused = threading.Event(), threading.Event()
+
+    def script(manager, index):
+        def step():
+            manager.start_step()
+            return manager.finish_step()
+
+        step()
+        if index == 0:
+            with manager.saving():
+                assert left_behind.wait(60)
+            assert step().refused
+            refused.set()
+        while not refused.is_set():
+            step()
+            left_behind.set()
+        return job_of(manager).final_writer
+
+    first, second = two_groups(script, min_replicas=1, expected_replicas=2)
+    assert first in ("", "replica_1") and second == "replica_1"

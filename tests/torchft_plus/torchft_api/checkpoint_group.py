@@ -1,5 +1,6 @@
 """One group of ``test_checkpoint_processes``. Arguments: FOLDER ADDRESS GROUP MODE."""
 
+import ctypes
 import os
 import signal
 import sys
@@ -19,7 +20,7 @@ def run_group(folder, address, group, mode):
         path = os.readlink(f"/proc/self/fd/{descriptor}")
         if mode == "skipped, no shutdown":
             script_ended.wait()
-        elif "/step-4-" in path and path.endswith(".tmp"):
+        elif mode != "paused" and "/step-4-" in path and path.endswith(".tmp"):
             if mode == "no shutdown":
                 time.sleep(2)  # The script has ended by then.
             elif not (killed := Path(folder, "killed")).exists():
@@ -32,6 +33,16 @@ def run_group(folder, address, group, mode):
         deadlines.EARLIER_WRITE = replace(deadlines.EARLIER_WRITE, s=0.1)
     os.fsync = fsync
     job = Job(manager_of(SimpleNamespace(address=lambda: address), group))
+    if mode == "paused":
+        job.manager.load_checkpoint(folder)
+        job.train(4)
+        if job.manager.is_writer():
+            time.sleep(1)  # The other group needs this one's vote.
+            ctypes.PyDLL(None).sleep(20)
+        job.manager.save_checkpoint(folder)
+        job.manager.shutdown()
+        assert job.manager.is_writer() == (group == "0")
+        return
     job.train(4, folder, keep=1, background=mode != "foreground")
     script_ended.set()
     if not mode.endswith("no shutdown"):

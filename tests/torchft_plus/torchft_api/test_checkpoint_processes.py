@@ -1,4 +1,4 @@
-"""The last checkpoint is written although its writer is killed, or exits without ``shutdown``."""
+"""The last checkpoint is written although its writer is killed, pauses, or exits without ``shutdown``."""
 
 import os
 import signal
@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
         ("background", [-signal.SIGKILL, 0]),
         ("no shutdown", [0]),
         ("skipped, no shutdown", [0]),
+        pytest.param("paused", [0, 0], marks=pytest.mark.long),
     ],
 )
 def test_the_last_checkpoint_is_complete(tmp_path, mode, statuses):

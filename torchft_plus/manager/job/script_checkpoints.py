@@ -257,6 +257,8 @@ class ScriptCheckpoints(StepObserver):
         """Load a checkpoint, and return its head. ``register`` completes the registered state before that."""
         job, state = self._job, self._runtime.state
         place = RankFolder(folder, job.settings.group_rank)
+        if job.is_writer_group:
+            job.attend()  # The board can then tell a pause from a death, even before the first save.
         search = Search(job, state, place, register)
         try:
             found = search.run()

@@ -259,7 +259,10 @@ class JobServices:
     @property
     def final_writer(self) -> str:
         """The group on which the script's output depends, or an empty string."""
-        return self.role.writer if self.script_writes_output and self.role.head is not None else ""
+        role = self.role
+        # After a refused step, the role is that of the quorum from which this group was evicted.
+        is_outdated = role.writer == self.settings.replica_id and not role.holds_state
+        return role.writer if self.script_writes_output and role.head is not None and not is_outdated else ""
 
     def _request(self, name: str, options: dict[str, Any]) -> Request:
         request = Request(name, **options)
