@@ -152,7 +152,7 @@ class GradientReducer:
         self._codec, self._exact = codec, exact
         self._error_feedback = error_feedback
         self.check_finite = check_finite
-        self._after_backward = after_backward
+        self._after_backward: AfterBackward = after_backward
         self.paused = False
         """While True, gradients are ignored: the backward belongs to no step."""
         self._lock = threading.Lock()
