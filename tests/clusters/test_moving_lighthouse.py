@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from cluster_run import PROGRAM, ClusterRun, kill, read_events
 from daemons import PORTS, Etcd, eventually
+from fake_member import FakeMember, start
 
 from lighthouse.common.addresses import candidates, publish
 from lighthouse.common.web_api import ApiError, call_json
@@ -210,6 +211,27 @@ def test_groups_find_a_lighthouse_that_restarts_elsewhere_with_an_empty_store(
     run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
     run.order_end()
     assert run.launcher.wait(60) == 0
+
+
+@needs_etcd
+@pytest.mark.long
+def test_a_pause_of_etcd_frees_the_members_to_look_for_a_successor_and_loses_none(
+    make_run: MakeRun, tmp_path: Path
+) -> None:
+    run, address, members = make_run(0), f"127.0.0.1:{PORTS.pick()}", list[FakeMember]()
+    with contextlib.closing(Etcd(tmp_path, 1)) as etcd, contextlib.ExitStack() as cleanup:
+        cleanup.callback(lambda: [member.close() for member in members])
+        process = lighthouse(run, address, f"etcd://{etcd.addresses[0]}/test")
+        run.until(lambda: listening(run), "the Lighthouse")
+        a, b = start(members, address, "ab")
+        etcd.members[0].send_signal(signal.SIGSTOP)
+        time.sleep(45)
+        connections = a.connections + b.connections
+        etcd.members[0].send_signal(signal.SIGCONT)
+        assert connections == [True, False] * 2
+        (c,) = start(members, address, "c")
+        assert c.members() == ["a", "b", "c"] and process.poll() is None
+        assert not read_events(tmp_path / "own/lighthouse.jsonl", "lost")
 
 
 def test_every_form_of_lighthouse_address_is_parsed(tmp_path: Path) -> None:
