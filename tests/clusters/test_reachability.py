@@ -179,3 +179,16 @@ def test_only_the_host_of_an_unkillable_rank_is_lost_and_only_until_that_has_gon
     assert told == [HostLost("2")] and incarnation.is_gone and incarnation.is_over
     watch.update("2", pb.IncarnationState(incarnation=incarnation.id, gone=True), 150)
     assert told == [HostLost("2"), HostUp("2")]
+
+
+@pytest.mark.parametrize("is_same_agent", [True, False])
+def test_a_start_that_a_reconnecting_agent_has_missed_is_repeated(
+    tmp_path: Path, is_same_agent: bool
+) -> None:
+    hosts, told = Hosts(), []
+    run = RunFile.from_document(tmp_path, {"launch": {"command": ["true"]}})
+    watch = HostWatch(run, hosts, hosts.incarnations, EventLog(None, ""), lambda event, _: told.append(event))
+    hosts.incarnations.start("a", ("1",))
+    watch.take(Arrival("1", is_same_agent=is_same_agent), 0)
+    assert hosts.orders.count(("1", "start")) == 1 + is_same_agent
+    assert (HostLost("1") in told) != is_same_agent

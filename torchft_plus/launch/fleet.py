@@ -28,6 +28,8 @@ class Arrival:
     pid: int = 0
     certain: bool = True
     """Whether unlisted ranks are known to be dead. They are not if the previous agent ran on another machine."""
+    is_same_agent: bool = False
+    """Whether no other agent can have received an order since the last arrival."""
 
 
 @dataclass(frozen=True, slots=True)

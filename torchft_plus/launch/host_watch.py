@@ -115,7 +115,10 @@ class HostWatch:
     def _arrived(self, arrival: Arrival, now_s: float) -> None:
         host = arrival.host
         self._hints.pop(host, None)
-        lacking = self._incarnations.arrived(host, arrival.incarnations, arrival.certain)
+        ids = arrival.incarnations
+        if arrival.is_same_agent:
+            ids |= self._incarnations.repeat_starts(host)
+        lacking = self._incarnations.arrived(host, ids, arrival.certain)
         if any(
             incarnation is self._incarnations.current.get(incarnation.replica_id) for incarnation in lacking
         ):

@@ -287,6 +287,20 @@ class Incarnations:
             self._start_the_rest(incarnation, state.master_port)
         self._announce(incarnation)
 
+    def repeat_starts(self, host: str) -> set[str]:
+        """Resend the unanswered starts whose first host this is, and return their ids. An agent ignores those it has."""
+        unanswered = [
+            incarnation
+            for incarnation in self._on(host)
+            if incarnation.start is not None
+            and host == incarnation.hosts[0]
+            and incarnation.predecessor is None
+            and not (incarnation.ending or "discarded" in incarnation.handled)
+        ]
+        for incarnation in unanswered:
+            self._start_on(incarnation, 0)
+        return {incarnation.id for incarnation in unanswered}
+
     def arrived(self, host: str, ids: Collection[str], certain: bool) -> list[Incarnation]:
         """Handle a reconnected host that runs the incarnations ``ids``. Resend missed orders, and return those it lost."""
         lacking: list[Incarnation] = []

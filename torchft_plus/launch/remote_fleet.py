@@ -63,6 +63,8 @@ class _Agent:
     replaced_sessions: set[str] = field(default_factory=set[str])
     certain: bool = True
     """Whether all earlier agents of this host since the last ``Arrival`` are known to be dead."""
+    has_arrived: bool = False
+    """Whether the session of ``hello`` has had an ``Arrival``."""
     lines_taken: int = 0
     receipt: _Receipt = field(default_factory=_Receipt)
     answered_s: float = 0.0
@@ -262,7 +264,8 @@ class RemoteFleet:
         updates.checks += [(host, result) for result in report.checks]
         if report.all_incarnations and agent.hello is not None:
             names = frozenset(state.incarnation for state in report.incarnations)
-            updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain))
+            updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain, agent.has_arrived))
+            agent.has_arrived = True
             agent.certain, agent.delay_s = True, _FIRST_BACKOFF_S
         if report.HasField("hello") or now_s - agent.answered_s >= REPORT_EVERY_S / 2:
             agent.answered_s, self._state.lines_taken = now_s, agent.receipt.lines
@@ -286,6 +289,7 @@ class RemoteFleet:
             agent.certain = agent.is_added or not self._adopts
         elif agent.hello.session != hello.session:
             agent.replaced_sessions.add(agent.hello.session)
+            agent.has_arrived = False
             agent.certain &= agent.hello.machine == hello.machine
             agent.lines_taken, agent.receipt, agent.clock = 0, _Receipt(), ClockOffset()
         agent.stream, agent.hello, self._host_of[stream] = stream, hello, hello.host

@@ -123,13 +123,16 @@ def test_a_group_holds_no_state_while_it_catches_up() -> None:
         ("pool.submit(os.read, zero, 5_000_000).result()", True),
         ("pool.submit(os.write, zero, bytes(20_000)).result()", True),
         ("os.read(zero, 20_000)", True),
+        ("forks.submit(skim).result()", True),
     ],
-    ids=["a metrics thread", "a loading thread", "a slow save", "the training thread"],
+    ids=["a metrics thread", "a loading thread", "a slow save", "the training thread", "a loader worker"],
 )
 def test_small_reads_in_the_background_are_no_progress(work: str, is_progress: bool) -> None:
     code = f"""
-import concurrent.futures, os, sys
+import concurrent.futures, multiprocessing, os, sys
 pool, zero = concurrent.futures.ThreadPoolExecutor(), os.open("/dev/zero", os.O_RDWR)
+def skim(): os.read(zero, 20_000)
+forks = concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
 for _ in sys.stdin: {work}; print(flush=True)"""
     moved = []
     with Popen(

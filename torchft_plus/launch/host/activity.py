@@ -8,6 +8,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+_FLAGS, _PF_FORKNOEXEC = 6, 0x40
+"""The position after the command name in /proc/PID/stat (proc(5): field 9), and one of its bits."""
 BACKGROUND_DISCOUNT = 256
 """What other threads than the trainer's read counts this many times less, because collectors of metrics never stop reading."""
 
@@ -24,7 +26,7 @@ def measure(leaders: Collection[int], trainers: Collection[int]) -> Measurement:
 
     The count includes files on any file system, also mapped ones, and TLS connections. It lacks what ``send`` and ``recv``
     move, so heartbeats hardly show in it. ``is_stopped`` means that a signal has stopped one of ``trainers`` or ``leaders``.
-    The main threads of these processes count in full, and all others with ``BACKGROUND_DISCOUNT``.
+    The main threads of these processes and of their loader workers count in full, and all others with ``BACKGROUND_DISCOUNT``.
     """
     moved_bytes, is_stopped = 0, False
     for pid in filter(str.isdecimal, os.listdir("/proc")):
@@ -38,9 +40,15 @@ def measure(leaders: Collection[int], trainers: Collection[int]) -> Measurement:
             is_stopped |= state == b"T" and is_rank
             written_bytes, other_bytes = _counts(f"/proc/{pid}/io")
             moved_bytes += written_bytes + other_bytes // BACKGROUND_DISCOUNT
-            if is_rank:
+            if is_rank or _is_loader_worker(pid):
                 moved_bytes += _counts(f"/proc/{pid}/task/{pid}/io")[1]
     return Measurement(moved_bytes, is_stopped)
+
+
+def _is_loader_worker(pid: str) -> bool:
+    """Recognise torch's workers by their name, and others, such as torchdata's, as forks that have run no other program."""
+    name, _, fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")
+    return name.endswith(b"(pt_data_worker") or bool(int(fields.split()[_FLAGS]) & _PF_FORKNOEXEC)
 
 
 def _counts(path: str) -> tuple[int, int]:
