@@ -11,6 +11,7 @@ from collections.abc import Container, Mapping
 from dataclasses import replace
 
 from lighthouse.common.messages import (
+    SILENT,
     Fault,
     Heartbeat,
     Hello,
@@ -183,8 +184,11 @@ class QuorumCore:
         """Record the event. Return True if it may change a decision."""
         match event:
             case Connected(process, session, hello):
+                is_forgotten = self._roster.peer(process) is None
                 if peer := self._admission.on_hello(Pending(process, session, hello)):
                     self._learn(peer, peer.adopted)
+                    if is_forgotten and peer.phase != SILENT and self._reunion.was_with_members(process):
+                        peer.overdue = False  # It has paused, and is not the hung group of F71.
             case Received():
                 return self._on_message(event)
             case Ponged(process, session):

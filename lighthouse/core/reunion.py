@@ -42,6 +42,10 @@ class Reunion:
             f"for {', '.join(names)} to wake, after a pause of all groups", self._until_ms, could_form=True
         )
 
+    def was_with_members(self, process: Process) -> bool:
+        """Return True if ``process`` left the quorum just before the standstill that is now ending."""
+        return process in self._earlier and self._roster.timer.now_ms < self._until_ms
+
     def quorum_ends(self, plan: Plan) -> None:
         """Note that ``plan`` is about to replace the last quorum."""
         self._earlier = self._companions(plan)
@@ -60,7 +64,7 @@ class Reunion:
         peer = self._roster.peer(process)
         if peer is None:
             return process.replica_id not in self._roster.peers
-        return _is_silent(peer) or not self._roster.counts(peer)
+        return peer.overdue or not self._roster.counts(peer)
 
 
 def _is_silent(peer: Peer) -> bool:

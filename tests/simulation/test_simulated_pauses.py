@@ -86,6 +86,22 @@ def test_groups_that_pause_together_continue_together(cause, scope, rank, second
     assert not run.events("catching_up")
 
 
+def test_a_leader_that_wakes_within_its_computation_is_awaited():
+    """The Lighthouse has forgotten it, and must not take it for a hung group (F71)."""
+    run = Scripted(ranks=2, slowdowns=(("replica_1", 5, 5, 45.0),), **STEPS)
+    run.world.calm = True
+
+    def strike():
+        for life in (run.group(0).lives[1], run.group(1).lives[0]):
+            life.pause()
+            run.at(8_500, life.wake)
+
+    run.once(0, "commit", lambda: run.at(200, strike), step=4)
+    run.play(22_000)
+    assert ["replica_0"] in [one.fields["members"] for one in run.events("quorum")]
+    assert {one.fields["contributors"] for one in run.events("commit") if one.at_ms > 9_000} == {2}
+
+
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_rank_that_never_wakes_stalls_the_others_briefly_and_is_replaced(rank):
     run = Scripted(ranks=2, watchdog=True, only_pauses=True, **STEPS)
