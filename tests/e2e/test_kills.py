@@ -217,16 +217,12 @@ def is_in_sync(cluster: Cluster, group: str) -> bool:
     )
 
 
-def test_a_frozen_rank_ends_its_group_only(make_cluster: MakeCluster) -> None:
-    """One of two ranks is frozen. The other ends the group for a launcher to restart, and the other group continues."""
+def test_a_group_with_a_frozen_rank_is_evicted_and_rejoins(make_cluster: MakeCluster) -> None:
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1, timeout_ms=12_000)
     when = cluster.signal("replica_1", signal.SIGSTOP, rank=1)
-    assert cluster.processes["replica_1"][0].wait(30) == 75
-    step = cluster.step("replica_0")
-    cluster.until_step("replica_0", step + 3)
-    cluster.kill("replica_1")
-    cluster.start("replica_1", ranks=2)
+    cluster.until_step("replica_0", cluster.step("replica_0") + 5, timeout_s=12)
+    cluster.signal("replica_1", signal.SIGCONT, rank=1)
     cluster.until_event("replica_1", "in_sync", after=when)
     finish(cluster, groups, ["replica_0"], ranks=2)
 
