@@ -330,7 +330,7 @@ class LighthouseDaemon:
             for job in list(self._jobs.values()):
                 if check:
                     self._turns.add(partial(self._check_owner, job))
-                self._turns.add(lambda job=job: job.tick(self._core_ms))
+                self._turns.add_last(lambda job=job: job.tick(self._core_ms))
             await self._watch_store(self._turn())
             self._wake.clear()
             deadlines = [d for job in self._jobs.values() if (d := job.core.deadline_ms()) is not None]
@@ -356,7 +356,7 @@ class LighthouseDaemon:
     def _turn(self) -> asyncio.Future[None]:
         """Return a future that is done when all steps so far are. It must not be cancelled."""
         reached: asyncio.Future[None] = self._loop.create_future()
-        self._turns.add(partial(reached.set_result, None))
+        self._turns.add_last(partial(reached.set_result, None))
         return reached
 
     async def _await_turn(self) -> None:
@@ -419,7 +419,7 @@ class LighthouseDaemon:
         note(self._core_ms)
         if job.unsettled and not settling:
             pause_s = job.settled_s + SETTLE_PAUSE * job.settle_cpu_s - self._loop.time()
-            self._loop.call_later(max(0.0, pause_s), self._turns.add, partial(self._settle, job))
+            self._loop.call_later(max(0.0, pause_s), self._turns.add_last, partial(self._settle, job))
 
     def _settle(self, job: Job) -> None:
         """Run a job's deferred decisions."""

@@ -61,6 +61,8 @@ class Turns:
         """The remaining parts of the current step."""
         self._batch: deque[Step] = deque()
         self._later: list[Step] = []
+        self._last: list[Step] = []
+        """The next batch consists of ``_later`` and then these."""
         self._call: asyncio.Future[None] | None = None
         self._is_running = self._is_closed = False
 
@@ -72,6 +74,11 @@ class Turns:
     def add(self, step: Step) -> None:
         """Run a step after the earlier ones, which is usually at once."""
         self._later.append(step)
+        self._run()
+
+    def add_last(self, step: Step) -> None:
+        """Like ``add``, but at the end of its batch. A decision thus follows the messages that have queued up behind it."""
+        self._last.append(step)
         self._run()
 
     def use_store(self, call: Step) -> None:
@@ -107,7 +114,9 @@ class Turns:
             return
         self._is_running = True
         try:
-            while not (self.is_waiting or self._is_closed) and (self._rest or self._batch or self._later):
+            while not (self.is_waiting or self._is_closed) and (
+                self._rest or self._batch or self._later or self._last
+            ):
                 if self._rest:
                     # What this part defers precedes the other parts.
                     others, self._rest = self._rest, deque()
@@ -116,7 +125,8 @@ class Turns:
                 elif self._batch:
                     self._batch.popleft()()
                 else:
-                    self._batch, self._later = deque([*self._begin_batch(), *self._later]), []
+                    self._batch = deque([*self._begin_batch(), *self._later, *self._last])
+                    self._later, self._last = [], []
         except (Superseded, StorageError) as error:
             self.close()
             self._fail(error)

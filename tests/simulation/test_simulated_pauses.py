@@ -144,3 +144,13 @@ def test_the_limit_grows_until_a_slow_build_fits(build_s, limits_s, operations):
     reasons = {one.fields["quorum_id"]: one.fields["reason"] for one in reversed(run.events("fault"))}
     for quorum_id, limit_s in zip(sorted(reasons), limits_s, strict=True):
         assert f"within {1000 * limit_s} ms (build_timeout_ms)" in reasons[quorum_id]
+
+
+@pytest.mark.parametrize("store_pauses_ms", range(5_000, 7_000, 250))
+def test_heartbeats_that_arrive_while_the_store_pauses_count_before_its_next_decision(store_pauses_ms):
+    run = Scripted(**STEPS)
+    run.at(2_000, lambda: run.group(1).lives[0].pause())
+    run.at(store_pauses_ms, lambda: setattr(run.launcher.lighthouse.life, "storage_back_ms", 12_000))
+    run.at(8_000, lambda: run.group(1).lives[0].wake())
+    run.play(14_000)
+    assert not [one for one in run.events("lighthouse lost") if one.at_ms > 8_000]
