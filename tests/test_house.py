@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import graphlib
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -117,3 +118,9 @@ def test_every_link_resolves(page: Path) -> None:
         if anchor:
             titles = re.findall(r"^#+ (.*)", target.read_text().lower(), re.MULTILINE)
             assert anchor in [re.sub(r"[^\w -]", "", title).replace(" ", "-") for title in titles], name
+
+
+def test_the_lighthouse_distribution_lists_every_package() -> None:
+    listed = tomllib.loads((ROOT / "lighthouse/pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
+    folders = (path.parent.relative_to(ROOT) for path in (ROOT / "lighthouse").rglob("__init__.py"))
+    assert set(listed) == {".".join(folder.parts) for folder in folders if "build" not in folder.parts}
