@@ -61,12 +61,6 @@ KNOWN = [
         "samples",
         ("weights",),
     ),
-    Known(
-        "ZeRO-3 on a GPU receives its state on the CPU",
-        {"parallel": "zero3", "device": "cuda", "fault": RESTARTS_ONE, "asks_to_resume": False},
-        "restarts",
-        ("status", "recovery"),
-    ),
 ]
 
 

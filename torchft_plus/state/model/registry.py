@@ -319,11 +319,15 @@ class StateRegistry:
         ]
 
     def _parameters(self) -> Iterator[torch.Tensor]:
+        """Yield tensors that show this rank's devices and meshes. Under ZeRO-3, only plain tensors are registered."""
         for source in self._sources.values():
             if isinstance(source, OptimizerSource):
                 yield from source.stepped()
             elif isinstance(source, ModuleSource):
                 yield from (parameter for _, parameter in source.parameters())
+        for source in self._sources.values():
+            if isinstance(source, TensorsSource):
+                yield from source.tensors().values()
 
     def check(self, step: int) -> None:
         """Verify that lazily created state can be sent. Call at the step boundaries of a group that is in sync.
