@@ -341,9 +341,9 @@ class Manager(NativeManager):
         """Resume from the newest intact checkpoint of ``save_checkpoint``, and return whether the job resumes.
 
         Call it on every rank at every start, once the model, optimizers, schedulers and loaders exist, and before the first step.
-        If other groups hold the state, this group reads only a checkpoint that is named. It gets their state and step once its
-        first step begins. The result is then True if ``folder`` has a checkpoint or does not answer, and a checkpoint that
-        cannot be loaded gives only a warning.
+        If other groups are further ahead, this group then catches up with them. If they hold the state, a checkpoint that
+        cannot be loaded gives only a warning. So does a folder that does not answer: the result is then True, but the state
+        and the step arrive only when the first step begins.
 
         Args:
             folder: a path or an fsspec URL. If it names one checkpoint's folder or file, no other is considered. The run

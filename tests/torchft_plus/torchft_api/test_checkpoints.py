@@ -30,8 +30,10 @@ from small_loops import net
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
+from lighthouse.common.messages import Head
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DiLoCo, GracefulExit, LocalSGD, ManagerError, SettingsError, StateError, prepare
+from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.loading import peers_hold_state
 from torchft_plus.manager.job.storage import LocalStorage
 from torchft_plus.state.donor.version_memory import VersionMemory
@@ -334,8 +336,8 @@ def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved, folder, i
                 flip_bit(file_of(saved, step))
             while not peers_hold_state(lighthouse.address(), "default", "replica_1", None):
                 assert peer.is_alive()  # The Lighthouse learns of the steps from a heartbeat.
-            assert second.manager.load_checkpoint(place) == (place == saved)
-            assert bool(reads) == (folder == "named and damaged")
+            assert second.manager.load_checkpoint(place) == (folder == "silent")
+            assert bool(reads) == folder.endswith("damaged")
             train(second)
         finally:
             answers.set()
@@ -346,7 +348,19 @@ def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved, folder, i
     assert weights_of(second.net) == weights_of(first.net)
 
 
-def test_a_group_whose_peers_die_after_its_load_resumes_from_the_checkpoint(tmp_path):
+def test_a_restarted_group_has_the_checkpoint_s_weights_and_positions_after_its_load(tmp_path, monkeypatch):
+    with lone_job() as job:
+        job.manager.restore_head(Head(), {"layout": 3})
+        job.train(2, tmp_path)
+    monkeypatch.setattr(loading, "peers_hold_state", lambda *_: True)
+    with lone_job() as job:
+        assert job.manager.load_checkpoint(tmp_path)
+        assert (weights_of(job.net), job.manager.positions) == (plain_weights(2), {"layout": 3})
+
+
+def test_a_group_whose_peers_die_after_its_load_resumes_from_the_checkpoint(
+    tmp_path, impatient, monkeypatch, events
+):
     options = {"expected_replicas": 1, "restart_timeout_ms": 100}
     with LighthouseServer(bind="127.0.0.1:0", **options) as lighthouse, ExitStack() as stack:
 
@@ -360,12 +374,17 @@ def test_a_group_whose_peers_die_after_its_load_resumes_from_the_checkpoint(tmp_
         while not peers_hold_state(lighthouse.address(), "default", "replica_1", None):
             threading.Event().wait(0.05)
         second = start(1)
-        assert second.manager.load_checkpoint(tmp_path)
+        answers = threading.Event()
+        with monkeypatch.context() as patch:
+            patch.setattr(LocalStorage, "names", lambda *_: answers.wait() and [])
+            assert second.manager.load_checkpoint(tmp_path)
+            answers.set()
         first.manager.end("killed")
         with pytest.raises((ManagerError, SystemExit), match="restart"):
             second.train(5)
         assert second.manager.last_outcome is None
         second.manager.end("it has no state")
+        assert any("has loaded nothing" in event["text"] for event in events("warning"))
         third = start(1)
         assert third.manager.load_checkpoint(tmp_path) and third.manager.current_step() == 2
         assert third.train(5) == plain_weights(5)

@@ -230,26 +230,22 @@ class ScriptCheckpoints(StepObserver):
     # --- loading ---
 
     def leave_to_peers(self, folder: str | os.PathLike[str]) -> bool:
-        """If other groups hold the state, prepare to fetch it instead of reading a checkpoint, and return True.
+        """If ``folder`` does not answer and other groups hold the state, prepare to fetch that, and return True.
 
-        The folder is only listed. If it is one checkpoint or has none, ``load`` must still answer the script.
+        A checkpoint is read if possible. The script may derive from it what peers do not send, such as a frozen copy of
+        the model, and a loader takes its layout from it.
         """
         job = self._job
         place = RankFolder(folder, job.settings.group_rank)
 
-        def can_skip() -> bool:
+        def is_silent() -> bool:
             if place.looks_named() or not job.peers_hold_state():
                 return False
-            found = start_reading(lambda: place.committed(place.listing()))
-            if not ends_within(found, deadlines.LISTING.s):
-                logger.warning("%s does not answer", place.name)
-                return True
-            return found.exception() is None and bool(found.result())
+            return not ends_within(start_reading(place.listing), deadlines.LISTING.s)
 
-        if not job.from_leader(can_skip):
+        problem = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
+        if not (job.from_leader(is_silent) and job.rely_on_peers(problem)):
             return False
-        logger.info("other groups hold the state: no checkpoint is read")
-        self._runtime.rely_on_peers()
         self._is_first = False
         return True
 
