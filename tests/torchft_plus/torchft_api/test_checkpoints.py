@@ -526,6 +526,26 @@ def test_silent_storage_costs_periodic_checkpoints_but_not_the_last(
     assert [stored[f"model/{name}"].tolist() for name in net().state_dict()] == plain_weights(last)
 
 
+@pytest.mark.parametrize(("in_step", "steps"), [(False, [2, 4]), (True, [2])])
+def test_a_skipped_save_is_written_after_an_exception_between_steps(
+    tmp_path, disk, impatient, in_step, steps
+):
+    answers = threading.Event()
+    disk.on_write = lambda step, rank: answers.wait(60)
+
+    def script(job):
+        job.train(4, tmp_path, background=True)
+        answers.set()
+        if in_step:
+            job.manager.ensure_step()
+        raise KeyError("evaluation")
+
+    assert [type(result) for result in run_all(script, ranks=2)] == [KeyError] * 2
+    assert steps_in(tmp_path) == steps
+    stored = load_file(file_of(tmp_path, steps[-1], rank=1))
+    assert [stored[f"model/{name}"].tolist() for name in net().state_dict()] == plain_weights(steps[-1])
+
+
 def test_without_memory_for_a_copy_training_waits_for_the_save(tmp_path, monkeypatch):
     def detach(memory):
         raise MemoryError

@@ -25,7 +25,7 @@ from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
-from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.manager.training.outcome import ManagerError, StepOutcome
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reduction import AttachedReduction
 
@@ -74,6 +74,7 @@ class JobServices:
         """Whether ``verify`` wants no further step. Loops then end, so that the script reaches its final save."""
         self.on_event: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None
         """Called before an event is logged."""
+        self._is_in_step = False
         self._left = False
         """The Manager has left the quorum, and its event log is closed."""
 
@@ -205,6 +206,14 @@ class JobServices:
         """Wait for the other ranks. Raise ManagerError with ``advice`` if they have continued without this call."""
         self.group(None, advice=advice)
 
+    def all_ranks_are_between_steps(self) -> bool:
+        """Call once, after an exception. Return whether all ranks have had one, and none of them within a step."""
+        exchange = GroupExchange(self._runtime, "exception")
+        try:
+            return not any(exchange(self._is_in_step, self._runtime.timeouts.current.shutdown_ms))
+        except (ManagerError, RuntimeError):
+            return False
+
     def progress(self) -> dict[str, Any]:
         """See ``Manager.progress``."""
         return self._manager.progress()
@@ -227,6 +236,7 @@ class JobServices:
     def step_began(self, first_of_run: bool) -> None:
         """Call when a step has begun."""
         core = self._runtime.loop.core
+        self._is_in_step = True
         if self.role.head is None:
             # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
             self.role.elect(core.quorum, core.head, first_of_run and not core.catching_up, committed=False)
@@ -236,6 +246,7 @@ class JobServices:
     def step_finished(self, outcome: StepOutcome) -> None:
         """Call when a step has been committed or refused."""
         core = self._runtime.loop.core
+        self._is_in_step = False
         self.role.elect(core.quorum, core.head, not (outcome.refused or core.catching_up), committed=True)
         self.checkpoints.forget_earlier_saves()
 
