@@ -312,6 +312,7 @@ def test_lightning_skips_periodic_checkpoints_while_a_background_write_hangs(fit
     fit(tmp_path, 6, plugins=[AsyncCheckpointIO()])
     assert written == [2, 2, 6, 6]
     assert torch.load(tmp_path / "last.ckpt", weights_only=False)["global_step"] == 6
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["last.ckpt", "step=6.ckpt"]
 
 
 @pytest.mark.parametrize("has_peers", [False, True])

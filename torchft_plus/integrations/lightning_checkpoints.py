@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -41,6 +41,8 @@ class Checkpointing(_Base):
     """The last write of an ``AsyncCheckpointIO``."""
     _saved_step = -1
     """The last step of which this group has begun a write. Further files of that step queue behind it."""
+    _best_paths: Mapping[int, str] = {}
+    """For each ``ModelCheckpoint``, its ``best_model_path`` after the last save that was not skipped."""
 
     # --- saving ---
 
@@ -107,6 +109,12 @@ class Checkpointing(_Base):
         self._last_written = storage.save(
             name, write, last, periodic=periodic, discard=staging and staging.discard
         )
+        if periodic and not last and self._job.services.is_writer_group and step != self._saved_step:
+            for index, saver in enumerate(self._savers):
+                if saver.best_model_path == filepath:  # The next save then removes the file that exists.
+                    saver.best_model_path = self._best_paths.get(index, filepath)
+        else:
+            self._best_paths = {index: saver.best_model_path for index, saver in enumerate(self._savers)}
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint that a newer one has replaced, unless that could not be written."""
