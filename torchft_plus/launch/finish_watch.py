@@ -75,7 +75,10 @@ class FinishWatch:
         """Return whether the incarnation is at its end, and the job's output may still depend on it."""
         writer = groups.get(self._writer)
         is_written = (
-            self._history.record.output.is_saved if writer is None else writer.phase is Phase.FINISHED
+            self._history.record.output.is_saved
+            or any(one.phase is Phase.FINISHED for one in groups.values())
+            if writer is None
+            else writer.phase is Phase.FINISHED
         )
         return self.is_at_end(incarnation) and not is_written
 
