@@ -50,12 +50,16 @@ class HostWatch:
         """For each host, the backend's reason to suspect that its agent is gone."""
         self._blocked: dict[str, str] = {}
         """The hosts on which a killed incarnation has not gone, each with its id."""
+        self._replaceable: set[str] = set()
+        """The hosts that have connected, and that neither the backend nor ``_replace`` has given up since."""
 
     def take(self, change: Arrival | Loss, now_s: float) -> None:
         """Handle an arrival or a loss. An uncertain loss counts only once the agent is silent too."""
         if isinstance(change, Arrival):
             self._arrived(change, now_s)
-        elif change.certain:
+            return
+        self._replaceable.discard(change.host)
+        if change.certain:
             self._lose(change, now_s)
         else:
             self._hints[change.host] = change.reason
@@ -65,6 +69,7 @@ class HostWatch:
         self._is_up.pop(host, None)
         self._blocked.pop(host, None)
         self._hints.pop(host, None)
+        self._replaceable.discard(host)
 
     def block(self, incarnation: Incarnation, now_s: float) -> None:
         """Count the hosts as lost on which killed ranks are stuck, for example in a driver, until those have gone."""
@@ -100,6 +105,9 @@ class HostWatch:
             host: Silence(for_s, host in self._hints or self._fleet.has_disconnected(host))
             for host, for_s in self._fleet.silences(now_s).items()
         }
+        for host in self._replaceable.intersection(silences):
+            if self._is_up.get(host) is False and silences[host].for_s > self._patience.paused_s:
+                self._replace(host)
         if all(self._is_up.get(host) is False for host in silences):
             return
         heard_of, incarnations = self._is_up.keys() | self._hints.keys(), self._incarnations.current.values()
@@ -109,11 +117,17 @@ class HostWatch:
         ).items():
             has_ranks = any(host in one.hosts and not one.is_gone for one in incarnations)
             if has_ranks and self._is_up.get(host) is not False and not silences[host].has_ended:
-                self._fleet.replace(host)  # The scheduler waits much longer for a silent node.
+                self._replace(host)
             self._lose(Loss(host, self._hints.get(host, reason)), now_s)
+
+    def _replace(self, host: str) -> None:
+        """Ask for another host, because the scheduler waits much longer for a silent node."""
+        self._replaceable.discard(host)
+        self._fleet.replace(host)
 
     def _arrived(self, arrival: Arrival, now_s: float) -> None:
         host = arrival.host
+        self._replaceable.add(host)
         self._hints.pop(host, None)
         ids = arrival.incarnations
         if arrival.is_same_agent:
