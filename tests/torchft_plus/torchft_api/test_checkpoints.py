@@ -185,27 +185,31 @@ def test_a_run_that_resumes_from_its_last_step_still_writes_its_output(saved, tm
 
 
 @pytest.mark.slow
-def test_a_save_waits_for_a_rank_that_pauses(tmp_path):
+def test_a_save_waits_for_a_rank_that_pauses(tmp_path, caplog):
     def script(job):
         job.train(2)
         if threading.current_thread().name == "0.1":
-            threading.Event().wait(3.5)  # Rank 0 looks for a skipped call after half of timeout_ms.
+            while "on every rank" not in caplog.text:  # Rank 0 has looked for a skipped call.
+                threading.Event().wait(0.05)
         job.manager.save_checkpoint(tmp_path)
         return job.train(3)
 
     assert run_all(script, ranks=2, timeout_ms=6000, heartbeat_timeout_ms=5000) == [plain_weights(3)] * 2
     assert file_of(tmp_path, 2, rank=1).exists()
+    assert caplog.text.count("on every rank") == 1
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("steps", [2, 3])
-def test_a_save_on_rank_0_alone_is_refused(tmp_path, steps):
+@pytest.mark.parametrize("saved_before", [False, True])
+@pytest.mark.parametrize("then", ["shutdown", "step"])
+def test_a_save_on_rank_0_alone_is_refused(tmp_path, then, saved_before):
     def script(job):
+        job.train(1, tmp_path if saved_before else None, every=1)
         job.train(2)
         if job.manager.is_writer():
             job.manager.save_checkpoint(tmp_path)
         with suppress(GracefulExit):
-            job.train(steps)
+            job.train(3 if then == "step" else 2)
 
     assert "on every rank" in str(run_all(script, ranks=2, timeout_ms=6000, heartbeat_timeout_ms=5000)[0])
 

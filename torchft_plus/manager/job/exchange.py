@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +17,8 @@ from torchft_plus.manager import group_store
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.reduce.within_group import WithinGroup
+
+logger = logging.getLogger(__name__)
 
 _PLACE_KEY = "place of rank 1"
 
@@ -55,10 +58,10 @@ class GroupExchange:
         self._calls += 1
         topic = f"{self._name} {self._calls}"
         every_s = self._runtime.timeouts.current.timeout_ms / 2000
-        look_at_s = time.monotonic() + every_s
+        look_at_s, has_warned = time.monotonic() + every_s, False
 
         def check(failure: str) -> None:
-            nonlocal look_at_s
+            nonlocal look_at_s, has_warned
             self._check_alive(failure)
             if advice and not failure and time.monotonic() >= look_at_s:
                 look_at_s = time.monotonic() + every_s
@@ -66,6 +69,9 @@ class GroupExchange:
                     raise ManagerError(
                         f"rank 1 of this group has continued without making this call. {advice}"
                     )
+                if not has_warned:
+                    has_warned = True
+                    logger.warning("the other ranks of this group have not made this call yet. %s", advice)
 
         try:
             return self._collectives(timeout_ms or self.limit_ms, check).exchange(topic, value)

@@ -240,8 +240,9 @@ class JobServices:
         if self.role.head is None:
             # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
             self.role.elect(core.quorum, core.head, first_of_run and not core.catching_up, committed=False)
-        # A script that saves only on rank 0 fails in its first save, so later steps need not pay for this.
-        self.group.reach(core.head.step + 1, publish=not self.checkpoints.any_written)
+        # A script that saves only on rank 0 fails in the writer, or with every_group in its first save.
+        may_fail = self.role.is_writer_group or not self.checkpoints.any_written
+        self.group.reach(core.head.step + 1, publish=may_fail)
 
     def step_finished(self, outcome: StepOutcome) -> None:
         """Call when a step has been committed or refused."""
