@@ -25,6 +25,8 @@ _SLICE_S = 0.5
 
 _spools: weakref.WeakSet[Spool] = weakref.WeakSet()
 _exiting = threading.Event()
+_expired_s: set[float] = set()
+"""The limits of ``flush_all`` that have expired since it last succeeded."""
 
 
 class Spool:
@@ -142,9 +144,20 @@ class Spool:
 
 
 def flush_all(timeout_s: float) -> bool:
-    """Flush each queue of this process, and return whether all succeeded. Call it before ``os._exit``."""
-    # Twice, because a job may submit to another queue.
-    return all(min([one.flush(timeout_s) for one in list(_spools)], default=True) for _ in range(2))
+    """Flush each queue of this process, and return whether all succeeded. Call it before ``os._exit``.
+
+    The queues work side by side. So once the limit has expired for one, the others get only a moment, in later calls too.
+    """
+    for _ in range(2):  # A job may submit to another queue.
+        is_flushed = True
+        for one in list(_spools):
+            if not one.flush(min(timeout_s, _SLICE_S) if timeout_s in _expired_s else timeout_s):
+                is_flushed = False
+                _expired_s.add(timeout_s)
+        if not is_flushed:
+            return False
+    _expired_s.clear()
+    return True
 
 
 def _at_exit() -> None:
@@ -153,6 +166,7 @@ def _at_exit() -> None:
 
 
 def _forked() -> None:
+    _expired_s.clear()
     for one in _spools:
         one.reset()
 

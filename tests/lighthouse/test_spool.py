@@ -8,6 +8,8 @@ import sys
 import threading
 from pathlib import Path
 
+import pytest
+
 from lighthouse.common.log_file import QueuedLog
 from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.spool import Spool, flush_all
@@ -66,3 +68,13 @@ def test_a_vital_thread_does_not_wait_for_a_handler_that_another_thread_holds(tm
     assert flush_all(30)
     handler.close()
     assert (tmp_path / "log").read_text() == "100% of [1]\nKeyError: 'cause'\n"
+
+
+def test_silent_storage_costs_the_limit_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    spools, limits_s = [Spool(name) for name in "abc"], list[float]()
+    monkeypatch.setattr("lighthouse.common.spool._spools", spools)
+    monkeypatch.setattr("lighthouse.common.spool._expired_s", set[float]())
+    for spool in spools:
+        monkeypatch.setattr(spool, "flush", limits_s.append)
+    assert not any(flush_all(limit_s) for limit_s in (5, 1800, 1800))
+    assert [limit_s for limit_s in limits_s if limit_s > 1] == [5, 1800]
