@@ -112,14 +112,14 @@ class SlurmBackend(CommandBackend):
         """Return False: a node that SLURM marked down may still train. Only its next agent proves that the last one exited."""
         return False
 
-    def _query(self, *words: str) -> str:
+    def _query(self, *words: str, limit_s: float = deadlines.SLURM_COMMAND.s) -> str:
         try:
             done = subprocess.run(
                 words,
                 env=self._environment,
                 capture_output=True,
                 text=True,
-                timeout=deadlines.SLURM_COMMAND.s,
+                timeout=limit_s,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise ConfigError(

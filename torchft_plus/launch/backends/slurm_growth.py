@@ -45,7 +45,7 @@ class ExtraNodes:
 
     Args:
         job: The ID of the run's first allocation.
-        query: Runs a SLURM command and returns its output. Raises ConfigError.
+        query: Runs a SLURM command, within ``limit_s`` if given, and returns its output. Raises ConfigError.
     """
 
     def __init__(self, job: str, query: Callable[..., str]) -> None:
@@ -74,7 +74,8 @@ class ExtraNodes:
         self._thread.join(deadlines.RELEASE_HOSTS.s)
         if not keep_jobs and (self._jobs or self.wanted):
             try:
-                self._query("scancel", f"--user={os.getuid()}", f"--name={self._name}")
+                own = (f"--user={os.getuid()}", f"--name={self._name}")
+                self._query("scancel", *own, limit_s=deadlines.RELEASE_HOSTS.s)
             except ConfigError as error:
                 logger.warning("The jobs named %s end with job %s: %s", self._name, self._job, error)
 
