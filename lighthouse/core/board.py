@@ -157,7 +157,11 @@ class Board:
             training = _training(view, report.head)
             names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
             if not self._run_continues(report.head, training):
-                alive = training.keys() | self._paused(now_ms)
+                paused = self._paused(now_ms)
+                if report.waits_for == WRITER_BARRIER and view is not None:
+                    # Training must not wait for a group that the quorum has lost. A pause of all groups loses none.
+                    paused &= {peer.process.replica_id for peer in view.peers if peer.state != "lost"}
+                alive = training.keys() | paused
                 present = [name for name in names if self._is_present(meeting, name, alive, now_ms)]
                 decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
                 verdict, awaited = decide(meeting, report, present)

@@ -226,6 +226,22 @@ def test_a_writer_that_pauses_before_it_reports_its_last_step_keeps_its_role(sil
 
 
 @pytest.mark.parametrize(
+    ("waits_for", "state", "writer"),
+    [(WRITER_BARRIER, "lost", "b"), (WRITER_BARRIER, "member", "a"), (BARRIER, "lost", "a")],
+)
+def test_between_steps_a_silent_writer_is_awaited_only_until_the_quorum_loses_it(waits_for, state, writer):
+    groups = Groups()
+    groups.ask("a", head=Head(4, 3))
+    groups.view = JobView(
+        1, None, "", "", (PeerView(Process("a", "1"), False, False, state, None, "", 0),), ()
+    )
+    for _ in range(2):
+        groups.now_ms += GONE_MS
+        answer = groups.ask("b", barriers=1, waits_for=waits_for)
+    assert answer.writer == writer
+
+
+@pytest.mark.parametrize(
     ("barrier", "later_ms", "verdict"),
     [(2, 0, Verdict.CONTINUE), (3, 0, Verdict.WAIT), (2, TIMEOUTS.timeout_ms, Verdict.WAIT)],
 )
