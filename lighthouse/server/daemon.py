@@ -307,8 +307,10 @@ class LighthouseDaemon:
         now_ms, gap_ms = self._now_ms(), self._clock.max_gap_ms
         passed_ms, self._batch_ms = now_ms - self._batch_ms, now_ms
         self._core_ms += min(passed_ms, gap_ms)
-        # The members of an elected Lighthouse have left it meanwhile, as they leave a paused one.
-        resumes = self._was_paused or (self._is_elected and passed_ms > gap_ms)
+        # Members leave an elected Lighthouse that is silent for this long. It answers only every second heartbeat.
+        timeouts = self._config.timeouts
+        silence_ms = max(gap_ms, timeouts.heartbeat_timeout_ms - 2 * timeouts.heartbeat_interval_ms)
+        resumes = self._was_paused or (self._is_elected and passed_ms > silence_ms)
         self._was_paused = False
         self._checked.clear()
         steps: list[Step] = []

@@ -170,3 +170,13 @@ async def test_a_store_failure_during_shutdown_is_ignored(stage: Stage) -> None:
     with pytest.raises(grpc.RpcError):
         await stage.report_exit("a", "other")
     await stage.serving
+
+
+@staged
+async def test_a_store_that_is_only_slow_excuses_no_silent_member(stage: Stage) -> None:
+    job, stage.daemon._is_elected = await stage.job("job"), True
+    for passed_ms, is_excused in ((1_100, False), (4_000, True)):
+        await stage.tick(stage.now_ms + passed_ms)
+        assert ("was paused" in str(job.core.view(stage.now_ms).story)) == is_excused
+    stage.daemon.stop()
+    await stage.serving
