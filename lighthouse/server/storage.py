@@ -101,6 +101,9 @@ class SqliteStorage:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._in_use = threading.Lock()
+        text = "waiting for the store %s: another process has locked it, or its storage does not answer"
+        notice = threading.Timer(service.SLOW_STORE.s, logging.getLogger(__name__).warning, (text, path))
+        notice.start()
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             file = path.resolve()
@@ -122,6 +125,8 @@ class SqliteStorage:
             raise StorageError(f"{error}, or give another --store") from error
         except (OSError, sqlite3.Error) as error:
             raise StorageError(f"the store {path} cannot be opened: {error}; give another --store") from error
+        finally:
+            notice.cancel()
 
     @contextlib.contextmanager
     def _locked(self) -> Generator[None]:

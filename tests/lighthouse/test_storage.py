@@ -6,12 +6,17 @@ import pwd
 import sqlite3
 import subprocess
 import sys
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from lighthouse.common import wire
+from lighthouse.common.deadlines import service
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.core.interface import Record
 from lighthouse.server.storage import (
@@ -165,3 +170,17 @@ def test_a_store_always_syncs_and_opens_even_without_its_disk_reserve(
     assert store.store("job", None, Record(5, QUORUM)) and "cannot reserve disk space" in caplog.text
     assert database.execute("PRAGMA synchronous").fetchone() == (2,)
     store.close()
+
+
+def test_a_locked_store_is_awaited_with_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(service, "SLOW_STORE", replace(service.SLOW_STORE, s=0.01))
+    with ThreadPoolExecutor(1) as pool:
+        with closing(sqlite3.connect(tmp_path / "store")) as other:
+            other.execute("BEGIN IMMEDIATE")
+            opened, end_s = pool.submit(SqliteStorage, tmp_path / "store"), time.monotonic() + 30
+            while "waiting for the store" not in caplog.text:
+                assert time.monotonic() < end_s
+                time.sleep(0.01)
+        opened.result(30).close()

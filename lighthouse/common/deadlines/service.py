@@ -19,8 +19,12 @@ LOGS_AT_EXIT = Deadline(
 
 STORE = Deadline(START_S, "The Lighthouse's store", "The Lighthouse exits. Training continues.", Cost.PROCESS)
 STORE_LOCK = Deadline(
-    5.0, "The store's lock folder, on a file system without locks", "The lock is taken over.", Cost.NOTHING
+    5.0,
+    "The store's lock folder, on a file system without locks",
+    "The lock is taken over. If its holder still writes, the store may be damaged, which ends the Lighthouse.",
+    Cost.PROCESS,
 )
+SLOW_STORE = Deadline(5.0, "The store to open", "The Lighthouse says what it waits for.", Cost.NOTHING)
 ETCD_CALL = Deadline(0.5, "A reply of etcd", "The next member is asked, with a longer limit.", Cost.NOTHING)
 ETCD_LOGIN = Deadline(5.0, "A login at etcd", "It is repeated.", Cost.NOTHING)
 LEASE_CALL = Deadline(2.0, "A call for a Kubernetes Lease", "It is repeated.", Cost.NOTHING)
