@@ -14,7 +14,6 @@ import signal
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Protocol
@@ -38,13 +37,13 @@ from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, descri
 from torchft_plus.launch.clock import LoopClock
 from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.exit_cause import cause_of
-from torchft_plus.launch.finish_watch import FinishWatch
 from torchft_plus.launch.fleet import Arrival
 from torchft_plus.launch.handover import HandoverWriter, read_handover
 from torchft_plus.launch.host.main import leave_grace_s
 from torchft_plus.launch.host_checks import HostChecks
 from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
+from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.lighthouse_keeper import LighthouseKeeper
 from torchft_plus.launch.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
@@ -90,7 +89,7 @@ from torchft_plus.launch.policy.interface import (
 from torchft_plus.launch.remote_fleet import Superseded
 from torchft_plus.launch.slow_watch import SlowWatch
 from torchft_plus.launch.stack_collector import StackCollector
-from torchft_plus.launch.start_watch import UNPATCHED, StartWatch
+from torchft_plus.launch.start_watch import StartWatch
 from torchft_plus.launch.successors import SuccessorWatch
 from torchft_plus.launch.updater import Updater
 from torchft_plus.launch.watchdog import Watchdog
@@ -216,7 +215,13 @@ class Supervisor:
         )
         self._start_watch = StartWatch(run.launch.patch_trainers)
         self._stacks = StackCollector(self._fleet, self._incarnations, history.progress, self._log, run)
-        self._finish = FinishWatch(history, run.commits, run.launch.restarts.finish_timeout_s)
+        self._job_end = JobEnd(
+            history,
+            self._policy.groups,
+            run.commits,
+            run.launch.restarts.finish_timeout_s,
+            run.launch.patch_trainers,
+        )
         self._watchdog = Watchdog(
             run,
             history,
@@ -224,7 +229,7 @@ class Supervisor:
             self._incarnations,
             self._fleet,
             self._probe,
-            self._finish,
+            self._job_end,
             self._on_standstill,
         )
         self._kill_at_s: float | None = None
@@ -318,14 +323,7 @@ class Supervisor:
     def _judge(self, number: int) -> Summary:
         """Log the end of the run and return its summary. ``number`` is the signal that ended it, or 0."""
         assert self._end is not None
-        end = self._finish.judge(self._end, self._policy.groups)
-        progress, is_patched = self._history.progress, self._run.launch.patch_trainers
-        if end.finished and not progress.step:
-            advice = UNPATCHED if is_patched else "does it create a Manager?"
-            end = End(False, f"the program ended without a committed step: {advice}")
-        elif end.finished and is_patched and not any(replica.done for replica in progress.replicas.values()):
-            # A wrapper may hide that its child has died.
-            end = End(False, "the command exited with status 0 before its trainer had finished")
+        end = self._job_end.judge(self._end)
         if self._leaves_ranks:
             return self._history.summary(end, number)
         self._backlog.work(math.inf)
@@ -365,7 +363,7 @@ class Supervisor:
             for text in (
                 self._start_watch.waiting(self._policy.awaited_hosts, now_s),
                 self._start_watch.warning(now_s),
-                self._finish.notice(self._policy.groups, now_s),
+                self._job_end.notice(now_s),
             ):
                 if text:
                     self._observer.say(text)
@@ -444,7 +442,7 @@ class Supervisor:
                 self._incarnations.update(host, state)
         if self._end is not None:
             return
-        for change in self._finish.poll(self._incarnations.current):
+        for change in self._job_end.poll(self._incarnations.current):
             self._decide(change, now_s)
         for host, state in updates.incarnations:
             self._hosts.update(host, state, now_s)
@@ -462,8 +460,7 @@ class Supervisor:
 
     def _watch_hosts(self, now_s: float) -> None:
         if now_s >= self._reconnected_s:
-            is_needed = partial(self._finish.may_hold_output, groups=self._policy.groups)
-            self._hosts.watch_silent(self._history.progress, is_needed, now_s)
+            self._hosts.watch_silent(self._history.progress, self._job_end.may_hold_output, now_s)
 
     def _on_host(self, change: HostUp | HostLost, now_s: float) -> None:
         if isinstance(change, HostLost) and not self._hosts.is_blocked(change.host):
@@ -696,7 +693,7 @@ class Supervisor:
                     error.integer("status") for error in incarnation.errors if error.group_rank == exit_.rank
                 )
                 announced = announced or next(told, 0)
-            is_done = self._is_done(incarnation)
+            is_done = self._job_end.is_done(incarnation)
             is_behind = (
                 self._history.progress.replicas[incarnation.replica_id].step < self._history.record.step
             )
@@ -715,16 +712,6 @@ class Supervisor:
                     incarnation, exited, signal_name(status) or cause or f"exit status {status}"
                 )
             self._decide(exited, now_s)
-
-    def _is_done(self, incarnation: Incarnation) -> bool:
-        """Return whether an exit with status 0 means that the group finished its work, rather than that it was made to leave."""
-        replica, steps = self._history.progress.replicas[incarnation.replica_id], self._run.commits
-        if self._finish.has_completed(incarnation):
-            return True
-        if steps is not None:
-            return replica.step >= steps
-        has_left = replica.done is False or (incarnation.had_successor and replica.done is None)
-        return not (incarnation.made_to_leave or incarnation.stop_requested or has_left)
 
     def _lose_successor(self, exited: SuccessorExited, now_s: float) -> None:
         successor = self._incarnations.successors[exited.replica_id]

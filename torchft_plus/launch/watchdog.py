@@ -12,9 +12,9 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.progress import ReplicaProgress
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import RunFile
-from torchft_plus.launch.finish_watch import FinishWatch
 from torchft_plus.launch.fleet import Fleet
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
@@ -71,7 +71,7 @@ class Watchdog:
         incarnations: the groups' incarnations.
         fleet: their hosts.
         probe: asks the Lighthouse whose heartbeats it gets.
-        finish: knows the groups that are past their last step.
+        job_end: knows the groups that are past their last step.
         warn: called once for each standstill of the whole run or of a start, with a message, the groups to explain, the
             reason for their stacks and the time.
     """
@@ -84,11 +84,11 @@ class Watchdog:
         incarnations: Incarnations,
         fleet: Fleet,
         probe: LighthouseProbe,
-        finish: FinishWatch,
+        job_end: JobEnd,
         warn: Callable[[str, list[str], str, float], None],
     ) -> None:
         self._history, self._policy, self._incarnations, self._fleet = history, policy, incarnations, fleet
-        self._probe, self._finish, self._warn = probe, finish, warn
+        self._probe, self._job_end, self._warn = probe, job_end, warn
         self._limits = hang_limits(run)
         self._clocks = HangClocks(self._limits)
         self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, deadlines.QUIET_GROUP.s)
@@ -133,7 +133,7 @@ class Watchdog:
             for name, group in self._policy.groups.items()
             if group.phase is Phase.FINISHED or group.incarnation.completed
         ]
-        names += [one.replica_id for one in running.values() if self._finish.is_at_end(one)]
+        names += [one.replica_id for one in running.values() if self._job_end.is_at_end(one)]
         return max((self._history.progress.replicas[name].step for name in names), default=-1)
 
     def _vitals(
@@ -143,7 +143,7 @@ class Watchdog:
         if pulse.signs != watched.signs:
             watched.signs, watched.signed_s = pulse.signs, now_s
             watched.measured_s, watched.moved_bytes = 0.0, None
-        is_at_end = self._finish.is_at_end(incarnation)
+        is_at_end = self._job_end.is_at_end(incarnation)
         moves, was_starting = watched.moves, watched.is_starting
         if now_s - watched.signed_s >= MEASURE_EVERY_S and (is_at_end or self._clocks.runs(incarnation.id)):
             self._measure(incarnation, watched, now_s)
@@ -169,8 +169,8 @@ class Watchdog:
             step=pulse.held_step or 0,
             is_unconfirmed=self._probe.is_unanswered and now_s - watched.signed_s >= self._quiet_s,
         )
-        is_needed = self._finish.may_hold_output(incarnation, self._policy.groups)
-        if is_at_end and (replica.done or incarnation.replica_id == self._history.record.output.writer):
+        is_needed = self._job_end.may_hold_output(incarnation)
+        if is_at_end and (replica.done or incarnation.replica_id == self._job_end.writer):
             # Unless it is stopped, it has launch.finish_timeout_s.
             return replace(vitals, is_suspect=is_stopped, is_out=not is_needed)
         is_out = pulse.is_out or (
