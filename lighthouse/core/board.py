@@ -115,6 +115,8 @@ class Board:
         self._meetings: OrderedDict[Head | None, _Meeting] = OrderedDict()
         self._failed_writer: tuple[Attendance, int] | None = None
         """The last report of a writer that has failed before its first step, and its time. None once it has restarted."""
+        self._released: dict[Process, int] = {}
+        """Before the first step: the barriers that the writer has reached, for each process that was there to see it."""
 
     def report(self, stream: object, report: Attendance, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
@@ -128,6 +130,7 @@ class Board:
         meeting.reports[name] = report
         if report.head is None and report.writer:
             self._failed_writer = (report, now_ms) if START in report.failed else None
+            self._released = {other.report.process: report.barriers for other in self._connections.values()}
         meeting.written |= report.written
         meeting.absent_since_ms.pop(name, None)
         if report.term > meeting.term or not meeting.writer:
@@ -186,7 +189,7 @@ class Board:
             for name, connection in self._connections.items()
             if connection.report.head is None and self._is_heard(name, now_ms)
         }
-        if meeting.writer not in starting and not self._writer_has_passed(report.barriers, now_ms):
+        if meeting.writer not in starting and not self._writer_has_passed(report, now_ms):
             since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
             # A group that has failed, or was removed from a running job, may never start again.
             is_expected = self._failed_writer is None and (view is None or view.quorum is None)
@@ -196,12 +199,14 @@ class Board:
         awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
         return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
 
-    def _writer_has_passed(self, barrier: int, now_ms: int) -> bool:
-        """Whether the writer has just failed after it had reached ``barrier``. What it had to prepare for that exists."""
+    def _writer_has_passed(self, report: Attendance, now_ms: int) -> bool:
+        """Whether an absent writer had reached the barrier of ``report`` in this launch, so that what it prepares exists."""
+        if self._released.get(report.process, -1) >= report.barriers:
+            return True
         if self._failed_writer is None:
             return False
-        report, at_ms = self._failed_writer
-        return report.barriers >= barrier and now_ms - at_ms < self._timeouts.timeout_ms
+        failed, at_ms = self._failed_writer
+        return failed.barriers >= report.barriers and now_ms - at_ms < self._timeouts.timeout_ms
 
     def _run_continues(self, head: Head, training: Mapping[str, int]) -> bool:
         """Whether others have taken further steps, so that the asking group merely leaves early."""

@@ -1,6 +1,8 @@
-"""Tracks the group on which the job's final output depends. Pure."""
+"""What the logs say about the group on which the job's final output depends (docs/protocol.md, E7). Pure."""
 
 from __future__ import annotations
+
+from enum import IntEnum
 
 from lighthouse.history.event import Event
 
@@ -10,52 +12,121 @@ def writer_failed(writer: str) -> str:
     return f"the script of {writer}, which writes it, did not run to its end"
 
 
+class Claim(IntEnum):
+    """How the final writer is known. At the same step, a claim replaces any that is not greater."""
+
+    NONE = 0
+    """Training is not over, or the process that was the writer has been replaced."""
+    FIRST_GROUP = 1
+    """A script has loaded a checkpoint and found no step left to take, so it has left the output to the first group."""
+    ANY_GROUP = 2
+    """A script that has trained has named no writer, because the output does not depend on one group."""
+    NAMED = 3
+    """Another group has named it."""
+    OWN = 4
+    """It has named itself."""
+    TOOK_OVER = 5
+
+
 class Output:
     """Follows the ``end`` and ``took_over`` events. A later step shows that they did not concern the end of the run."""
 
     def __init__(self) -> None:
-        self.writer = ""
-        """The final writer. Empty until training is over, and if the output does not depend on one group."""
-        self._certainty = 0
-        """0 if another group named the writer, 1 if it named itself, and 2 if it took over."""
-        self.resumed_at_end = False
-        """A script has loaded a checkpoint and found no step left to take. Never true once ``_has_begun``."""
+        self.claim = Claim.NONE
         self.is_saved = False
         """The checkpoint of the last step has been written."""
-        self._has_begun = False
-        """A step has begun, or may have under an earlier launcher."""
+        self._named = ""
         self._step = 0
+        """The step of ``claim``."""
+        self._first_group = ""
+        """Empty without a launcher."""
+        self._has_begun: dict[str, bool] = {}
+        """For each group that has ever begun a step, whether its newest process has."""
+        self._views: dict[str, tuple[Claim, str]] = {}
+        """Whom the newest process of each group took for the writer when it ended."""
         self._gaps: dict[str, int] = {}
         """A caveat for each takeover that skipped some of the script's own code, with its step."""
 
+    @property
+    def writer(self) -> str:
+        """The final writer. Empty until training is over, and if the output does not depend on one group."""
+        return self._resolve(self.claim, self._named)
+
+    @property
+    def resumed_at_end(self) -> bool:
+        """Whether the run has loaded a checkpoint and found no step left to take."""
+        return self.claim is Claim.FIRST_GROUP and not self._has_begun
+
+    def has_declined(self, group: str) -> bool:
+        """Return whether the group's newest process has left the output to another, as a restarted writer may."""
+        return group in self._views and self._resolve(*self._views[group]) not in ("", group)
+
     def add(self, event: Event) -> None:
         """Process one event."""
-        if event.kind in ("quorum", "commit") or (event.kind == "run" and event.fields.get("adopted")):
-            self._has_begun, self.resumed_at_end = True, False
-        elif event.kind == "end" and event.fields.get("done") and event.integer("step"):
-            self.resumed_at_end = not self._has_begun
-        if event.kind == "commit" and event.integer("step") > self._step:
-            self.writer, self._certainty, self._step = "", 0, event.integer("step")
-            self.is_saved = False
-        elif event.kind == "saved" and event.fields.get("last"):
-            self.is_saved = True
-        elif event.kind == "announce" and event.text("cause") == "total_loss":
-            self._step = self._certainty = 0  # The steps that follow have been committed before.
-        elif event.kind == "end" and event.fields.get("done") and (writer := event.text("writer")):
-            self._name(writer, int(writer == event.replica_id), event)
-        elif event.kind == "took_over":
-            self._name(event.replica_id, 2, event)
-            text = (
-                f"{event.replica_id} took over the output from {event.text('previous')}, which died in the script's"
-                " own code, so whatever that code writes may be missing"
-            )
-            if not event.fields.get("complete"):
-                self._gaps[text] = event.integer("step")
+        match event.kind:
+            case "run":
+                self._first_group = next(iter(event.texts("groups")), "")
+            case "start" if event.group_rank == 0:
+                self._started(event.replica_id)
+            case "quorum":
+                self._has_begun[event.replica_id] = True
+            case "commit":
+                self._committed(event)
+            case "saved" if event.fields.get("last"):
+                self.is_saved = True
+            case "announce" if event.text("cause") == "total_loss":
+                self._step = 0  # The steps that follow have been committed before.
+                self.claim = Claim.NONE
+            case "end" if event.fields.get("done"):
+                self._ended(event)
+            case "took_over":
+                self._took_over(event)
+            case _:
+                pass
 
     def reservations(self) -> list[str]:
         """Return the caveats for the verdict."""
         return [text for text, step in self._gaps.items() if step >= self._step]
 
-    def _name(self, writer: str, certainty: int, event: Event) -> None:
-        if (event.integer("step"), certainty) >= (self._step, self._certainty):
-            self.writer, self._certainty, self._step = writer, certainty, event.integer("step")
+    def _resolve(self, claim: Claim, named: str) -> str:
+        return self._first_group if claim is Claim.FIRST_GROUP else named
+
+    def _started(self, group: str) -> None:
+        self._views.pop(group, None)
+        if group in self._has_begun:
+            self._has_begun[group] = False
+        if group == self._named:
+            self.claim = Claim.NONE
+
+    def _committed(self, event: Event) -> None:
+        self._has_begun[event.replica_id] = True
+        if event.integer("step") > self._step:
+            self._step = event.integer("step")
+            self.claim = Claim.NONE
+            self._named = ""
+            self.is_saved = False
+
+    def _ended(self, event: Event) -> None:
+        if writer := event.text("writer"):
+            self._take(Claim.OWN if writer == event.replica_id else Claim.NAMED, writer, event)
+        elif self._has_begun.get(event.replica_id):
+            self._take(Claim.ANY_GROUP, "", event)
+        elif event.integer("step"):
+            self._take(Claim.FIRST_GROUP, "", event)
+
+    def _took_over(self, event: Event) -> None:
+        self._take(Claim.TOOK_OVER, event.replica_id, event)
+        if not event.fields.get("complete"):
+            text = (
+                f"{event.replica_id} took over the output from {event.text('previous')}, which may not have run all"
+                " of the script's own code, so whatever that code writes may be missing"
+            )
+            self._gaps[text] = event.integer("step")
+
+    def _take(self, claim: Claim, named: str, event: Event) -> None:
+        if event.group_rank == 0:  # The other ranks may not have learned of a takeover.
+            self._views[event.replica_id] = (claim, named)
+        if (event.integer("step"), claim) >= (self._step, self.claim):
+            self._step = event.integer("step")
+            self.claim = claim
+            self._named = named

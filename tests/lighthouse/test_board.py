@@ -256,6 +256,15 @@ def test_a_writer_that_has_just_failed_to_start_is_awaited_only_in_barriers_that
     assert groups.barrier("b", barrier).verdict is verdict
 
 
+@pytest.mark.parametrize(("incarnation", "verdict"), [("1", Verdict.CONTINUE), ("2", Verdict.WAIT)])
+def test_a_writer_that_has_ended_without_a_step_releases_only_those_that_have_met_it(incarnation, verdict):
+    groups = Groups(head=None)
+    groups.barrier("b")
+    groups.barrier("a")
+    groups.board.closed("a")
+    assert groups.ask("b", process=Process("b", incarnation)).verdict is verdict
+
+
 def test_a_writer_that_restarts_after_a_failed_start_is_awaited_again():
     groups = Groups(head=None)
     groups.ask("a", barriers=2, reached=frozenset({START}), failed=frozenset({START}))

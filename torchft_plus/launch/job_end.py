@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum
 
-from lighthouse.history.output import writer_failed
+from lighthouse.history.output import Claim, writer_failed
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
 from torchft_plus.launch.incarnations import Incarnation
@@ -61,9 +61,8 @@ class JobEnd:
 
     @property
     def writer(self) -> str:
-        """The group that writes the job's output, if that is known. Without a step to elect one, it is the first."""
-        output = self._history.record.output
-        return next(iter(self._history.progress.replicas)) if output.resumed_at_end else output.writer
+        """The group that writes the job's output, if that is known."""
+        return self._history.record.output.writer
 
     def poll(self, current: Mapping[str, Incarnation]) -> list[Finishing]:
         """Return the changes since the last call. Groups that completed come last, since they may end the others."""
@@ -77,7 +76,7 @@ class JobEnd:
             if name in replicas and replicas[name].logged_incarnation == running.id
         }
         is_over = is_reached or any(one.done and one.step >= self._last_step for one in logged.values())
-        if is_over and self._history.record.output.resumed_at_end and self.writer in current:
+        if is_over and self._history.record.output.claim is Claim.FIRST_GROUP and self.writer in current:
             # Nothing makes the other groups wait for this writer, which may not even have a Manager yet.
             logged[current[self.writer].id] = replicas[self.writer]
         stages = {incarnation: self._derive_stage(one, is_over) for incarnation, one in logged.items()}
@@ -164,7 +163,9 @@ class JobEnd:
         return replica.state is Activity.TRAINING
 
     def _has_written(self, group: SupervisedGroup) -> bool:
-        return group.phase is Phase.FINISHED
+        return group.phase is Phase.FINISHED and not self._history.record.output.has_declined(
+            group.replica_id
+        )
 
     def _why_output_is_lost(self) -> str:
         """Return an empty string if the writer's script has succeeded on all its ranks. Without a writer, any group will do."""

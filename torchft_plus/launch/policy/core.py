@@ -823,9 +823,9 @@ class RestartPolicy:
             return
         self._ending = True
         groups = self.groups.values()
-        # In a run that has resumed from its last step, every group is about to end, although none has trained.
+        # If the groups have resumed from the last step, each is about to end, although none has trained.
         took_no_step = any(group.incarnation.completed for group in groups) and not any(
-            group.has_trained for group in groups
+            group.incarnation.progressed for group in groups
         )
         for other in groups:
             if other.trains or (

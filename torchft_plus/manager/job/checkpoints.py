@@ -214,6 +214,11 @@ class Checkpoints:
             error = error or self._error_after(call, verdict)
         return error
 
+    def note_own_code(self) -> None:
+        """Record that the script goes on without the writer's own code, which ``complete`` cannot make up for."""
+        for earlier in self._repeatable:
+            self._meetings.mark_passed(earlier.call.key)
+
     def await_background(self) -> None:
         """Wait for the writes that continue in the background, for at most ``busy_timeout`` each."""
         running, self._in_background = self._in_background, []

@@ -55,6 +55,8 @@ class Meetings:
         """For each save, "reached", "written" or "failed"."""
         self._barriers = 0
         self._writer_is_absent = False
+        self._passed: set[str] = set()
+        """The saves after which the script has skipped code that only the writer runs."""
 
     def attend(self, wait: bool) -> None:
         """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
@@ -77,6 +79,10 @@ class Meetings:
         if len(self._marks) > _KEPT_SAVES:
             del self._marks[next(iter(self._marks))]
         self.attend(wait=False)
+
+    def mark_passed(self, key: str) -> None:
+        """Record that a takeover of this save would come too late for the code that follows it in the script."""
+        self._passed.add(key)
 
     def await_save(self, key: str) -> Verdict:
         """Wait until a final save is complete (CONTINUE), is this group's to WRITE, or has FAILED in all groups."""
@@ -198,11 +204,14 @@ class Meetings:
         moved, role.writer, role.term = answer.term > role.term, answer.writer, answer.term
         if moved and role.is_writer_group:
             logger.warning("%s takes over as the writer from %s", answer.writer, answer.previous)
-            self._emit("took_over", step=role.head.step, previous=answer.previous, complete=answer.complete)
+            is_late = self._link is not None and self._link.attendance.waits_for in self._passed
+            complete = answer.complete and not is_late
+            self._emit("took_over", step=role.head.step, previous=answer.previous, complete=complete)
 
     def _follow_head(self) -> None:
         if self._head != self._role.head:
             self._head, self._calls, self._marks, self._barriers = self._role.head, Counter(), {}, 0
+            self._passed = set()
 
     def _state(self, waits_for: str = "") -> dict[str, Any]:
         self._follow_head()
