@@ -72,6 +72,24 @@ def events(folder, kind):
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
+def test_a_takeover_in_shutdown_is_incomplete_if_the_script_has_skipped_the_writers_code(
+    two_groups, tmp_path
+):
+    def script(manager, index):
+        def write(save):
+            if index == 0:
+                raise FULL
+
+        train(manager)
+        job_of(manager).save("checkpoint", write)
+        writes_model = manager.is_writer()
+        manager.shutdown()
+        return writes_model
+
+    assert two_groups(script) == [True, False]
+    assert [takeover["complete"] for takeover in events(tmp_path, "took_over")] == [False]
+
+
 def test_the_other_group_waits_until_the_last_save_is_complete(two_groups, tmp_path):
     def script(manager, index):
         train(manager)
