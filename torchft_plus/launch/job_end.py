@@ -105,7 +105,12 @@ class JobEnd:
     def may_hold_output(self, incarnation: Incarnation) -> bool:
         """Return whether the incarnation is at its end, and the job's output may still depend on it."""
         writer = self._groups.get(self.writer)
-        is_written = self._history.record.output.is_saved if writer is None else self._has_written(writer)
+        if writer is None:
+            is_written = self._history.record.output.is_saved or any(
+                map(self._has_written, self._groups.values())
+            )
+        else:
+            is_written = self._has_written(writer)
         return self.is_at_end(incarnation) and not is_written
 
     def notice(self, now_s: float) -> str:
