@@ -555,7 +555,6 @@ class Accelerator(_Accelerator):
 
         def write(save: RunningSave) -> None:
             if is_sharded:
-                staging.path = Path(self._job.services.exchange(str(staging.path))[0])
                 with storage.together(), failing_together(storage, accelerate.accelerator):
                     write_files(staging.path)
             elif save.is_writer:
@@ -564,18 +563,22 @@ class Accelerator(_Accelerator):
                 self._add_files_of_rank(staging, write_files, save.progress)
             if save.is_writer:
                 checkpoint_folder.write_progress(staging.path, save.progress | self._shuffle_seed.saved())
-                staging.commit(staging.path)
-                save.committed()
-                self._writer.saved(asked, target)
-                for old in checkpoint_folder.surplus(target, _PREFIX, limit):
-                    staging.delete(old)
 
-        options = (
+        options: dict[str, Any] = (
             {"misuse": "With FSDP2 or DeepSpeed, call save_state on every rank"}
             if is_sharded
             else {"local": True}
         )
-        return target if storage.save(target, write, last=None, discard=staging.discard, **options) else None
+        written = storage.save_staged(
+            target,
+            staging,
+            write,
+            last=None,
+            after_commit=lambda: self._writer.saved(asked, target),
+            surplus=lambda: checkpoint_folder.surplus(target, _PREFIX, limit),
+            **options,
+        )
+        return target if written else None
 
     def _add_files_of_rank(
         self, staging: Staging, write_files: Callable[[Path], None], progress: dict[str, Any]

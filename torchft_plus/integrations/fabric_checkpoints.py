@@ -28,22 +28,20 @@ class Checkpointing(_Base):
         storage, state = self._launched().storage, dict(state)
         asked = local_path(path, "the path of fabric.save()")
         target = self._writer.folder_for(asked)
-        staging = storage.staging(target)
         is_plain = type(self.checkpoint_io) is self._package.fabric("plugins.io.TorchCheckpointIO")
+        staging = storage.staging(target) if is_plain else None
 
         def write(save: RunningSave) -> None:
             save.resumable = _has_optimizer(state)
             content = self._convert_stateful_objects_in_state(state, filter=filter or {})
             content |= {PROGRESS_KEY: save.progress} if save.resumable else {}
             if save.is_writer:
-                self.checkpoint_io.save_checkpoint(
-                    content, staging.path if is_plain else target, storage_options
-                )
-                if is_plain:
-                    staging.commit(staging.path)
-                self._writer.saved(asked, target)
+                place = target if staging is None else staging.path
+                self.checkpoint_io.save_checkpoint(content, place, storage_options)
 
-        storage.save(target, write, last=None, discard=staging.discard)
+        storage.save_staged(
+            target, staging, write, last=None, after_commit=lambda: self._writer.saved(asked, target)
+        )
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load as Fabric does, and resume the run's step and data position if ``state`` includes an optimizer.

@@ -86,11 +86,8 @@ class Checkpointing(_Base):
                 if save.is_writer and isinstance(io, in_background):
                     save.background = self._upload = _after_uploads(io, partial(_raise_error_of, io))
                 return
-            hidden = Path(self._job.services.exchange(str(staging.path))[0])
             with storage.together():
-                write_files(content, str(hidden), storage_options)
-            if save.is_writer:
-                staging.commit(hidden)
+                write_files(content, str(staging.path), storage_options)
 
         name, last = str(filepath), self._is_over
         is_replaced_later = False
@@ -106,9 +103,7 @@ class Checkpointing(_Base):
         periodic = (
             is_replaced_later and isinstance(self.checkpoint_io, in_background) and step != self._saved_step
         )
-        self._last_written = storage.save(
-            name, write, last, periodic=periodic, discard=staging and staging.discard
-        )
+        self._last_written = storage.save_staged(name, staging, write, last, periodic=periodic)
         if periodic and not last and self._job.services.is_writer_group and step != self._saved_step:
             for index, saver in enumerate(self._savers):
                 if saver.best_model_path == filepath:  # The next save then removes the file that exists.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -69,6 +69,47 @@ class Storage:
             if save.is_writer_group:
                 write_within_group(save)
         return save.written
+
+    def save_staged(
+        self,
+        name: object,
+        staging: Staging | None,
+        write_files: Callable[[RunningSave], object],
+        last: bool | None,
+        *,
+        entry: str = "",
+        after_commit: Callable[[], object] = lambda: None,
+        surplus: Callable[[], Iterable[Path]] = tuple,
+        **options: Any,
+    ) -> bool:
+        """Save a checkpoint: write it under a hidden name, move it to its place, and only then remove older ones.
+
+        Args:
+            name, last, options: see ``save``.
+            staging: the result of ``staging``, or None where the framework has to write in place.
+            write_files: writes the complete checkpoint to ``staging.path``. Unless the save is ``local``, that is the same
+                on all ranks, and the call must not return on rank 0 before the others have written: see ``together``.
+            entry: the checkpoint's name within ``staging.path``, if that holds more.
+            after_commit: called on rank 0 once the checkpoint is in its place.
+            surplus: returns the checkpoints that rank 0 then removes.
+        """
+
+        def write(save: RunningSave) -> None:
+            if staging is not None and not options.get("local"):
+                staging.path = Path(self._services.exchange(str(staging.path))[0])
+            write_files(save)
+            if not save.is_writer:
+                return
+            if staging is None:
+                after_commit()
+                return
+            staging.commit(staging.path / entry)
+            save.committed()
+            after_commit()
+            for old in surplus():
+                staging.delete(old)
+
+        return self.save(name, write, last, discard=staging and staging.discard, **options)
 
     def staging(self, target: Path) -> Staging:
         """Return this group's hidden place for a save in ``target``. Rank 0 also removes what dead writers have left."""

@@ -573,7 +573,7 @@ class FaultTolerantMixin(HubUploads):
             state.is_world_process_zero = save.is_writer  # This group may just have taken over.
             is_best = state.best_global_step == state.global_step
             best = str(target) if is_best else self._best_checkpoint()
-            self._staged_in = self._job.services.exchange(str(staging.path))[0]
+            self._staged_in = str(staging.path)
             try:
                 with ExitStack() as stack, storage.together():
                     if save.is_writer:
@@ -583,19 +583,23 @@ class FaultTolerantMixin(HubUploads):
                 self._staged_in, state.best_model_checkpoint = None, best
             if save.is_writer:
                 folder = staging.path / target.name
-                state.save_to_json(
-                    str(folder / _STATE_FILE)
-                )  # Trainer has looked for the best in the wrong place.
+                # Trainer has looked for the best in the wrong place.
+                state.save_to_json(str(folder / _STATE_FILE))
                 checkpoint_folder.write_progress(folder, save.progress | self._shuffle_seed.saved())
-                staging.commit(folder)
-                save.committed()
-                if self.args.push_to_hub:
-                    self._push_checkpoint(target)
-                limit = self.args.save_total_limit
-                for old in checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None):
-                    staging.delete(old)
 
-        storage.save(target.name, write, self._is_over, discard=staging.discard)
+        def surplus() -> list[Path]:
+            best, limit = state.best_model_checkpoint, self.args.save_total_limit
+            return checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None)
+
+        storage.save_staged(
+            target.name,
+            staging,
+            write,
+            self._is_over,
+            entry=target.name,
+            after_commit=lambda: self.args.push_to_hub and self._push_checkpoint(target),
+            surplus=surplus,
+        )
 
     def _get_output_dir(self, trial: Any) -> str:
         return self._staged_in or super()._get_output_dir(trial)
