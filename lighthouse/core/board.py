@@ -23,6 +23,8 @@ from lighthouse.core.interface import JobView
 BARRIER = "barrier"
 WRITER_BARRIER = "writer"
 """Values of ``Attendance.waits_for``: a barrier of all groups, and one that waits only for the writer."""
+OVERDUE = "overdue "
+"""Precedes a save in ``waits_for``: the next step has made this group the writer, and it asks if the save is missing."""
 START = "start"
 """In ``Attendance.failed``: the process is exiting with an error before its first step."""
 SCRIPT_ENDED = 2**62
@@ -156,6 +158,8 @@ class Board:
         verdict, awaited = Verdict.CONTINUE, ()
         if report.waits_for and report.head is None:
             verdict, awaited = self._before_first_step(meeting, report, view, now_ms)
+        elif report.waits_for.startswith(OVERDUE):
+            verdict, awaited = self._overdue(meeting, report.waits_for.removeprefix(OVERDUE), view, now_ms)
         elif report.waits_for and report.head is not None:
             training = _training(view, report.head)
             names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
@@ -198,6 +202,25 @@ class Board:
             return (Verdict.NO_WRITER if overdue else Verdict.WAIT), (meeting.writer or "the writer",)
         awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
         return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
+
+    def _overdue(
+        self, meeting: _Meeting, key: str, view: JobView | None, now_ms: int
+    ) -> tuple[Verdict, tuple[str, ...]]:
+        """WRITE, unless the save is complete or another group is writing it. The quorum has already chosen who asks."""
+        if key in meeting.written:
+            return Verdict.CONTINUE, ()
+        # Rank 0 of a group that has lost another rank may keep its stream open for a while.
+        peers = () if view is None else view.peers
+        healthy = {peer.process for peer in peers if peer.connected and peer.state != "lost"}
+        paused = self._paused(now_ms)
+        writing = tuple(
+            name
+            for name, connection in self._connections.items()
+            if connection.report is meeting.reports.get(name)
+            and key in connection.report.reached - connection.report.failed
+            and (connection.report.process in healthy or name in paused)
+        )
+        return (Verdict.WAIT if writing else Verdict.WRITE), writing
 
     def _writer_has_passed(self, report: Attendance, now_ms: int) -> bool:
         """Whether an absent writer had reached the barrier of ``report`` in this launch, so that what it prepares exists."""

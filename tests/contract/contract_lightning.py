@@ -20,6 +20,9 @@ def train(probe):
             self.log("own", float(probe.group * -self.global_step))
             return self(*batch)["loss"]
 
+        def validation_step(self, batch):
+            self.log("score", probe.evaluate())
+
         def configure_optimizers(self):
             return recipe.make_optimizer(self)
 
@@ -55,7 +58,9 @@ def train(probe):
     by_own_metric = ModelCheckpoint(
         f"{probe.save_to}/best", "{own}", "own", every_n_train_steps=recipe.SAVE_EVERY
     )
-    optional = {"own_metric": by_own_metric, "counter": Counter()}
+    by_score = ModelCheckpoint(f"{probe.save_to}/best", "{step}", "score", mode="max")
+    optional = {"own_metric": by_own_metric, "counter": Counter(), "best": by_score}
+    validation = {"val_check_interval": recipe.SAVE_EVERY, "limit_val_batches": 1, "num_sanity_val_steps": 0}
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=probe.ranks,
@@ -65,12 +70,15 @@ def train(probe):
         enable_progress_bar=False,
         enable_model_summary=False,
         callbacks=[*(one for name, one in optional.items() if probe.options.get(name)), saver],
+        **(validation if probe.options.get("best") else {"limit_val_batches": 0}),
     )
     loader = recipe.make_loader(probe.groups * probe.ranks)
     loader = torch.utils.data.DataLoader(
         loader.dataset, recipe.BATCH, sampler=_in_order(loader.dataset, probe)
     )
-    trainer.fit(Module(), loader, ckpt_path=probe.options.get("named", {"path": "last"})["path"])
+    validated = recipe.make_loader() if probe.options.get("best") else None
+    trainer.fit(Module(), loader, validated, ckpt_path=probe.options.get("named", {"path": "last"})["path"])
+    probe.note("best", path=by_score.best_model_path)
     trainer.save_checkpoint(f"{probe.save_to}/final.ckpt")
     probe.hand_over("after", lambda: trainer.is_global_zero, trainer.strategy.barrier)
     probe.own_code(trainer.is_global_zero)
@@ -89,6 +97,11 @@ def checkpoints(output):
 
 def final_weights(output):
     return dict(torch.load(output / "final.ckpt")["state_dict"])
+
+
+def best_weights(run, output):
+    (path,) = {row["path"] for row in run.rows("best")}
+    return dict(torch.load(path)["state_dict"])
 
 
 def expected_weights(job):

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import resource
+import shutil
 import signal
 import subprocess
 import sys
@@ -37,7 +38,7 @@ class Fault:
         do: the name of a method of ``Actions``.
         at: a name that is passed to ``Probe.point``. "step" follows each step and its save, "write" precedes the writing of
             each file in the output folder, "operation" is each change to that folder, and "prune" each that removes
-            a part of the first checkpoint.
+            a part of the first checkpoint. "evaluation" needs the option ``best``.
         step: the number of committed steps, or None for any.
         index: how often the process has reached that point before, in that step. None for any.
         group: the index of the group, or None for any.
@@ -83,6 +84,9 @@ class Actions:
 
     def full_disk(self):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def copy_output(self):
+        shutil.copytree(self._probe.output, self._probe.folder / "copy", symlinks=True)
 
     def sleep(self):
         time.sleep(self._fault.seconds)
@@ -194,6 +198,12 @@ class Probe:
             (self.folder / name).touch()
         barrier()
         self.note("barrier", name=name, found=(self.folder / name).exists())
+
+    def evaluate(self):
+        """Return the score of the current step, which is the highest at ``options["best"]``, and then at the next saves."""
+        self.point("evaluation")
+        distance = self.manager.current_step() - self.options["best"]
+        return float(min(-distance, 10 * distance))
 
     def own_code(self, is_main):
         """Call at the end of the script. The main process exports something without telling torchft_plus."""

@@ -59,11 +59,11 @@ def step(model, optimizer, batch):
     optimizer.step()
 
 
-def plain_torch(without=None):
+def plain_torch(without=None, steps=STEPS):
     """``without`` is the index of a batch that each epoch leaves out."""
     model = Regressor()
     optimizer = make_optimizer(model)
-    for batch in [one for index, one in enumerate(make_loader()) if index != without] * EPOCHS:
+    for batch in ([one for index, one in enumerate(make_loader()) if index != without] * EPOCHS)[:steps]:
         step(model, optimizer, batch)
     return model.state_dict()
 

@@ -29,6 +29,14 @@ def train(probe):
         def state(self):
             return {"args": {}, "attributes": {"steps": self.steps}}
 
+    class Evaluating(Trainer):
+        def evaluation_loop(self, *args, **kwargs):
+            output = super().evaluation_loop(*args, **kwargs)
+            output.metrics["eval_score"] = probe.evaluate()
+            return output
+
+    best = {"eval_strategy": "steps", "eval_steps": recipe.SAVE_EVERY}
+    best |= {"load_best_model_at_end": True, "metric_for_best_model": "score"}
     arguments = transformers.TrainingArguments(
         probe.save_to,
         use_cpu=True,
@@ -40,12 +48,15 @@ def train(probe):
         save_steps=recipe.SAVE_EVERY,
         save_total_limit=recipe.KEEP,
         disable_tqdm=True,
+        **(best if probe.options.get("best") else {}),
     )
     model, data = recipe.Regressor(), recipe.make_loader(probe.groups * probe.ranks).dataset
-    trainer = Trainer(
+    rows = [{"x": x, "labels": labels} for x, labels in data]
+    trainer = (Evaluating if probe.options.get("best") else Trainer)(
         model,
         arguments,
-        train_dataset=[{"x": x, "labels": labels} for x, labels in data],
+        train_dataset=rows,
+        eval_dataset=rows[:4] if probe.options.get("best") else None,
         optimizers=(recipe.make_optimizer(model), None),
         callbacks=[Steps(), *[Counter()] * bool(probe.options.get("counter"))],
     )
@@ -64,6 +75,10 @@ def checkpoints(output):
 
 def final_weights(output):
     return safetensors.torch.load_file(output / "final/model.safetensors")
+
+
+def best_weights(run, output):
+    return final_weights(output)
 
 
 def expected_weights(job):

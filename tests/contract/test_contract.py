@@ -1,8 +1,11 @@
 """What a job promises in every front end. ``contract_rig`` describes how to add a promise or a front end."""
 
+import shutil
+
 import pytest
+import torch
 from contract_probe import Fault, damage
-from contract_recipe import KEEP, SAVE_EVERY, STEPS
+from contract_recipe import KEEP, SAVE_EVERY, STEPS, plain_torch
 
 NOT_WRITTEN = "checkpoints were not written"
 FRAMEWORKS = ("trainer", "accelerate", "lightning")
@@ -98,16 +101,65 @@ def test_training_continues_after_a_failed_save(job):
     assert 2 * SAVE_EVERY not in job.checkpoints()
 
 
-@pytest.mark.feature("A killed group returns")
-def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_reported(job):
+def death_in_a_save(job):
+    """The output is copied one step later, before further saves remove that checkpoint."""
     step = 2 * SAVE_EVERY
-    run = job.launch(Fault("kill", "write", step))
+    return job.launch(Fault("kill", "write", step), Fault("copy_output", "step", step + 1))
+
+
+@pytest.fixture
+def interrupted_run(once):
+    return once(death_in_a_save)
+
+
+@pytest.mark.feature("A killed group returns")
+def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_reported(interrupted_run):
+    job, run = interrupted_run
     assert run.status == 0 and run.killed_groups_returned(), run
-    writers = {
-        row["group"] for row in run.rows("operation") if row["step"] == step and row["name"] == "write"
-    }
-    assert NOT_WRITTEN in run.verdict or writers - {run.rows("killed")[0]["group"]}, run
+    assert NOT_WRITTEN in run.verdict or 2 * SAVE_EVERY in job.front_end.checkpoints(run.folder / "copy"), run
     job.assert_right_output()
+
+
+@pytest.mark.feature("Another group takes over a periodic save")
+@pytest.mark.front_ends("plain", "titan", *FRAMEWORKS)
+def test_another_group_takes_over_a_periodic_save(interrupted_run):
+    job, run = interrupted_run
+    assert NOT_WRITTEN not in run.verdict, run
+    assert sorted(job.front_end.checkpoints(run.folder / "copy")) == [SAVE_EVERY, 2 * SAVE_EVERY], run
+
+
+@pytest.mark.front_ends("plain", "titan", *FRAMEWORKS)
+@pytest.mark.policy
+def test_a_job_resumes_from_a_checkpoint_that_was_taken_over(job, interrupted_run):
+    shutil.copytree(interrupted_run[1].folder / "copy", job.output, symlinks=True)
+    run = job.launch()
+    assert run.status == 0 and run.first_step() == 2 * SAVE_EVERY + 1, run
+    job.assert_right_output()
+
+
+def assert_best(job, run, step):
+    saved = job.front_end.best_weights(run, job.output)
+    torch.testing.assert_close(saved, dict(plain_torch(steps=step)), rtol=0, atol=1e-5)
+
+
+@pytest.mark.front_ends("trainer", "lightning")
+@pytest.mark.policy
+def test_the_best_checkpoint_outlives_a_writer_that_dies_in_its_evaluation(job):
+    best = 2 * SAVE_EVERY
+    run = job.launch(Fault("kill", "evaluation", best, group=0), best=best)
+    assert run.status == 0 and NOT_WRITTEN not in run.verdict, run
+    assert_best(job, run, best)
+    assert len(list(job.output.glob("best/*.ckpt"))) == (job.name == "lightning")
+
+
+@pytest.mark.long
+@pytest.mark.front_ends("trainer", "lightning")
+def test_a_checkpoint_that_could_not_be_written_is_not_the_best(job):
+    """Lightning compares later steps with the lost one, so it saves none of them."""
+    best = 2 * SAVE_EVERY
+    run = job.launch(Fault("full_disk", "write", best, rank=None, always=True), best=best)
+    assert run.status == 0 and NOT_WRITTEN in run.verdict and "is missing" in run.console, run
+    assert_best(job, run, best + SAVE_EVERY if job.name == "trainer" else best - SAVE_EVERY)
 
 
 @pytest.mark.front_ends("plain", "trainer", "accelerate", ranks=(1,))

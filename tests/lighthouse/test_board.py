@@ -6,7 +6,16 @@ import pytest
 
 from lighthouse.common.messages import Head, Member, Position, Process, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import BARRIER, SCRIPT_ENDED, START, WRITER_BARRIER, Attendance, Board, Verdict
+from lighthouse.core.board import (
+    BARRIER,
+    OVERDUE,
+    SCRIPT_ENDED,
+    START,
+    WRITER_BARRIER,
+    Attendance,
+    Board,
+    Verdict,
+)
 from lighthouse.core.interface import JobView, PeerView
 
 HEAD = Head(10, 3)
@@ -278,3 +287,34 @@ def test_a_restarted_group_passes_the_first_barriers_at_once():
     groups = Groups(head=None)
     groups.training("a")
     assert groups.barrier("b").verdict is Verdict.CONTINUE
+
+
+@pytest.mark.parametrize(
+    ("writer", "verdict"),
+    [
+        ("has not begun", Verdict.WRITE),
+        ("is writing", Verdict.WAIT),
+        ("holds the GIL", Verdict.WAIT),
+        ("has lost a rank", Verdict.WRITE),
+        ("has died", Verdict.WRITE),
+        ("has restarted", Verdict.WRITE),
+        ("has failed", Verdict.WRITE),
+        ("has written and died", Verdict.CONTINUE),
+    ],
+)
+def test_the_next_writer_learns_at_once_whether_a_save_is_missing(writer, verdict):
+    groups = Groups()
+    groups.ask("a", reached=frozenset() if writer == "has not begun" else SAVE)
+    if writer not in ("holds the GIL", "has lost a rank"):
+        groups.training("a")
+    if writer == "holds the GIL":
+        groups.now_ms += GONE_MS
+    if writer == "has failed":
+        groups.ask("a", failed=SAVE)
+    if writer == "has written and died":
+        groups.ask("a", written=SAVE)
+    if writer == "has restarted":
+        groups.ask("a", process=Process("a", "2"), head=None, reached=frozenset())
+    if writer.endswith("died"):
+        groups.board.closed("a")
+    assert groups.ask("b", writer="", waits_for=OVERDUE + "save").verdict is verdict

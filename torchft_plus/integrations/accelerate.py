@@ -38,6 +38,7 @@ from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.manager.training.warm_up import without_trace
+from torchft_plus.process.patching import replaced
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import Manager
@@ -549,8 +550,15 @@ class Accelerator(_Accelerator):
         target = asked if project.automatic_checkpoint_naming else self._writer.folder_for(asked)
         staging, is_sharded = storage.staging(target), self.is_fsdp2 or self.deepspeed_plugin is not None
 
+        batches = self.step  # Accelerate saves this count, which the next step changes.
+
         def write_files(folder: Path) -> None:
-            with self._within_group(), plain_optimizers(self), self._plain_naming():
+            with (
+                self._within_group(),
+                plain_optimizers(self),
+                self._plain_naming(),
+                replaced(self, step=batches),
+            ):
                 super(Accelerator, self).save_state(str(folder), *args, **kwargs)
 
         def write(save: RunningSave) -> None:

@@ -84,7 +84,10 @@ class _Sharded(Convertible, FaultTolerant):
 
     def optimizer_state(self, optimizer: Any) -> Any:
         # torch would step an optimizer that has no state yet, as in a group that is catching up.
-        may_write = self.manager.is_writer_group() or (self._is_over and self._job.holds_state)
+        has_stepped = self.manager.last_outcome is not None
+        may_write = self.manager.is_writer_group() or (
+            (has_stepped or self._is_over) and self._job.holds_state
+        )
         return super().optimizer_state(optimizer) if may_write else {}
 
     def _path_to_stage(self, filepath: Any) -> Path | None:

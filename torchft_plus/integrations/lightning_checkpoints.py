@@ -9,7 +9,8 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from types import MappingProxyType
+from typing import Any, cast
 
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
@@ -44,6 +45,11 @@ class Checkpointing(_Base):
     _best_paths: Mapping[int, str] = {}
     """For each ``ModelCheckpoint``, its ``best_model_path`` after the last save that was not skipped."""
 
+    _replaced: list[Any] | None = None
+    """If this group has left its last save to the writer, the checkpoints to remove should it take that save over."""
+    _scores: Mapping[tuple[int, str], float] = MappingProxyType({})
+    """By the index of its ``ModelCheckpoint`` and its path, the metric of each checkpoint that has been among the best."""
+
     # --- saving ---
 
     @property
@@ -68,12 +74,18 @@ class Checkpointing(_Base):
         path = self._path_to_stage(filepath)
         staging = path and storage.staging(path)
         step = self._job.manager.current_step()
+        monitored = self._monitors.for_checkpoint() if self._monitors else {}
+        replaced: list[Any] = []
+        if (
+            not self._job.manager.is_writer_group()
+        ):  # It may take the save over when the next step has changed these.
+            checkpoint = _with_own_containers(checkpoint)
 
         def write(save: RunningSave) -> None:
             self._saved_step = step
             save.resumable = "optimizer_states" in checkpoint
             manual = self._manual if save.resumable else None
-            progress = save.progress | (self._monitors.for_checkpoint() if self._monitors else {})
+            progress = save.progress | monitored
             content = checkpoint | {PROGRESS_KEY: manual.for_checkpoint(progress) if manual else progress}
             if staging is None:
                 io = self.checkpoint_io
@@ -89,8 +101,12 @@ class Checkpointing(_Base):
             with storage.together():
                 write_files(content, str(staging.path), storage_options)
 
+        def remove_replaced() -> None:
+            for old in replaced:
+                self._remove(old)
+
         name, last = str(filepath), self._is_over
-        is_replaced_later = False
+        is_replaced_later = is_best = False
         for index, saver in enumerate(self._savers):
             # A file's name, and whether it is among the best, may depend on a group's own training metrics.
             if filepath == saver.last_model_path:
@@ -100,21 +116,39 @@ class Checkpointing(_Base):
                 name, last = f"checkpoint {index}", None if last and saver.monitor else last
                 # The best checkpoint, and the target of a link, must exist.
                 is_replaced_later = not saver.monitor and saver.save_last != "link"
-        periodic = (
-            is_replaced_later and isinstance(self.checkpoint_io, in_background) and step != self._saved_step
+                is_best = filepath == saver.best_model_path and saver.monitor not in (None, "step", "epoch")
+                if filepath in saver.best_k_models:
+                    self._scores = {**self._scores, (index, filepath): float(saver.best_k_models[filepath])}
+        is_in_background = isinstance(self.checkpoint_io, in_background)
+        periodic = is_replaced_later and is_in_background and step != self._saved_step
+        self._last_written = storage.save_staged(
+            name,
+            staging,
+            write,
+            last,
+            after_commit=remove_replaced,
+            periodic=periodic,
+            only_now=self._manual is not None,  # Such a checkpoint includes the gradients.
+            decides_output=is_best and not is_in_background,
         )
-        self._last_written = storage.save_staged(name, staging, write, last, periodic=periodic)
         if periodic and not last and self._job.services.is_writer_group and step != self._saved_step:
             for index, saver in enumerate(self._savers):
                 if saver.best_model_path == filepath:  # The next save then removes the file that exists.
                     saver.best_model_path = self._best_paths.get(index, filepath)
         else:
             self._best_paths = {index: saver.best_model_path for index, saver in enumerate(self._savers)}
+        # A takeover does not move a link, whose target must therefore stay.
+        has_link = any(saver.save_last == "link" for saver in self._savers)
+        self._replaced = None if has_link or self._job.manager.is_writer_group() else replaced
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint that a newer one has replaced, unless that could not be written."""
-        if not (self._last_written and self.is_global_zero):
-            return
+        if self._last_written and self.is_global_zero:
+            self._remove(filepath)
+        elif self._replaced is not None:
+            self._replaced.append(filepath)
+
+    def _remove(self, filepath: Any) -> None:
         remove, upload = partial(super().remove_checkpoint, filepath), self._upload
         if upload is not None:
             _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())
@@ -125,6 +159,23 @@ class Checkpointing(_Base):
                 remove()
             except OSError as error:
                 self._job.storage.warn(f"the old checkpoint {filepath} could not be removed ({error})")
+
+    def _replace_missing_best(self) -> None:
+        """After training, make a ``best_model_path`` that was never written name the best checkpoint that exists."""
+        for index, saver in enumerate(self._savers):
+            if not (saver.monitor and saver.best_model_path) or _exists(saver.best_model_path):
+                continue
+            known = {path: score for (owner, path), score in self._scores.items() if owner == index}
+            known |= {path: float(score) for path, score in saver.best_k_models.items()}
+            if not (found := [path for path in known if _exists(path)]):
+                continue
+            best = (max if saver.mode == "max" else min)(found, key=known.__getitem__)
+            if self._job.manager.is_writer_group():
+                self._job.storage.warn(
+                    f"the best checkpoint {saver.best_model_path} is missing, so best_model_path is {best}"
+                )
+            saver.best_model_path = best
+            saver.best_model_score = saver.best_model_score.new_tensor(known[best])
 
     def _path_to_stage(self, filepath: Any) -> Path | None:
         """Return the local path to write beside, or None for object storage and for a plugin's own files."""
@@ -185,6 +236,23 @@ def refuse_unsafe_path(path: Any) -> None:
             f"the checkpoint path {str(path)!r} is a URL that has become a local folder named {found[1]!r}: pass a URL as "
             "a string, and a local folder without file://"
         )
+
+
+def _exists(path: str) -> bool:
+    filesystem, name = url_to_fs(path)
+    filesystem.invalidate_cache()  # Another group may have written it.
+    with suppress(OSError):
+        return filesystem.exists(name)
+    return False
+
+
+def _with_own_containers(value: Any) -> Any:
+    """Copy the nested dicts and lists, which may be a callback's own, but not the tensors in them."""
+    if type(value) is list:
+        return [_with_own_containers(item) for item in cast("list[Any]", value)]
+    if type(value) is dict:
+        return {key: _with_own_containers(item) for key, item in cast("dict[Any, Any]", value).items()}
+    return value
 
 
 def _last_checkpoints(savers: list[Any]) -> list[str]:

@@ -418,6 +418,7 @@ class FaultTolerant(Checkpointing):
 
     def on_train_end(self) -> None:
         self._job.finish()
+        self._replace_missing_best()
 
     def teardown(self) -> None:
         self.model = self.lightning_module

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.integrations.staging import UPDATE, Staging, complete_update, files_in, leftovers
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -51,7 +52,8 @@ class Storage:
 
         Args:
             name: tells the saves of one step apart, and is the same in all groups.
-            write: writes in the framework's format.
+            write: writes in the framework's format. If the writer dies, it is called within the next step, with the
+                registered state and the random generators as they are now.
             last: whether training is over, or None if that is not known. ``write`` may then be called when it ends.
             options: fields of ``Request``.
         """
@@ -59,16 +61,19 @@ class Storage:
         if self.from_peers and not self._manager.started:
             return False
 
+        generators = generator_states()
+
         def write_within_group(save: RunningSave) -> None:
-            with self.within_group():
+            with self.within_group(), contextlib.ExitStack() as stack:
+                if save.moment is not None:
+                    stack.enter_context(save.moment.objects_restored())
+                    stack.enter_context(generators_kept())
+                    restore_generators(generators)
                 write(save)
 
         if last is None and not services.finished:
             return services.save(str(name), write_within_group, **options)
-        with services.saving(str(name), last=last is not False, **options) as save:
-            if save.is_writer_group:
-                write_within_group(save)
-        return save.written
+        return services.run_save(str(name), write_within_group, last=last is not False, **options).written
 
     def save_staged(
         self,

@@ -491,26 +491,33 @@ class FaultTolerantMixin(HubUploads):
         with self._job.storage.within_group():
             super()._load_best_model()
 
-    def _best_checkpoint(self) -> str | None:
-        """Return the best checkpoint. Trainer notes it only when it saves, and an earlier writer may have saved it."""
+    def _best_checkpoint(self, saving: Path | None = None) -> str | None:
+        """Return the best checkpoint that exists or is ``saving``. An earlier writer may have saved it, or failed to."""
         step = self.state.best_global_step
         if not step:
             return None
         folders = checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX)
         if step in folders and (folders[step] / _STATE_FILE).exists():
             return str(folders[step])
-        best = None
-        for folder in (path for number, path in folders.items() if number <= self.state.global_step):
-            with suppress(OSError, ValueError):
-                noted = json.loads((folder / _STATE_FILE).read_text()).get("best_model_checkpoint")
-                best = noted if noted and os.path.isdir(noted) else None
-                break
+        folders = {number: path for number, path in folders.items() if number <= self.state.global_step}
+        # Trainer also takes a step for the best at which it only evaluates, and then keeps the earlier checkpoint.
+        is_lost = self.args.save_strategy != "steps" or step % self.state.save_steps == 0
+        candidates = folders | ({self.state.global_step: saving} if saving else {})
+        best = (self._best_by_log(candidates) if is_lost else None) or _noted_as_best(folders)
         if self.args.load_best_model_at_end and self._job.finished:
             self._job.storage.warn(
                 f"the best step was {step}, but its checkpoint is missing, so the final model is "
                 f"{best or 'that of the last step'}"
             )
         return best
+
+    def _best_by_log(self, folders: dict[int, Path]) -> str | None:
+        """Return the folder whose step has the best logged metric. Of equal ones, Trainer keeps the first."""
+        key = "eval_" + (self.args.metric_for_best_model or "").removeprefix("eval_")
+        rows = [row for row in self.state.log_history if key in row and row["step"] in folders]
+        rows = [row for row in rows if not math.isnan(row[key])]
+        choose = max if self.args.greater_is_better else min
+        return str(folders[choose(rows, key=lambda row: row[key])["step"]]) if rows else None
 
     def _get_decisions(self) -> list[Any]:
         counters = [stopper.early_stopping_patience_counter for stopper in self._early_stoppers()]
@@ -567,12 +574,23 @@ class FaultTolerantMixin(HubUploads):
         storage, state = self._job.storage, self.state
         target = Path(self._get_output_dir(trial), f"{_PREFIX}{state.global_step}")
         staging, write_files = storage.staging(target), partial(super()._save_checkpoint, model, trial)
+        is_best = state.best_global_step == state.global_step
+        control, best = self.control, None
+        if (
+            not self.manager.is_writer_group()
+        ):  # It may take the save over when the next step has changed these.
+            state, control = copy.deepcopy((state, control))
 
         def write(save: RunningSave) -> None:
+            with replaced(self, state=state, control=control):
+                write_as_requested(save)
+            self.state.best_model_checkpoint = best
+
+        def write_as_requested(save: RunningSave) -> None:
+            nonlocal best
             save.resumable = not self.args.save_only_model
             state.is_world_process_zero = save.is_writer  # This group may just have taken over.
-            is_best = state.best_global_step == state.global_step
-            best = str(target) if is_best else self._best_checkpoint()
+            best = str(target) if is_best else self._best_checkpoint(target)
             self._staged_in = str(staging.path)
             try:
                 with ExitStack() as stack, storage.together():
@@ -588,10 +606,11 @@ class FaultTolerantMixin(HubUploads):
                 checkpoint_folder.write_progress(folder, save.progress | self._shuffle_seed.saved())
 
         def surplus() -> list[Path]:
-            best, limit = state.best_model_checkpoint, self.args.save_total_limit
+            limit = self.args.save_total_limit
             return checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None)
 
-        storage.save_staged(
+        earlier_best = self.state.best_model_checkpoint
+        written = storage.save_staged(
             target.name,
             staging,
             write,
@@ -599,7 +618,10 @@ class FaultTolerantMixin(HubUploads):
             entry=target.name,
             after_commit=lambda: self.args.push_to_hub and self._push_checkpoint(target),
             surplus=surplus,
+            decides_output=is_best and self.args.load_best_model_at_end,
         )
+        if not written:
+            self.state.best_model_checkpoint = earlier_best
 
     def _get_output_dir(self, trial: Any) -> str:
         return self._staged_in or super()._get_output_dir(trial)
@@ -786,6 +808,15 @@ class _Callbacks(CallbackHandler):
         part = copy.copy(self)
         part.callbacks = callbacks
         return CallbackHandler.call_event(part, event, *args, **kwargs)
+
+
+def _noted_as_best(folders: dict[int, Path]) -> str | None:
+    """Return the best checkpoint according to the first of ``folders`` that can be read, if it exists."""
+    for folder in folders.values():
+        with suppress(OSError, ValueError):
+            noted = json.loads((folder / _STATE_FILE).read_text()).get("best_model_checkpoint")
+            return noted if noted and os.path.isdir(noted) else None
+    return None
 
 
 def _saving_in_writer(kind: Any, manager: Manager) -> Any:

@@ -127,6 +127,111 @@ def test_the_other_group_takes_over_a_last_save(two_groups, tmp_path, fault, for
     assert (takeover["previous"], takeover["complete"]) == ("replica_0", True)
 
 
+class Drifting(torch.nn.Linear):
+    """Its forward changes a small and a large buffer in place, and replaces a third."""
+
+    def __init__(self):
+        super().__init__(2, 1)
+        torch.nn.init.ones_(self.weight), torch.nn.init.ones_(self.bias)
+        for name, size in {"small": 1, "large": 50_000, "replaced": 1}.items():
+            self.register_buffer(name, torch.zeros(size))
+
+    def forward(self, x):
+        self.small += 1
+        self.large += 1
+        self.replaced = self.replaced + 1
+        return super().forward(x)
+
+
+class Loop:
+    """Trains until both groups contribute, after which the first one is the writer."""
+
+    def __init__(self, manager):
+        self.model, self.counters = Drifting(), {"batches": 0}
+        manager.state.register_values("counters", self.counters.copy, self.counters.update)
+        stock = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5)
+        self._wrapped, self._optimizer = prepare(manager, self.model, stock)
+        self.step()
+        while manager.last_outcome.contributors < 2:
+            self.step()
+
+    def step(self):
+        self._optimizer.zero_grad()
+        loss = self._wrapped(torch.ones(2)).sum()
+        self.counters["batches"] += 1
+        loss.backward()
+        self._optimizer.step()
+
+    def state(self):
+        tensors = {name: float(tensor.flatten()[-1]) for name, tensor in self.model.state_dict().items()}
+        return tensors | self.counters
+
+
+def one_save(two_groups, in_writer, in_other=lambda loop: None, after_step=lambda: None, **options):
+    """Return what the other group had at a save, what it has written of it, and what it has after the next step."""
+
+    def script(manager, _):
+        loop, written = Loop(manager), []
+        was_writer = manager.is_writer()
+
+        def write(save):
+            if was_writer:
+                in_writer()
+            else:
+                with save.moment.objects_restored():
+                    written.append(loop.state() | {"step": save.progress["step"]})
+
+        asked = loop.state() | {"step": manager.current_step()}
+        job_of(manager).run_save("periodic", write, **options)
+        if was_writer:
+            raise Killed
+        in_other(loop)
+        loop.step()
+        after_step()
+        return asked, written, loop.state()
+
+    (result,) = [one for one in two_groups(script, min_replicas=1) if isinstance(one, tuple)]
+    return result
+
+
+def die():
+    raise Killed
+
+
+@pytest.mark.slow
+def test_a_periodic_save_is_taken_over_with_the_state_of_its_request(two_groups):
+    asked, written, after = one_save(two_groups, die)
+    assert written == [asked]
+    for name in ("small", "large", "replaced", "batches"):
+        assert after[name] == asked[name] + 1
+    assert after["bias"] < asked["bias"]
+
+
+@pytest.mark.slow
+def test_a_periodic_save_is_not_taken_over_with_other_weights(two_groups, tmp_path):
+    _, written, _ = one_save(two_groups, die, in_other=lambda loop: loop.model.bias.data.zero_())
+    (failure,) = events(tmp_path, "not_saved")
+    assert not written and "has changed" in failure["text"]
+
+
+@pytest.mark.slow
+def test_a_writer_that_is_still_writing_is_neither_waited_for_nor_replaced(two_groups):
+    stepped, waits = threading.Event(), []
+    _, written, _ = one_save(two_groups, lambda: waits.append(stepped.wait(60)), after_step=stepped.set)
+    assert waits == [True] and not written
+
+
+@pytest.mark.slow
+def test_a_save_that_decides_the_output_is_taken_over_after_the_next_commit_too(two_groups, tmp_path):
+    def die_once_left_out():
+        while len({event["replica_id"] for event in events(tmp_path, "busy")}) < 2:
+            threading.Event().wait(0.05)
+        die()
+
+    asked, written, _ = one_save(two_groups, die_once_left_out, decides_output=True)
+    assert written == [asked]
+
+
 def test_a_last_save_that_fails_everywhere_raises_in_the_last_group_to_try(two_groups, tmp_path):
     def script(manager, index):
         train(manager)

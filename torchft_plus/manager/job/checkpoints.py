@@ -1,6 +1,9 @@
-"""The one policy for saves: who writes, what a failure means, and who takes over after the last step.
+"""The one policy for saves: who writes, what a failure means, and who takes over from the writer.
 
-A front end only writes its own format inside ``Checkpoints.saving``.
+A front end only writes its own format, in a function or block that ``Checkpoints`` runs.
+
+After the last step, the other groups wait for the writer. Before that they continue, and keep the save's ``Moment``. If the
+next step commits without the writer, the new one writes what is missing, before it applies that step's update.
 """
 
 from __future__ import annotations
@@ -19,9 +22,12 @@ from lighthouse.common.messages import Head
 from lighthouse.core.board import Verdict
 from torchft_plus.manager.job.backlog import Backlog
 from torchft_plus.manager.job.meetings import Meetings
+from torchft_plus.manager.job.moment import Moment
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import cause_of, is_storage_error
 from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.state.errors import DisplacedError, StateError
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +67,8 @@ class RunningSave(Save):
     """Set this if the write continues after the block. On rank 0 its result must cover all ranks."""
     committed: Callable[[], object] = staticmethod(lambda: None)
     """Call once all ranks have written, if older checkpoints are removed next. A death meanwhile then loses no save."""
+    moment: Moment | None = None
+    """Set if the save is taken over within the next step. The registered tensors and ``progress`` are those of the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +95,11 @@ class Request:
     """Reads the storage, on a thread of rank 0. A periodic save needs it if its block would wait for silent storage."""
     misuse: str = ""
     """Advice for a script that makes the call only on rank 0. If given, that is detected once rank 1 has continued."""
+    only_now: bool = False
+    """It holds state that the next step changes and that is not registered, so it cannot be taken over within that step."""
+    decides_output: bool = False
+    """No later save replaces it, as with the best checkpoint. If the next step commits without a writer that is still
+    writing it, the update waits for that group, so that the save can be taken over until it exists."""
 
 
 class Host(Protocol):
@@ -98,6 +111,8 @@ class Host(Protocol):
     def is_writer_group(self) -> bool: ...
     @property
     def is_leaving(self) -> bool: ...
+    @property
+    def has_windows(self) -> bool: ...
     def emit(self, kind: str, **fields: Any) -> None: ...
     def busy(self, activity: str) -> AbstractContextManager[object]: ...
     def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]: ...
@@ -107,6 +122,7 @@ class Host(Protocol):
     def progress(self) -> dict[str, Any]: ...
     def disk_saved(self, head: Head) -> None: ...
     def weights_probe(self) -> object: ...
+    def moment(self) -> Moment: ...
     def finish(self) -> None: ...
 
 
@@ -133,6 +149,17 @@ class _Repeatable:
     """The ``weights_probe`` at the time of the request."""
 
 
+@dataclass(slots=True)
+class _Pending:
+    """A save that this group has left to the writer."""
+
+    call: _Call
+    write: Callable[[RunningSave], object]
+    weights: object
+    moment: Moment | None
+    """None if the state could not be read."""
+
+
 class Checkpoints:
     """Runs the saves of one rank. Unless a request is ``local``, all ranks of a group make the same calls."""
 
@@ -142,6 +169,10 @@ class Checkpoints:
         """The calls of ``save`` since the last commit. They are the final ones if the script ends now."""
         self._skipped: list[_Repeatable] = []
         """Those calls that this group has skipped. It writes them after all if the script ends now."""
+        self.stands_by = False
+        """The last commit has elected another writer, and this group could replace it. Equal on all ranks."""
+        self._pending: list[_Pending] = []
+        """The saves since that commit."""
         self._in_background: list[_Call] = []
         self._backlog = Backlog(host.settings.busy_timeout_ms / 4000)
         self.any_written = False
@@ -171,17 +202,32 @@ class Checkpoints:
             and not (request.last or request.every_group)
         ):
             self._repeatable.append(_Repeatable(call, write, self._host.weights_probe()))
-        with self._saving(call) as save:
-            if save.is_writer_group:
-                write(save)
+        save = self._run(call, write)
         if save.skipped:
             self._skipped.append(_Repeatable(call, write, self._host.weights_probe()))
         return save.written
 
-    def forget_earlier_saves(self) -> None:
-        """Call after a step. The saves before it are not the final ones, and their callbacks may hold much memory."""
-        self._repeatable = [save for save in self._repeatable if save.call.head == self._role.head]
-        self._skipped = [save for save in self._skipped if save.call.head == self._role.head]
+    def run(self, request: Request, write: Callable[[RunningSave], object]) -> RunningSave:
+        """Like ``saving``, for a front end that knows its last save. ``write`` may be called within the next step."""
+        return self._run(self._begin(request), write)
+
+    def step_finished(self) -> None:
+        """Call on all ranks after a step's election, before its update. A new writer writes the saves that are missing."""
+        role, pending, self._pending = self._role, self._pending, []
+        # The earlier saves are not the final ones, and their callbacks may hold much memory.
+        self._repeatable = [save for save in self._repeatable if save.call.head == role.head]
+        self._skipped = [save for save in self._skipped if save.call.head == role.head]
+        is_new_writer = self.stands_by and role.is_writer_group
+        self.stands_by = role.holds_state and not role.is_writer_group and not self._host.has_windows
+        if not is_new_writer:
+            return
+        with self._host.busy("saving") if pending else contextlib.nullcontext():
+            missing = self._host.from_leader(
+                lambda: [save.call.key for save in pending if self._is_missing(save.call)]
+            )
+            for save in pending:
+                if save.call.key in missing:
+                    self._take_over(save)
 
     def complete(self, hold: bool) -> OSError | None:
         """Complete this group's saves. With ``hold``, wait until those since the last commit are written somewhere.
@@ -189,6 +235,7 @@ class Checkpoints:
         Returns:
             The error to raise, if such a save has failed in every group and this was the last to try.
         """
+        self.stands_by, self._pending = False, []
         skipped, self._skipped = self._skipped, []
         has_raised = not isinstance(sys.exception(), SystemExit | None)
         if skipped and has_raised and not self._host.all_ranks_are_between_steps():
@@ -229,6 +276,49 @@ class Checkpoints:
                         self._report(call, "the write did not end within busy_timeout_ms", discard=False)
             self._mark(call, "failed" if call.failure else "written")
 
+    def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
+        request, host = call.request, self._host
+        is_left_to_writer = self.stands_by and not (host.is_writer_group or request.every_group)
+        if is_left_to_writer and not (request.last or request.only_now):
+            moment = None
+            with contextlib.suppress(StateError):
+                moment = host.moment()
+            self._pending.append(_Pending(call, write, host.weights_probe(), moment))
+        with self._saving(call) as save:
+            if save.is_writer_group:
+                write(save)
+        return save
+
+    def _is_missing(self, call: _Call) -> bool:
+        return self._meetings.is_missing(call.head, call.key, wait=call.request.decides_output)
+
+    def _take_over(self, pending: _Pending) -> None:
+        """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
+        host, call = self._host, pending.call
+        call.request = replace(call.request, strict=False, periodic=False, misuse="")
+        logger.warning("step %d: %s takes over a save", self._step(call), host.settings.replica_id)
+        with self._writing(call, pending.moment) as save, contextlib.ExitStack() as stack:
+            problem = ""
+            try:
+                if pending.moment is None or host.weights_probe() != pending.weights:
+                    raise DisplacedError("the state has changed")
+                stack.enter_context(pending.moment.tensors_restored())
+            except StateError as error:
+                problem = f"its writer is gone, and in the other groups {error} since"
+            if problem := problem if call.request.local else next(filter(None, host.exchange(problem)), ""):
+                raise OSError(problem)
+            try:
+                pending.write(save)
+                if save.background is not None:  # It may still read the tensors.
+                    save.background.result(host.settings.busy_timeout_ms / 1000)
+                    save.background = None
+            except ManagerError:
+                raise
+            except Exception as error:
+                if is_storage_error(error):
+                    raise
+                raise OSError(f"it could not be taken over within a step: {cause_of(error)}") from error
+
     def _repeat(self, earlier: _Repeatable) -> None:
         with self._writing(earlier.call) as save:
             if self._host.weights_probe() != earlier.weights:
@@ -262,9 +352,12 @@ class Checkpoints:
             raise error
 
     @contextlib.contextmanager
-    def _writing(self, call: _Call) -> Generator[RunningSave]:
+    def _writing(self, call: _Call, moment: Moment | None = None) -> Generator[RunningSave]:
         host, request = self._host, call.request
-        save = RunningSave(True, host.settings.group_rank, host.progress)
+        save = RunningSave(
+            True, host.settings.group_rank, lambda: moment.progress if moment else host.progress()
+        )
+        save.moment = moment
         save.committed = lambda: self._log_as_saved(call)
         call.failure, call.error, call.logged_as_saved = "", None, False
         self._emit("saving", call)

@@ -12,14 +12,15 @@ from torchft_plus.state.donor.version import Pin, Version
 from torchft_plus.state.model.manifest import Manifest
 from torchft_plus.state.model.memory import contiguous_local, memory_of
 from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.snapshot import Snapshot
 from torchft_plus.state.model.staging import SendStaging
 
 _PART_BYTES = 16 << 20
 
 
-def live_contents(state: StateRegistry, head: Head) -> Contents:
+def live_contents(state: StateRegistry, head: Head, earlier: Snapshot | None = None) -> Contents:
     """Return contents that refer to the training tensors, which must not change until they are written."""
-    snapshot = state.snapshot()
+    snapshot = earlier or state.snapshot()
 
     def data() -> Iterator[memoryview]:
         for name, entry in snapshot.entries:

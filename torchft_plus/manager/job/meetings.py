@@ -13,7 +13,7 @@ import xxhash
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from lighthouse.core.board import BARRIER, SCRIPT_ENDED, START, WRITER_BARRIER, Answer, Verdict
+from lighthouse.core.board import BARRIER, OVERDUE, SCRIPT_ENDED, START, WRITER_BARRIER, Answer, Verdict
 from torchft_plus.manager import process_end
 from torchft_plus.manager.job.board import BoardLink
 from torchft_plus.manager.job.role import Role
@@ -93,6 +93,25 @@ class Meetings:
         if state != "reached":
             return Verdict.FAILED if state == "failed" else Verdict.CONTINUE
         return Verdict.WRITE if self._role.is_writer_group else Verdict.CONTINUE
+
+    def is_missing(self, head: Head, key: str, wait: bool) -> bool:
+        """Return whether a save of the earlier ``head`` is neither complete nor being written. False if the board is silent.
+
+        With ``wait``, a group that is still writing it is waited for.
+        """
+        if (link := self._link) is None:
+            return False
+        question = self._state() | {"head": head, "writer": "", "waits_for": OVERDUE + key}
+        end_s = time.monotonic() + (self._settings.busy_timeout_ms / 1000 if wait else 0)
+        patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT.s,)
+        try:
+            while (answer := link.ask(*patience_s, **question)) is not None:
+                if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is Verdict.WRITE
+                time.sleep(_POLL_S[1])
+            return False
+        finally:
+            link.update(**self._state())
 
     def barrier(self, only_writer: bool) -> None:
         """Wait until the writer and the other live groups have reached this barrier.

@@ -164,6 +164,10 @@ class ScriptCheckpoints(StepObserver):
         order.failure = None
         self._await_upload()
         state, head = self._runtime.state, self._runtime.loop.core.head
+        if save.moment is not None:
+            contents = live_contents(state, save.moment.head, save.moment.snapshot)
+            self._store(order, save, contents, self._job.exchange)
+            return
         with contextlib.nullcontext() if self.windows is None else self.windows.as_of_last_sync():
             if not order.background:
                 try:

@@ -20,6 +20,7 @@ from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSa
 from torchft_plus.manager.job.exchange import GroupExchange
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.meetings import Meetings
+from torchft_plus.manager.job.moment import Moment
 from torchft_plus.manager.job.notes import Notes
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import is_failure
@@ -40,6 +41,7 @@ class Steps(Protocol):
     """What the services need from the Manager."""
 
     started: bool
+    windowed: bool
     last_outcome: StepOutcome | None
     attached: list[AttachedReduction]
 
@@ -105,6 +107,10 @@ class JobServices:
     def save(self, name: str, write: Callable[[RunningSave], object], **options: Any) -> bool:
         """See ``Checkpoints.save``. ``options`` are fields of ``Request``."""
         return self.checkpoints.save(self._request(name, options), write)
+
+    def run_save(self, name: str, write: Callable[[RunningSave], object], **options: Any) -> RunningSave:
+        """See ``Checkpoints.run``. ``options`` are fields of ``Request``."""
+        return self.checkpoints.run(self._request(name, options), write)
 
     def newest_usable(
         self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
@@ -200,6 +206,15 @@ class JobServices:
         core = self._runtime.loop.core
         return core.leaving or core.ended
 
+    @property
+    def has_windows(self) -> bool:
+        """Whether the weights change between two commits, as with DiLoCo."""
+        return self._manager.windowed
+
+    def moment(self) -> Moment:
+        """Return the state as it is now."""
+        return Moment(self._runtime.state, self._runtime.loop.core.head, self.progress())
+
     def busy(self, activity: str) -> AbstractContextManager[object]:
         """Like ``Manager.busy``, at any time."""
         return (
@@ -255,7 +270,7 @@ class JobServices:
         core = self._runtime.loop.core
         self._is_in_step = False
         self.role.elect(core.quorum, core.head, not (outcome.refused or core.catching_up), committed=True)
-        self.checkpoints.forget_earlier_saves()
+        self.checkpoints.step_finished()
 
     def before_leaving(self, wait: bool) -> OSError | None:
         """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""

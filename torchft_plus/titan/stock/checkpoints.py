@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import re
 import shutil
 import time
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from typing import Any
 
 from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.stateful import Stateful
 
 from torchft_plus.manager.job.storage import RemoteStorage
+from torchft_plus.process.patching import replaced
 
 _EXPORT_MARK = "model.safetensors.index.json"
 _MARKS = (".metadata", _EXPORT_MARK)
@@ -107,6 +110,11 @@ class StockCheckpoints:
             self._checkpointer.states.pop(name, None)
         else:
             self._checkpointer.states[name] = state
+
+    def keep_train_state(self) -> AbstractContextManager[None]:
+        states = self._checkpointer.states
+        kept = {name: copy.deepcopy(states[name].state_dict()) for name in states.keys() & {"train_state"}}
+        return replaced(self._checkpointer, states=states | kept)
 
     def load(self, step: int) -> bool:
         return self._load(step)

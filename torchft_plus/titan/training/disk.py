@@ -15,6 +15,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from lighthouse.common.formats import FormatError
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of
@@ -103,13 +104,33 @@ class Disk:
     # --- saving ------------------------------------------------------------------------------------------------------
 
     def save(self, step: int, last_step: bool, every_group: bool = False) -> bool:
-        """Save if a checkpoint is due, and return whether this group has written it. See ``Checkpoints.saving``."""
+        """Save if a checkpoint is due, and return whether this group has written it. See ``Checkpoints.run``."""
         port = self._context.port.checkpoints
         if port is None or not port.is_due(step, last_step):
             return False
         if is_verifying() and "://" in port.path_of(step):
             raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
-        with job_of(self._context.manager).saving(
+        job = job_of(self._context.manager)
+        may_take_over = job.checkpoints.stands_by and not last_step
+        as_requested = port.keep_train_state() if may_take_over else contextlib.nullcontext()
+
+        def write(save: RunningSave) -> None:
+            self._await_upload(port)
+            if save.moment is not None:
+                with as_requested, save.moment.objects_restored():
+                    self._checkpoints.save(step, last_step)
+                    port.wait_for_staging()
+            else:
+                save.resumable = self._checkpoints.save(step, last_step)
+            save.background = port.upload()
+            if save.background is not None and not self._has_staged:
+                # The first copy also pins its memory. torchtitan would wait for that within the next step.
+                port.wait_for_staging()
+                self._has_staged = True
+
+        save = job.run_save(
+            "",
+            write,
             step=step,
             last=last_step,
             every_group=every_group,
@@ -117,15 +138,7 @@ class Disk:
             probe=port.list_folder,  # torchtitan looks for old checkpoints on the training thread.
             # A partial checkpoint would use disk space and count among the newest ones that are kept.
             discard=lambda: port.remove(step),
-        ) as save:
-            if save.is_writer_group:
-                self._await_upload(port)
-                save.resumable = self._checkpoints.save(step, last_step)
-                save.background = port.upload()
-                if save.background is not None and not self._has_staged:
-                    # The first copy also pins its memory. torchtitan would wait for that within the next step.
-                    port.wait_for_staging()
-                    self._has_staged = True
+        )
         self._skipped_step = step if save.skipped else None
         return save.written
 

@@ -81,6 +81,10 @@ class CheckpointPort(Protocol):
         """Add a top-level entry to the checkpoints, or remove it with None."""
         ...
 
+    def keep_train_state(self) -> AbstractContextManager[None]:
+        """Read the trainer's own entry now, and return a block in which a save writes it as it was."""
+        ...
+
     def load(self, step: int) -> bool:
         """Load the checkpoint of ``step``. For -1, load the newest or the initial one. Return False if there is none."""
         ...
