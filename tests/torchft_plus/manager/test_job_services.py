@@ -190,7 +190,9 @@ def one_save(two_groups, in_writer, in_other=lambda loop: None, after_step=lambd
         after_step()
         return asked, written, loop.state()
 
-    (result,) = [one for one in two_groups(script, min_replicas=1) if isinstance(one, tuple)]
+    (result,) = [
+        one for one in two_groups(script, min_replicas=1, expected_replicas=2) if isinstance(one, tuple)
+    ]
     return result
 
 
@@ -224,7 +226,8 @@ def test_a_writer_that_is_still_writing_is_neither_waited_for_nor_replaced(two_g
 @pytest.mark.slow
 def test_a_save_that_decides_the_output_is_taken_over_after_the_next_commit_too(two_groups, tmp_path):
     def die_once_left_out():
-        while len({event["replica_id"] for event in events(tmp_path, "busy")}) < 2:
+        # The other group is busy once it has committed the next step, and waits for this write.
+        while not all('"busy"' in log.read_text() for log in tmp_path.glob("replica_*.jsonl")):
             threading.Event().wait(0.05)
         die()
 
