@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import cast
+from typing import NamedTuple, cast
 
 from lighthouse.history.event import Event
 
@@ -25,6 +25,13 @@ def some(names: Iterable[str]) -> str:
     return ", ".join(listed[:_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
+class _Contribution(NamedTuple):
+    """The commits that a version's gradients are part of."""
+
+    first_step: int
+    last_quorum_id: int
+
+
 class Programs:
     """Compares the ranks' ``program`` events. Each version of an updated run is compared only with itself."""
 
@@ -35,13 +42,17 @@ class Programs:
         self._changed: set[str] = set()
         self._unapplied: dict[int, str] = {}
         """By version, how an update that did not complete has ended."""
-        self._counted: set[int] = set()
-        """The versions whose gradients are part of a committed step."""
+        self._unaudited: set[int] = set()
+        """The reverted versions after which a group has started without an audit."""
+        self._counted: dict[int, _Contribution] = {}
+        """The versions whose gradients are part of the present weights."""
 
     def add(self, event: Event) -> str | None:
         """Process one event, and return a message if it shows a difference."""
         if event.kind == "commit" and event.fields.get("contributed"):
-            self._counted.add(event.integer("version"))
+            self._count(event.integer("version"), event.integer("step"), event.integer("quorum_id"))
+        elif event.kind == "update" and event.text("state") == "unaudited":
+            self._unaudited.add(event.integer("version"))
         elif event.kind == "update" and (outcome := _UNAPPLIED.get(event.text("state"))):
             self._unapplied[event.integer("version")] = outcome
         found = event.fields.get("parts") if event.kind == "program" else None
@@ -60,11 +71,24 @@ class Programs:
             f"{event.replica_id} runs another program than the run began with: it differs in {some(changed)}"
         )
 
+    def _count(self, version: int, step: int, quorum_id: int) -> None:
+        """Note a contribution. If a later quorum repeats all of a version's steps, the run has resumed from before them."""
+        self._counted = {
+            number: counted
+            for number, counted in self._counted.items()
+            if step > counted.first_step or quorum_id <= counted.last_quorum_id
+        }
+        known = self._counted.get(version, _Contribution(step, quorum_id))
+        self._counted[version] = _Contribution(
+            min(step, known.first_step), max(quorum_id, known.last_quorum_id)
+        )
+
     def reservations(self) -> list[str]:
         """Return the caveats for the verdict."""
         found = [
             f"the update to version {version} {outcome}"
             + ", and that version's gradients are in the result" * (version in self._counted)
+            + ", and a group has restarted since without an audit" * (version in self._unaudited)
             for version, outcome in self._unapplied.items()
         ]
         if self._groups:

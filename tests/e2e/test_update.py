@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import forks
@@ -52,8 +53,8 @@ COMMAND = [sys.executable, forks.LAUNCHER]
 SPARE = ("--launch.spare_hosts=1", "--launch.gpus_per_rank=1", "--launch.env.CUDA_VISIBLE_DEVICES=0,1,2,3")
 
 
-def start(folder: Path, *more: str) -> subprocess.Popen[bytes]:
-    (folder / "train.py").write_text(SCRIPT)
+def start(folder: Path, *more: str, script: str = SCRIPT) -> subprocess.Popen[bytes]:
+    (folder / "train.py").write_text(script)
     words = ["run", "--replicas", "3", "--launch.folder=run", "--launch.deadline_s=400", *more, "train.py"]
     return forks.Popen([*COMMAND, *words], cwd=folder)
 
@@ -67,9 +68,9 @@ def commits(folder: Path) -> list[dict]:
     return [one for one in map(json.loads, lines) if one["kind"] == "commit"]
 
 
-def update(folder: Path, old: str, new: str) -> tuple[int, str]:
-    assert old in SCRIPT
-    (folder / "train.py").write_text(SCRIPT.replace(old, new))
+def update(folder: Path, old: str, new: str, script: str = SCRIPT) -> tuple[int, str]:
+    assert old in script
+    (folder / "train.py").write_text(script.replace(old, new))
     words = [*COMMAND, "update", "run", "--timeout-s", "120"]
     done = forks.run(words, cwd=folder, capture_output=True, text=True, timeout=300, check=False)
     return done.returncode, done.stdout + done.stderr
@@ -122,3 +123,121 @@ def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(
     torch.testing.assert_close(
         *(torch.load(one / "replica_0.pt") for one in (updated, plain)), rtol=0, atol=0
     )
+
+
+CONFIGURED = SCRIPT.replace("pow(2)", "abs().pow(POWER)").replace(
+    "torch.manual_seed(0)",
+    """torch.manual_seed(0)
+POWER = float(open("power.yaml").read()) * float(open("factor.txt").read())""",
+)
+
+
+def wait_for(run: subprocess.Popen[bytes], condition: Callable[[], object]) -> None:
+    while not condition():
+        assert run.poll() is None
+        time.sleep(0.1)
+
+
+def launcher_log(folder: Path) -> str:
+    return (folder / "run/events/launcher.jsonl").read_text()
+
+
+def finish(folder: Path, run: subprocess.Popen[bytes]) -> tuple[int, list[str]]:
+    """End the run once all groups contribute on version 1. Return its last step, and the verdict about updates."""
+    since = max(one["step"] for one in commits(folder))
+
+    def contributors() -> list[dict]:
+        return [
+            one
+            for one in commits(folder)
+            if one["step"] > since and one["contributed"] and one["version"] == 1
+        ]
+
+    wait_for(run, lambda: len({one["replica_id"] for one in contributors()}) == 3)
+    last = max(one["step"] for one in commits(folder)) + 10
+    (folder / "next").write_text(str(last))
+    (folder / "next").rename(folder / "last")
+    assert run.wait(120) == 0
+    reservations = json.loads((folder / "run/summary.json").read_text())["reservations"]
+    return last, [one for one in reservations if "version" in one or "program" in one]
+
+
+def assert_trained_by_torch_alone(folder: Path, steps: int) -> None:
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.001)
+    for step in range(steps):
+        seeds = range(6 * step, 6 * step + 6)
+        rows = torch.cat([torch.randn(2, 4, generator=torch.Generator().manual_seed(seed)) for seed in seeds])
+        optimizer.zero_grad()
+        (model(rows) - rows.sum(1, keepdim=True)).pow(2).mean().backward()
+        optimizer.step()
+    torch.testing.assert_close(torch.load(folder / "replica_0.pt"), model.state_dict(), rtol=0, atol=1e-5)
+
+
+def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_path: Path) -> None:
+    (tmp_path / "power.yaml").write_text("2")
+    (tmp_path / "factor.txt").write_text("1")
+    keys = ("--launch.copy_code=true", "--launch.env.PAUSE_S=0.2", "--launch.max_restarts=30")
+    with start(tmp_path, *keys, script=CONFIGURED) as run:
+        try:
+            wait_for(run, lambda: len({one["replica_id"] for one in commits(tmp_path)}) == 3)
+            (tmp_path / "power.yaml").write_text("1")
+            (tmp_path / "factor.txt").write_text("1.5")  # No version includes this file.
+            status, output = update(tmp_path, "POWER", "POWER", CONFIGURED)
+            assert status == 1 and "another gradient" in output, output
+            wait_for(run, lambda: "returned after a revert" in launcher_log(tmp_path))
+            (tmp_path / "next").write_text("1")
+            (tmp_path / "next").rename(tmp_path / "factor.txt")
+            last, verdict = finish(tmp_path, run)
+        finally:
+            run.terminate()
+    assert verdict == ["the update to version 2 was reverted"]
+    assert_trained_by_torch_alone(tmp_path, last)
+
+
+@pytest.mark.parametrize(
+    "crashing", [pytest.param("'replica_1'", marks=pytest.mark.long), "''"], ids=["one", "all"]
+)
+def test_a_version_that_crashes_repeatedly_after_its_update_is_reverted(
+    tmp_path: Path, crashing: str
+) -> None:
+    save = """\
+    if os.path.exists("save") and manager.current_step() % 5 == 0:
+        manager.save_checkpoint("checkpoints")
+        assert not ("good" == "bad" and GROUP in os.environ["REPLICA_ID"])
+torch.save(""".replace("GROUP", crashing)
+    script = SCRIPT.replace("torch.save(", save).replace(
+        "while ", 'manager.load_checkpoint("checkpoints")\nwhile '
+    )
+    with start(tmp_path, "--launch.copy_code=true", "--launch.env.PAUSE_S=0.2", script=script) as run:
+        try:
+            wait_for(run, lambda: commits(tmp_path))
+            status, output = update(tmp_path, '"good"', '"bad"', script)
+            assert status == 0, output
+            (tmp_path / "save").touch()
+            wait_for(run, lambda: "was reverted" in launcher_log(tmp_path))
+            last, verdict = finish(tmp_path, run)
+        finally:
+            run.terminate()
+    (text,) = verdict
+    assert text.startswith(
+        "the update to version 2 was reverted, and that version's gradients are in the result"
+    )
+    assert_trained_by_torch_alone(tmp_path, last)
+
+
+@pytest.mark.long
+def test_an_update_that_adds_clipping_is_told_to_stop_and_resume(tmp_path: Path) -> None:
+    with start(tmp_path, "--launch.copy_code=true", "--launch.env.PAUSE_S=0.2") as run:
+        try:
+            wait_for(run, lambda: commits(tmp_path))
+            clipped = (
+                "torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)\n        manager.record_or_step"
+            )
+            status, output = update(tmp_path, "manager.record_or_step", clipped)
+            assert status == 1 and "cannot change gradient clipping" in output, output
+            last, _ = finish(tmp_path, run)
+        finally:
+            run.terminate()
+    assert_trained_by_torch_alone(tmp_path, last)

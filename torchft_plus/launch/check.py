@@ -18,7 +18,8 @@ from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.chaos import event_kinds
 from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.device.environment import VISIBLE, slice_devices
-from torchft_plus.launch.program import entry_point
+from torchft_plus.launch import versions
+from torchft_plus.launch.program import entry_point, option_without_path
 
 
 def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[str]:
@@ -138,12 +139,10 @@ def _check_program(run: RunFile) -> None:
     if launch.command:
         _check_command("launch.command", launch.command, launch.env, launch.is_local)
         options = launch.command[1 : entry_point(launch.command)[1]]
-        if launch.patch_trainers and (
-            found := [option for option in options if re.match(r"-[bBdiOPqRsuvx]*[EIS]", option)]
-        ):
-            raise ConfigError(
-                f"launch.patch_trainers needs PYTHONPATH, which {found[0]} turns off: remove it."
-            )
+        if launch.patch_trainers and (option := option_without_path(options)):
+            raise ConfigError(f"launch.patch_trainers needs PYTHONPATH, which {option} turns off: remove it.")
+        if launch.copy_code:
+            versions.check_command(launch.command, launch.env)
     else:
         _check_module("launch.module is", launch.module, folders, whole=launch.is_local)
     for index, pool in enumerate(launch.workers):

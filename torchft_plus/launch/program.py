@@ -16,6 +16,11 @@ def takes_code(word: str) -> bool:
     return re.fullmatch(r"-[A-Za-z]*c", word) is not None
 
 
+def option_without_path(options: Sequence[str]) -> str | None:
+    """Return the first of Python's ``options`` that keeps it from importing a ``sitecustomize`` on ``PYTHONPATH``."""
+    return next((option for option in options if re.match(r"-[bBdiOPqRsuvx]*[EIS]", option)), None)
+
+
 def entry_point(command: Sequence[str]) -> tuple[Literal["script", "module", "nothing", "unknown"], int]:
     """Return what Python or a shell runs, and its index in ``command``. For other programs it is "unknown"."""
     program = os.path.basename(command[0])

@@ -252,6 +252,7 @@ class Supervisor:
             self._updater = Updater(
                 folder / versions.FOLDER,
                 _limits(run, False).min_replicas,
+                run.launch.restarts.failure_window_s,
                 history,
                 self._policy,
                 self._incarnations,

@@ -19,7 +19,8 @@ from torchft_plus.launch.errands import Lookout
 from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.groups import ACTIVE, Phase
+from torchft_plus.launch.policy.crashes import Crash, Crashes, is_crash
+from torchft_plus.launch.policy.groups import ACTIVE, ENDED, Phase
 from torchft_plus.launch.policy.interface import PolicyEvent, Prepare, RankExited, SuccessorExited
 from torchft_plus.launch.policy.rollout import Action, GroupState, Report, Rollout
 
@@ -34,6 +35,7 @@ class Updater:
     Args:
         folder: the run folder's ``versions``.
         least: the run file's least number of groups.
+        window_s: ``launch.failure_window_s``.
         decide: passes an event to the policy.
         emit: logs an event ``update`` with these fields, and shows its text.
         after_events: queues a call on the thread that writes the event log.
@@ -43,6 +45,7 @@ class Updater:
         self,
         folder: Path,
         least: int,
+        window_s: float,
         history: RunHistory,
         policy: RestartPolicy,
         incarnations: Incarnations,
@@ -54,11 +57,12 @@ class Updater:
         self._policy, self._incarnations, self._decide, self._emit = policy, incarnations, decide, emit
         self._saved = versions.read(folder / versions.STATE) or {}
         self._rollout = Rollout(**self._saved)
+        self._crashes = Crashes(window_s)
         self._lines: list[str] = []
         self._after_events = after_events
         self._requests = Lookout("update requests", self._take_request, _LOOK_S)
         self._has_warned = False
-        incarnations.version_for = self._rollout.version_for
+        incarnations.version_for = self._choose_version
         self._apply([])
 
     def feed(self, event: Event) -> None:
@@ -79,23 +83,47 @@ class Updater:
 
         Such an exit must not end the run, or count against the group or its host.
         """
-        disagrees = event.status in (exit_status.FAILED_AUDIT, exit_status.NOT_REPRODUCIBLE)
-        is_running = (
-            self._policy.groups[event.replica_id].phase is Phase.RUNNING and not self._policy.is_ending
-        )
-        if (
-            incarnation.version <= self._rollout.stable
-            or not is_running
-            or (incarnation.proven and not disagrees)
-        ):
+        rollout = self._rollout
+        if self._policy.groups[event.replica_id].phase is not Phase.RUNNING or self._policy.is_ending:
             return event
-        self._fail(f"{event.replica_id} failed on version {incarnation.version}: {cause}")
+        disagrees = event.status in (exit_status.FAILED_AUDIT, exit_status.NOT_REPRODUCIBLE)
+        is_new = incarnation.version > rollout.stable
+        if is_new and (disagrees or not incarnation.proven):
+            self._fail(incarnation, "failed", cause)
+        elif self._has_crashed(incarnation, event) and incarnation.version == rollout.revertible:
+            if not self._count_crash(incarnation, event):
+                return event
+            self._fail(incarnation, "crashed again", cause)
+        elif rollout.reverted and event.status == exit_status.FAILED_AUDIT and not incarnation.proven:
+            return replace(event, status=exit_status.TRY_AGAIN)  # Its files are at fault, and not its hosts.
+        elif not (is_new and self._has_crashed(incarnation, event)):
+            return event
         return replace(event, status=exit_status.TRY_AGAIN, finished=False, injected=True)
+
+    def _has_crashed(self, incarnation: Incarnation, event: RankExited) -> bool:
+        """Return whether the program has failed before its end. A rank that has lost the crashed one may exit first."""
+        if event.injected or not event.status or self._policy.groups[event.replica_id].incarnation.completed:
+            return False
+        return is_crash(event.status) or any(error.kind == "crashed" for error in incarnation.errors)
+
+    def _count_crash(self, incarnation: Incarnation, event: RankExited) -> bool:
+        """Count a crash, and return whether its version must be reverted."""
+        step = max(replica.furthest_step for replica in self._history.progress.replicas.values())
+        crash = Crash(event.replica_id, incarnation.id, incarnation.version, step, time.time())
+        self._crashes.add(crash, [running.id for running in self._incarnations.current.values()])
+        others = [
+            group
+            for name, group in self._policy.groups.items()
+            if name != event.replica_id and group.phase not in ENDED
+        ]
+        # The policy would not restart them.
+        all_refuse = event.status == exit_status.REFUSED and all(group.refused for group in others)
+        return all_refuse or self._crashes.blames_version(self._rollout.changed_s, 1 + len(others))
 
     def replacement_failed(self, incarnation: Incarnation, cause: str) -> None:
         """Revert if a standby or successor that has ended ran the new version."""
-        if incarnation.version == self._rollout.target:
-            self._fail(f"{incarnation.replica_id} failed on version {incarnation.version}: {cause}")
+        if incarnation.version > self._rollout.stable:
+            self._fail(incarnation, "failed", cause)
 
     def tick(self, now_s: float) -> None:
         """Take a request, and advance the update."""
@@ -106,6 +134,21 @@ class Updater:
             self._apply(rollout.abandon("the run is ending"))
         elif rollout.stage:
             self._apply(rollout.advance(self._groups(now_ms), self._least_groups(), time.time()))
+
+    def _choose_version(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
+        """Return a new incarnation's version and whether it is audited. Report a due audit that no group could give."""
+        rollout = self._rollout
+        number, needs_audit = rollout.version_for(replica_id, overlaps)
+        training = [
+            incarnation.version
+            for name, incarnation in self._incarnations.current.items()
+            if incarnation.proven and self._policy.groups[name].phase is Phase.RUNNING
+        ]
+        if not needs_audit or number != rollout.stable or rollout.can_audit(training, self._least_groups()):
+            return number, needs_audit
+        text = f"{replica_id} starts on version {number} without an audit, because too few groups could check it."
+        self._emit(version=rollout.reverted, state="unaudited", step=self._history.progress.step, text=text)
+        return number, False
 
     def _least_groups(self) -> int:
         return max(1, self._least, self._history.min_replica_size, self._history.needed_groups)
@@ -174,7 +217,10 @@ class Updater:
             return f"the run has {count} and needs {least} of its groups while one is replaced: add a group or a spare host"
         return ""
 
-    def _fail(self, reason: str) -> None:
+    def _fail(self, incarnation: Incarnation, how: str, cause: str) -> None:
+        if incarnation.version != self._rollout.revertible:
+            return
+        reason = f"{incarnation.replica_id} {how} on version {incarnation.version}: {cause}"
         self._apply(self._rollout.fail(reason.rstrip("."), time.time()))
 
     def _apply(self, actions: list[Action]) -> None:
@@ -188,14 +234,14 @@ class Updater:
                 self._emit(version=rollout.target, state=action.state, step=step, text=action.text)
                 self._lines.append(action.text)
                 self._answer(rollout.target, action.state, self._lines)
-                self._drop_outdated()
+                self._drop_outdated(action.state)
             else:
                 self._decide(action)
 
-    def _drop_outdated(self) -> None:
-        """Kill the standbys of another version than a restart would run, and the successors of a reverted one."""
+    def _drop_outdated(self, state: str) -> None:
+        """Kill the standbys and successors of the wrong version, and at a revert all standbys, since they have no audit."""
         for name, standby in list(self._incarnations.standbys.items()):
-            if standby.version != self._rollout.version_for(name, False)[0]:
+            if state == "reverting" or standby.version != self._rollout.version_for(name, False)[0]:
                 self._decide(Prepare(name, starts=False))
         for name, successor in list(self._incarnations.successors.items()):
             if self._rollout.stage == "reverting" and successor.version != self._rollout.stable:

@@ -1,4 +1,4 @@
-"""The versions of a run's program: ``versions/N`` in the run folder has a copy of the code, and how to start it.
+"""The versions of a run's program: ``versions/N`` in the run folder has a copy of its files, and how to start it.
 
 Orders to a host name only the number, so no message carries a command (P9).
 """
@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
+import stat
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,14 +18,18 @@ from typing import Any
 from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.run_file import NO_FILE
+from torchft_plus.launch import project_files, version_site
 from torchft_plus.launch.host.rank_environment import preload_of
-from torchft_plus.launch.program import entry_point
+from torchft_plus.launch.program import entry_point, option_without_path
 from torchft_plus.process import version
 
 FOLDER = "versions"
 PROGRAM, RUN_FILE, STATUS = "program.json", "run.toml", "status.json"
 REQUEST, STATE = "request.json", "state.json"
-FORMAT = 1
+FORMAT = 2
+"""The command of a version of format 1 runs a copy in ``N/code``. It is started like any other."""
+_PYTHON_SCRIPT = re.compile(rb"#!(.*python|/bin/sh\n'''exec' .*python)")
+"""The second form is what installers write if the interpreter's path is long."""
 
 
 def create(versions: Path, number: int, run: RunFile) -> None:
@@ -41,44 +48,80 @@ def create(versions: Path, number: int, run: RunFile) -> None:
         *run.trainer_arguments,
     )
     command, env = list(launch.command or titan), dict(launch.env)
+    check_command(command, env)
     kind, place = entry_point(command)
-    if not (os.path.basename(command[0]).startswith("python") and kind in ("script", "module")):
-        raise ConfigError(
-            "launch.copy_code needs a command of the form python SCRIPT.py or python -m MODULE."
-        )
-    source = Path(command[place]).resolve(strict=False).parent if kind == "script" else Path.cwd()
-    if kind == "script":
-        command[place] = str(folder / "code" / Path(command[place]).resolve().name)
-    else:
-        path = (str(folder / "code"), env.get("PYTHONPATH", os.environ.get("PYTHONPATH")))
-        env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(filter(None, path))}
+    search_path = env.get("PYTHONPATH", os.environ.get("PYTHONPATH", ""))
+    imported = [entry for entry in search_path.split(os.pathsep) if entry]
+    scripts: list[Path] = []
+    # The paths are absolute, so that a host with another working directory runs the version too.
+    if kind == "module":
+        env["PYTHONSAFEPATH"] = version_site.FOR_RANK_ONLY
+        imported.insert(0, os.getcwd())
+    elif kind == "script" or os.sep in command[0]:
+        scripts.append(Path(command[place]).resolve())
+        command[place] = str(scripts[0])
+    env["PYTHONPATH"] = os.pathsep.join([str(folder / "startup"), *imported])
     env |= {version.VARIABLE: str(number), version.FOLDER_VARIABLE: str(versions)}
+    homes = [*(script.parent for script in scripts), Path.cwd()]
+    roots = [*homes, *map(project_files.project_root, homes), *(Path(entry).resolve() for entry in imported)]
     try:
-        _copy(source, folder / "code")
+        own_folders = {(versions.parent / name).resolve() for name in (versions.name, "events", "hosts")}
+        found = project_files.below(roots, own_folders)
+        _copy([*scripts, *project_files.named_by(command[place + 1 :]), *found], folder)
         (folder / RUN_FILE).write_bytes(run.path.read_bytes())
         origin = {"directory": os.getcwd(), "file": str(run.path), "arguments": run.trainer_arguments}
         write(folder / PROGRAM, {"command": command, "env": env, "preload": preload_of(run), **origin})
     except OSError as error:
-        raise ConfigError(f"launch.copy_code cannot copy {source} to {folder}: {error}.") from error
+        raise ConfigError(f"launch.copy_code cannot copy the program to {folder}: {error}.") from error
 
 
-def _copy(source: Path, target: Path) -> None:
-    """Copy the Python files and the folders that have some, and link the rest, such as data."""
-    target.mkdir(parents=True, exist_ok=True)
-    for entry in source.iterdir():
-        copy = target / entry.name
-        if entry.name == "__pycache__" or os.path.lexists(copy):
+def check_command(command: Sequence[str], env: Mapping[str, str]) -> None:
+    """Raise ConfigError unless ``command`` starts a Python that can be made to read a version's files."""
+    kind, place = entry_point(command)
+    if not os.path.basename(command[0]).startswith("python"):
+        is_python = _is_python_script(shutil.which(command[0], path=env.get("PATH")))
+    else:
+        is_python = kind in ("script", "module")
+    if not is_python:
+        raise ConfigError(
+            "launch.copy_code needs a command of the form python SCRIPT.py or python -m MODULE, or a Python console"
+            " script that is installed on this machine."
+        )
+    if option := option_without_path(command[1:place]):
+        raise ConfigError(f"launch.copy_code needs PYTHONPATH, which {option} turns off: remove it.")
+
+
+def _is_python_script(path: str | None) -> bool:
+    try:
+        with open(path or "", "rb") as file:
+            return _PYTHON_SCRIPT.match(file.read(4096)) is not None
+    except OSError:
+        return False
+
+
+def _copy(files: Iterable[Path], folder: Path) -> None:
+    """Fill a version's folder with what ``version_site`` needs."""
+    (folder / "startup").mkdir(parents=True, exist_ok=True)
+    shutil.copyfile(version_site.__file__, folder / "startup" / "sitecustomize.py")
+    copies = folder / version_site.COPIES
+    copied: list[bytes] = []
+    for file in dict.fromkeys(files):
+        try:
+            shutil.copy(file, _mirror(file.parent, copies))
+        except FileNotFoundError:  # The run has just deleted an output.
             continue
-        if entry.suffix == ".py" and entry.is_file():
-            shutil.copyfile(entry, copy)
-        elif not (entry.is_symlink() or target.is_relative_to(entry)) and _has_code(entry):
-            _copy(entry, copy)
-        else:
-            copy.symlink_to(entry)
+        copied.append(bytes(file))
+    (folder / version_site.INDEX).write_bytes(b"\0".join(copied))
 
 
-def _has_code(folder: Path) -> bool:
-    return any(folder.glob("*.py")) or any(folder.glob("*/__init__.py"))
+def _mirror(source: Path, copies: Path) -> Path:
+    """Create and return the counterpart of the folder ``source``. Who cannot read the original cannot read the copy."""
+    target = copies / source.relative_to(source.anchor)
+    if not target.exists():
+        if source != source.parent:
+            _mirror(source.parent, copies)
+        target.mkdir(stat.S_IMODE(source.stat().st_mode) | stat.S_IRWXU)
+    return target
 
 
 def run_of(versions: Path, number: int, run: RunFile) -> RunFile:

@@ -119,6 +119,25 @@ def test_the_verdict_names_the_updates_that_did_not_complete():
     ]
 
 
+@pytest.mark.parametrize(
+    ("commits", "ending"),
+    [
+        ([(2, 11, 3), (1, 12, 4)], ", and that version's gradients are in the result"),
+        ([(2, 11, 3), (2, 12, 3), (1, 12, 4)], ", and that version's gradients are in the result"),
+        ([(2, 11, 3), (1, 10, 2), (1, 11, 3)], ", and that version's gradients are in the result"),
+        ([(2, 20, 3), (2, 11, 4), (1, 12, 5)], ", and that version's gradients are in the result"),
+        ([(2, 20, 3), (2, 11, 4), (1, 11, 5)], ""),
+    ],
+)
+def test_a_reverted_version_is_in_the_result_unless_all_its_steps_were_trained_again(commits, ending):
+    programs = Programs()
+    for version, step, quorum_id in commits:
+        fields = {"version": version, "step": step, "quorum_id": quorum_id, "contributed": True}
+        programs.add(Event("a", 0, 0.0, "commit", fields=fields))
+    programs.add(Event("launcher", 0, 0.0, "update", fields={"version": 2, "state": "reverted"}))
+    assert programs.reservations() == [f"the update to version 2 was reverted{ending}"]
+
+
 def test_modules_may_be_imported_while_the_fingerprint_is_taken(tmp_path):
     """Any allocation can run the collector, and with it other Python code or threads."""
     script = """

@@ -1,17 +1,16 @@
-"""The decisions of an update, and the copies of its versions."""
+"""The decisions of an update."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import asdict, replace
-from pathlib import Path
 
 import pytest
 
 from torchft_plus.commands.updating import refused_keys
-from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config import RunFile
 from torchft_plus.config.run_file import NO_FILE
-from torchft_plus.launch import versions
+from torchft_plus.launch.policy.crashes import Crash, Crashes, is_crash
 from torchft_plus.launch.policy.interface import Prepare, Renew
 from torchft_plus.launch.policy.rollout import GroupState, Report, Rollout
 
@@ -119,18 +118,51 @@ def test_keys_that_the_launcher_has_read_are_refused_by_name() -> None:
     assert refused_keys(run_with(), new) == ["fault_tolerance.timeout_ms", "launch.max_restarts"]
 
 
-def test_a_version_keeps_its_code_and_links_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    files = [Path(name) for name in ("train.py", "src/model/__init__.py", "data/rows.txt")]
-    for file in files:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text("old")
-    versions.create(tmp_path / "run", 1, run_with())
-    for file in files:
-        file.write_text("new")
-    code = Path(versions.run_of(tmp_path / "run", 1, run_with()).launch.command[1]).parent
-    assert [(code / file).read_text() for file in files] == ["old", "old", "new"]
-    with pytest.raises(ConfigError, match="share the run folder"):
-        versions.run_of(tmp_path / "run", 2, run_with())
-    with pytest.raises(ConfigError, match="needs a command of the form"):
-        versions.create(tmp_path / "run", 2, run_with('--launch.command=["bash", "train.sh"]'))
+def test_restarts_are_audited_from_a_revert_until_the_next_update_completes() -> None:
+    run = Run()
+    run.rollout.fail("it failed", run.now)
+    assert run.finish() == {1} and run.rollout.version_for("a", False) == (1, True)
+    run.rollout.begin(3, True, 20, run.now)
+    assert run.rollout.version_for("a", False) == (1, True)
+    assert run.finish() == {3} and run.rollout.version_for("a", False) == (3, False)
+
+
+def test_completed_updates_are_reverted_in_reverse_order() -> None:
+    run = Run()
+    run.finish()
+    run.rollout.begin(3, False, 20, run.now)
+    assert run.finish() == {3}
+    for bad, is_witness in ((3, False), (2, True)):
+        assert run.rollout.revertible == bad and run.rollout.fail("it crashed", run.now)
+        assert run.rollout.can_audit([bad], 1) is is_witness and not run.rollout.can_audit([bad - 1], 2)
+        assert run.finish() == {bad - 1} and run.states[-1] == "reverted"
+    assert not run.rollout.fail("it crashed", run.now)
+
+
+@pytest.mark.parametrize(
+    ("series", "blamed"),
+    [
+        pytest.param([("a1", 9, 1), ("b1", 9, 1), ("c1", 9, 1)], False, id="one outage"),
+        pytest.param([("a1", 9, 500), ("b1", 9, 500), ("a2", 9, 900)], True, id="the same step again"),
+        pytest.param([("a1", 9, 500), ("b2", 19, 510)], False, id="twice, with progress"),
+        pytest.param([("a1", 9, 500), ("b2", 19, 510), ("c3", 29, 520)], True, id="each writer in turn"),
+        pytest.param([("a1", 9, 200), ("b2", 19, 400), ("c3", 29, 600)], False, id="rarely"),
+        pytest.param([("a1", 9, 1), ("a2", 19, 2), ("a3", 29, 3)], True, id="one group, soon"),
+        pytest.param([("a1", 9, 501), ("a2", 9, 502), ("a3", 29, 503)], False, id="a bad host, much later"),
+    ],
+)
+def test_which_crashes_revert_a_version(series: list[tuple[str, int, int]], blamed: bool) -> None:
+    crashes, verdicts = Crashes(window_s=100), []
+    for name, step, time_s in series:
+        crashes.add(Crash(name[0], name, 2, step, time_s), [group + name[1] for group in "abc"])
+        verdicts.append(crashes.blames_version(updated_s=0, groups=3))
+    assert verdicts == [False] * (len(series) - 1) + [blamed]
+
+
+def test_kills_and_the_loss_of_other_groups_are_not_crashes() -> None:
+    assert [status for status in (-15, -11, -9, -6, 0, 1, 2, 75, 79, 137) if is_crash(status)] == [
+        -11,
+        -6,
+        1,
+        2,
+    ]

@@ -55,6 +55,15 @@ def test_an_audit_for_a_canary_does_not_judge_the_old_groups() -> None:
     assert old.reduce(*theirs, **own(5, 0, 1)) == ["vote"]
 
 
+@pytest.mark.parametrize(("version", "third", "last"), [(1, 5, "fatal"), (1, 7, "vote"), (2, 7, "fatal")])
+def test_a_group_may_return_after_a_revert_if_the_others_differ_too(
+    version: int, third: int, last: str
+) -> None:
+    returning = Driver("abc", batch=POLICY, version=version, canary=True)
+    effects = returning.reduce(block(1, 0, digest=5), block(2, 1, digest=third), **own(6, 2, 3))
+    assert effects[-1] == last
+
+
 def test_a_canary_does_not_train_alone() -> None:
     assert canary("a").reduce(shards=[0, 1, 2, 3]).of["fatal"].status == exit_status.TRY_AGAIN
 

@@ -7,8 +7,8 @@ ready. Decisions follow from the groups' present state, so a launcher that adopt
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 
 from torchft_plus.launch.policy.interface import Prepare, Renew, Retire
 
@@ -65,6 +65,12 @@ class Rollout:
     renewed: bool = False
     """Whether that group has been given a successor. It gets only one, and then a standby."""
     reason: str = ""
+    earlier: list[tuple[int, bool]] = field(default_factory=list[tuple[int, bool]])
+    """The versions that were stable before, each with ``audits`` of the update that replaced it."""
+    reverted: int = 0
+    """The last version that was reverted, or 0 if an update has completed since. Its files may still be on disk."""
+    changed_s: float = 0.0
+    """When a stage last began, or a group was last replaced."""
 
     def begin(self, target: int, audits: bool, timeout_s: float, now_s: float) -> list[Action]:
         """Start an update."""
@@ -75,16 +81,34 @@ class Rollout:
     def version_for(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
         """Return the version of a group's new incarnation, and whether it must pass an audit.
 
-        ``overlaps`` means that it is a standby or a successor. Only these can be the canary.
+        ``overlaps`` means that it is a standby or a successor. Only these can be the canary of an update.
         """
         if self.stage == "canary" and overlaps and replica_id == self.moving:
             return self.target, self.audits
-        return (self.target if self.stage == "rolling" else self.stable), False
+        if self.stage == "rolling":
+            return self.target, False
+        return self.stable, self.reverted > 0
+
+    def can_audit(self, training: Collection[int], least: int) -> bool:
+        """Return whether groups on the versions ``training`` can take a step, and audit a group on the stable version."""
+        witnesses = {self.stable, self.target} if self.audits else {self.stable}
+        return len(training) >= least and not witnesses.isdisjoint(training)
+
+    @property
+    def revertible(self) -> int:
+        """The version that ``fail`` would revert, or 0."""
+        if self.stage in ("canary", "rolling"):
+            return self.target
+        return self.stable if self.earlier and not self.stage else 0
 
     def fail(self, reason: str, now_s: float) -> list[Action]:
-        """Revert the update, because an incarnation of the new version has failed."""
-        if self.stage not in ("canary", "rolling"):
+        """Revert the update in progress, or else the last completed one, because its version has failed."""
+        if not self.revertible:
             return []
+        if not self.stage:
+            self.target = self.stable
+            self.stable, self.audits = self.earlier.pop()
+        self.reverted = self.target
         self.reason = reason
         self._enter("reverting", now_s)
         return [Report("reverting", f"Reverting to version {self.stable}, because {reason}.")]
@@ -145,9 +169,12 @@ class Rollout:
                     "reverted", f"The update to version {self.target} was reverted, because {self.reason}."
                 )
             ]
+        self.earlier.append((self.stable, self.audits))
         self.stable = self.target
+        self.reverted = 0
         return [Report("completed", f"All groups run version {self.target}.")]
 
     def _enter(self, stage: str, now_s: float) -> None:
         self.stage, self.moving, self.ready_step, self.until_s = stage, "", None, now_s + self.timeout_s
         self.renewed = False
+        self.changed_s = now_s

@@ -4,12 +4,15 @@ A *canary* holds the state like any member, but its gradient does not count befo
 
 It marks its blocks until then, and abstains if it has shards. A commit with an in-sync canary gives the next step an audit, in
 which no other member is judged. A canary also ends if no other member is in sync. Blocks carry the program's version.
+
+A group that returns to the old code after a revert is a canary too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
+from itertools import combinations
 
 from torchft_plus.manager.core.audit import judge
 from torchft_plus.pb import peer_pb2 as pb
@@ -30,6 +33,12 @@ def canaries_of(blocks: Sequence[pb.ControlBlock]) -> set[int]:
     return {entry.replica_rank for block in blocks if block.canary for entry in block.work}
 
 
+def returning_canaries(blocks: Sequence[pb.ControlBlock]) -> set[int]:
+    """Return the replica ranks of the canaries whose code is not newer than that of the other members."""
+    newest = max((block.version for block in blocks if not block.canary), default=0)
+    return canaries_of([block for block in blocks if block.version <= newest])
+
+
 def in_regular_audit(work: Sequence[pb.ShardWork], canaries: Collection[int]) -> list[pb.ShardWork]:
     """Return the work that the majority judges. An audit for a canary's sake blames no other group."""
     return [
@@ -40,9 +49,20 @@ def in_regular_audit(work: Sequence[pb.ShardWork], canaries: Collection[int]) ->
 
 
 def try_canaries(
-    work: Sequence[pb.ShardWork], canaries: Collection[int], distrusted: Collection[int], tolerance: float
+    work: Sequence[pb.ShardWork],
+    canaries: Collection[int],
+    returning: Collection[int],
+    distrusted: Collection[int],
+    tolerance: float,
 ) -> dict[int, Trial]:
-    """Return the outcome for each canary. It passes if its fingerprints equal those of one trusted group."""
+    """Return the outcome for each canary. It passes if its fingerprints equal those of one trusted group.
+
+    A ``returning`` one also passes if no two of those agree: with such kernels, no group could ever return.
+    """
+
+    def agree(one: pb.ShardWork, other: pb.ShardWork) -> bool:
+        return not judge([one, other], tolerance).distrusted
+
     others = [entry for entry in work if entry.replica_rank not in canaries]
     witnesses = [entry for entry in others if entry.fingerprints and entry.replica_rank not in distrusted]
 
@@ -51,10 +71,26 @@ def try_canaries(
             return Trial.ALONE
         if not (canary.fingerprints and witnesses):
             return Trial.FAILED if canary.dropped else Trial.PENDING  # Its batches must not be dropped.
-        agrees = any(not judge([canary, witness], tolerance).distrusted for witness in witnesses)
+        agrees = any(agree(canary, witness) for witness in witnesses)
+        if not agrees and canary.replica_rank in returning and len(witnesses) > 1:
+            agrees = not any(agree(*pair) for pair in combinations(witnesses, 2))
         return Trial.PASSED if agrees else Trial.FAILED
 
     return {entry.replica_rank: outcome(entry) for entry in work if entry.replica_rank in canaries}
+
+
+def explain_audit(step: int, is_returning: bool) -> str:
+    """Return the error message for a canary that has failed its audit."""
+    if is_returning:
+        return (
+            f"this group returned after a revert, and computed another gradient than the others in step {step}. Restore"
+            " what a version does not include, such as installed packages and data files; if the kernels are not"
+            " deterministic, the run needs an audit_tolerance"
+        )
+    return (
+        f"the canary computed another gradient than the old code in step {step}. If that is intended, pass"
+        " --results-change; if the kernels are not deterministic, the run needs an audit_tolerance"
+    )
 
 
 def must_yield(blocks: Sequence[pb.ControlBlock], own: pb.ControlBlock) -> bool:

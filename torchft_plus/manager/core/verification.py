@@ -89,6 +89,16 @@ def explain_trial(items: Sequence[str], step: int) -> str:
     )
 
 
+def explain_new_version(items: Sequence[str], step: int) -> str:
+    """Return the error message for a group that failed its trial against groups on older code."""
+    return (
+        f"this group received the exact state of step {step - 1}, and one step later it differs from the old code in"
+        f" {_listed(items)}. All groups must apply a gradient in the same way, so an update cannot change gradient"
+        " clipping or the optimizer's step, even with --results-change: stop the run, and resume it from a checkpoint"
+        " with the new code. If that part has not changed, it depends on state that is not registered"
+    )
+
+
 def _listed(items: Sequence[str]) -> str:
     more = f" and {len(items) - _NAMED} more" if len(items) > _NAMED else ""
     return ", ".join(map(repr, items[:_NAMED])) + more

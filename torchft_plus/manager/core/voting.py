@@ -12,7 +12,15 @@ from torchft_plus.manager.core import spikes
 from torchft_plus.manager.core.attempt import Attempt, Phase, Round
 from torchft_plus.manager.core.attendance import Attendance
 from torchft_plus.manager.core.audit import judge, suspect_ranks
-from torchft_plus.manager.core.canary import Trial, canaries_of, in_regular_audit, must_yield, try_canaries
+from torchft_plus.manager.core.canary import (
+    Trial,
+    canaries_of,
+    explain_audit,
+    in_regular_audit,
+    must_yield,
+    returning_canaries,
+    try_canaries,
+)
 from torchft_plus.manager.core.control_blocks import (
     Summary,
     for_verdict,
@@ -40,6 +48,7 @@ from torchft_plus.manager.core.verification import (
     MAX_ITEMS,
     differing_items,
     explain,
+    explain_new_version,
     explain_trial,
     verify,
 )
@@ -382,10 +391,10 @@ class Voting:
         rejected = self._member.rank in result.rejected
         if rejected:
             items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
+            is_newer = any(block.version < self._group.version for block in blocks)
             if on_trial:
-                self._member.end_fatally(
-                    explain_trial(items, replica.head.step), exit_status.NOT_REPRODUCIBLE
-                )
+                explanation = explain_new_version if is_newer else explain_trial
+                self._member.end_fatally(explanation(items, replica.head.step), exit_status.NOT_REPRODUCIBLE)
                 return False
             text = explain(items, replica.head.step)
             self._out.emit("replay_rejected", step=replica.head.step, items=items[:MAX_ITEMS], reason=text)
@@ -425,17 +434,20 @@ class Voting:
                 f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
                 exit_status.FAILED_AUDIT,
             )
-        untried = self._try_canaries(work, canaries, verdict.distrusted) if canaries else set[int]()
+        untried = self._try_canaries(blocks, work, verdict.distrusted) if canaries else set[int]()
         work = [entry for entry in work if entry.replica_rank not in member.succession.successors]
         excluded = [entry.replica_rank for entry in work if entry.replica_rank in untried and entry.shards]
         coverage = cover(policy, work, verdict.distrusted + excluded, all(block.balances for block in blocks))
         return replace(coverage, audits_canary=True) if untried else coverage
 
-    def _try_canaries(self, work: list[pb.ShardWork], canaries: set[int], distrusted: list[int]) -> set[int]:
+    def _try_canaries(
+        self, blocks: list[pb.ControlBlock], work: list[pb.ShardWork], distrusted: list[int]
+    ) -> set[int]:
         """Return the canaries whose gradients do not count in this round. If this group is one, act on its result."""
-        trials, step = (
-            try_canaries(work, canaries, distrusted, self._group.batch.audit_tolerance),
-            self.attempt.step,
+        step = self.attempt.step
+        returning = returning_canaries(blocks)
+        trials = try_canaries(
+            work, canaries_of(blocks), returning, distrusted, self._group.batch.audit_tolerance
         )
         own = trials.get(self._member.rank)
         if own is Trial.PASSED:
@@ -445,8 +457,7 @@ class Voting:
             )
         elif own is Trial.FAILED:
             self._member.end_fatally(
-                f"the canary computed another gradient than the old code in step {step}. If that is intended, pass"
-                " --results-change; if the kernels are not deterministic, the run needs an audit_tolerance",
+                explain_audit(step, self._member.rank in returning),
                 exit_status.FAILED_AUDIT,
             )
         elif own is Trial.ALONE:
