@@ -50,6 +50,7 @@ torch.save(model.state_dict(), os.environ["REPLICA_ID"] + ".pt")
 manager.shutdown()
 """
 COMMAND = [sys.executable, forks.LAUNCHER]
+TOTAL_LOSS = 4
 SPARE = ("--launch.spare_hosts=1", "--launch.gpus_per_rank=1", "--launch.env.CUDA_VISIBLE_DEVICES=0,1,2,3")
 
 
@@ -142,7 +143,7 @@ def launcher_log(folder: Path) -> str:
     return (folder / "run/events/launcher.jsonl").read_text()
 
 
-def finish(folder: Path, run: subprocess.Popen[bytes]) -> tuple[int, list[str]]:
+def finish(folder: Path, run: subprocess.Popen[bytes], status: int = 0) -> tuple[int, list[str]]:
     """End the run once all groups contribute on version 1. Return its last step, and the verdict about updates."""
     since = max(one["step"] for one in commits(folder))
 
@@ -153,11 +154,11 @@ def finish(folder: Path, run: subprocess.Popen[bytes]) -> tuple[int, list[str]]:
             if one["step"] > since and one["contributed"] and one["version"] == 1
         ]
 
-    wait_for(run, lambda: len({one["replica_id"] for one in contributors()}) == 3)
+    wait_for(run, lambda: len({one["process"] for one in contributors()}) == 3)
     last = max(one["step"] for one in commits(folder)) + 10
     (folder / "next").write_text(str(last))
     (folder / "next").rename(folder / "last")
-    assert run.wait(120) == 0
+    assert run.wait(120) == status
     reservations = json.loads((folder / "run/summary.json").read_text())["reservations"]
     return last, [one for one in reservations if "version" in one or "program" in one]
 
@@ -181,7 +182,7 @@ def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_
     keys = ("--launch.copy_code=true", "--launch.env.PAUSE_S=0.2", "--launch.max_restarts=30")
     with start(tmp_path, *keys, script=CONFIGURED) as run:
         try:
-            wait_for(run, lambda: len({one["replica_id"] for one in commits(tmp_path)}) == 3)
+            wait_for(run, lambda: len({one["process"] for one in commits(tmp_path)}) == 3)
             (tmp_path / "power.yaml").write_text("1")
             (tmp_path / "factor.txt").write_text("1.5")  # No version includes this file.
             status, output = update(tmp_path, "POWER", "POWER", CONFIGURED)
@@ -196,17 +197,13 @@ def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_
     assert_trained_by_torch_alone(tmp_path, last)
 
 
-@pytest.mark.parametrize(
-    "crashing", [pytest.param("'replica_1'", marks=pytest.mark.long), "''"], ids=["one", "all"]
-)
-def test_a_version_that_crashes_repeatedly_after_its_update_is_reverted(
-    tmp_path: Path, crashing: str
-) -> None:
+@pytest.mark.parametrize("group", [pytest.param("replica_1", marks=pytest.mark.long), ""], ids=["one", "all"])
+def test_a_version_that_crashes_repeatedly_after_its_update_is_reverted(tmp_path: Path, group: str) -> None:
     save = """\
     if os.path.exists("save") and manager.current_step() % 5 == 0:
         manager.save_checkpoint("checkpoints")
         assert not ("good" == "bad" and GROUP in os.environ["REPLICA_ID"])
-torch.save(""".replace("GROUP", crashing)
+torch.save(""".replace("GROUP", repr(group))
     script = SCRIPT.replace("torch.save(", save).replace(
         "while ", 'manager.load_checkpoint("checkpoints")\nwhile '
     )
@@ -217,7 +214,7 @@ torch.save(""".replace("GROUP", crashing)
             assert status == 0, output
             (tmp_path / "save").touch()
             wait_for(run, lambda: "was reverted" in launcher_log(tmp_path))
-            last, verdict = finish(tmp_path, run)
+            last, verdict = finish(tmp_path, run, 0 if group else TOTAL_LOSS)
         finally:
             run.terminate()
     (text,) = verdict

@@ -205,7 +205,7 @@ def _install(version: _Version) -> None:
         twin = object.__new__(type(self))
         vars(twin).update(vars(self), path=copy)
         code: Any = _STOCK_GET_CODE(twin, fullname)
-        _imp._fix_co_filename(code, _text(self.path))  # pyright: ignore[reportPrivateUsage]
+        _imp._fix_co_filename(code, _text(self.path))  # pyright: ignore[reportAttributeAccessIssue]
         return code
 
     replacement = _Open(version)
