@@ -130,6 +130,7 @@ class Probe:
         self.groups = int(os.environ.get("NUM_REPLICA_GROUPS", 1))
         self.manager = None
         contract_recipe.bad_batch = self.options.get("bad_batch")
+        contract_recipe.width = self.options.get("width", contract_recipe.width)
         self._restarted = any(row["group"] == self.group for row in self.rows("killed"))
         self._faults = [Fault(**one) for one in plan["faults"]]
         self._reached, self._outcome, self._pause_s, self._in_point = {}, None, 0.05, False

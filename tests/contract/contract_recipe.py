@@ -15,13 +15,15 @@ INNER_STEPS = 2
 """Under DiLoCo, a step is a sync after this many batches."""
 bad_batch = None
 """The index of a step of each epoch in which one sample of the first rank has a huge label. Only the ranks set it."""
+width = 8
+"""Of the hidden layer. Only the ranks change it."""
 
 
 class Regressor(nn.Module):
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.net = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
+        self.net = nn.Sequential(nn.Linear(4, width), nn.Tanh(), nn.Linear(width, 1))
 
     def forward(self, x, labels):
         return {"loss": (self.net(x) - labels).square().mean()}

@@ -259,6 +259,25 @@ def test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over(job, lost_
     assert any(str(job.output) in log for log in run.logs.values()), run
 
 
+def assert_refused_at_once(run, message):
+    assert run.status == 2 and run.first_step() is None and message in run.console, run
+    starts = [(row["group"], row["rank"]) for row in run.rows("members")]
+    assert len(starts) == len(set(starts)), run
+
+
+@pytest.mark.front_ends("plain", "diloco", *FRAMEWORKS)
+@pytest.mark.policy
+def test_a_checkpoint_of_other_shapes_is_refused_at_once(job, lost_run):
+    message = "does not fit this script" if job.name in FRAMEWORKS else "cannot load"
+    assert_refused_at_once(job.launch(width=6), message)
+
+
+@pytest.mark.front_ends("plain")
+def test_a_checkpoint_of_other_ranks_in_a_group_is_refused_at_once(job, lost_run):
+    job.ranks = 3 - job.ranks
+    assert_refused_at_once(job.launch(), "the same number of ranks per group")
+
+
 @pytest.mark.policy
 def test_a_named_checkpoint_is_loaded_and_may_be_pruned_later(job, lost_run):
     run = job.launch(Fault("kill", "step", 4 * SAVE_EVERY, group=1), named=named(job, 2 * SAVE_EVERY))

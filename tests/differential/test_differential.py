@@ -6,8 +6,9 @@ from seeding import FIRST_SEED
 
 from differential import seeds
 from differential.known import known_for, surprises
+from differential.moving import compare_resumed
 from differential.play import Player, describe
-from differential.traits import FRAMEWORKS, draw
+from differential.traits import FRAMEWORKS, draw, parse
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
@@ -53,3 +54,24 @@ def test_a_job_leaves_what_the_stock_job_leaves(seed, player, tmp_path):
         pytest.fail("\n".join(lines), pytrace=False)
     for defect in known_for(case):
         pytest.xfail(defect.name)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        pytest.param("front_end=titan fault=kill", marks=pytest.mark.xdist_group("titan")),
+        *(
+            pytest.param(words, marks=pytest.mark.long)
+            for words in (
+                "front_end=titan ranks=2 parallel=fsdp2 accumulate=2 batch=unset",
+                "front_end=patched_trainer accumulate=2 fault=kill",
+                "front_end=trainer ranks=2 parallel=fsdp2",
+                "front_end=trainer data=stream batch=wait",
+                "front_end=patched_lightning accumulate=2 fault=kill",
+                "front_end=lightning ranks=2 parallel=fsdp2",
+            )
+        ),
+    ],
+)
+def test_a_job_resumes_from_a_stock_checkpoint_as_the_stock_job_does(words, player, tmp_path):
+    assert not compare_resumed(player, parse(words.split()), tmp_path), describe(tmp_path)

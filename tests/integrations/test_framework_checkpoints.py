@@ -124,9 +124,6 @@ def test_trainer_refuses_a_folder_that_is_not_its_checkpoint(new_manager, output
     for name in ("best", "absent"):
         with pytest.raises(SettingsError, match=name):
             trainer.train(resume_from_checkpoint=str(output / name))
-    (output / "checkpoint-4/torchft_plus.json").unlink()
-    with pytest.raises(SettingsError, match="no data position"):
-        trainer.train(resume_from_checkpoint=True)
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,9 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Se
 from torchft_plus.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.data.by_index import IndexLoader, options_of
 from torchft_plus.data.checked_reader import CheckedReader
-from torchft_plus.data.closing import keeps_workers, one_pass, stop_workers
+from torchft_plus.data.closing import close_reader, keeps_workers, one_pass, stop_workers
 from torchft_plus.data.committed import FollowedManager
+from torchft_plus.data.entry import Entry
 from torchft_plus.data.epoch_source import EpochSource, epoch_takers, set_epoch
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.source import Read, with_ends
@@ -33,9 +34,9 @@ _END = object()
 class _Share:
     """The loader of one virtual rank."""
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, first_epoch: int) -> None:
         self.loader = loader
-        self.epoch = -1
+        self.epoch = first_epoch - 1
         """The last epoch that the loader has begun."""
         self.by_index: IndexLoader | None = None
         self.checked: CheckedReader | None = None
@@ -106,11 +107,14 @@ class FunctionSource(EpochSource):
 
     def read(self, share: int, position: int) -> Iterator[Read]:
         epoch, start = divmod(position, self.period)
-        own = self._shares.get(share)
-        if own is None or own.epoch >= epoch or self._lasts_one_epoch:
+        own, entry = self._shares.get(share), self._entry
+        if own is None or not entry.epoch <= own.epoch < epoch or self._lasts_one_epoch:
             self.keep(self._shares.keys() - {share})
-            own = self._shares[share] = _Share(self._build(share))
-        batches = (self._stream if self.is_stream else self._by_index)(share, own, epoch, start)
+            own = self._shares[share] = _Share(self._build(share), min(entry.epoch, epoch))
+        first = entry.batch_to_read(epoch, start)
+        batches = (self._stream if self.is_stream else self._by_index)(share, own, epoch, first)
+        if first < start and self.batches is not None:
+            batches = _at_most(self.batches - start, batches)
         return with_ends(batches, position)
 
     def committed(self, positions: Mapping[str, int]) -> int:
@@ -140,8 +144,12 @@ class FunctionSource(EpochSource):
             name: ReaderState(epoch * self.period + state.position, state.json)
             for own in self._shares.values()
             if own.checked is not None and own.epoch == epoch
-            for name, state in own.checked.states(done).items()
+            for name, state in own.checked.states(self._entry.batch_to_read(epoch, done)).items()
         }
+
+    @property
+    def _entry(self) -> Entry:
+        return Entry.stored(self._manager.positions, self._loader_name)
 
     def _build(self, share: int) -> Any:
         with generators_kept():
@@ -149,7 +157,7 @@ class FunctionSource(EpochSource):
             return self._function(share, self.ranks)
 
     def _by_index(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
-        loader, order = own.loader, list[Any]()
+        loader, order, entry = own.loader, list[Any](), self._entry
         left = [] if self._sets_dataset_epoch else [*map(id, epoch_takers(self.dataset))]
         takers = [candidate for candidate in epoch_takers(loader) if id(candidate) not in left]
         with generators_kept():
@@ -157,9 +165,10 @@ class FunctionSource(EpochSource):
             for sampled in range(own.epoch + 1, epoch + 1):
                 seed_all(seed_of(self._seed, "order", sampled))
                 for taker in takers:
-                    taker.set_epoch(sampled)
+                    if sampled != entry.epoch or entry.sets_sampler_epoch or taker is loader.dataset:
+                        taker.set_epoch(sampled)
                 batches = iter(loader.batch_sampler)
-                if loader.generator is not None and not (sampled and loader.persistent_workers):
+                if loader.generator is not None and not (sampled > entry.epoch and loader.persistent_workers):
                     # torch's loader draws its workers' seed here, from a generator that the sampler may share.
                     torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
                 order = [list(indices) for indices in batches]
@@ -177,7 +186,8 @@ class FunctionSource(EpochSource):
                 for earlier in range(own.epoch + 1, epoch):
                     # As far as the group that trained on it has read, which was one batch ahead.
                     with self._iterate(loader, earlier) as batches:
-                        for _ in itertools.islice(batches, self._length(earlier) + 1):
+                        taken = self._entry.batch_to_read(earlier, self._length(earlier))
+                        for _ in itertools.islice(batches, taken + 1):
                             pass
             own.epoch = epoch
             seed_all(seed_of(self._seed, "order", epoch))
@@ -228,6 +238,13 @@ class FunctionSource(EpochSource):
         positions = self._manager.positions
         last_epoch, last = divmod(positions.get(self.name, 0), self.period)
         return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
+
+
+def _at_most(count: int, batches: Iterator[Any]) -> Iterator[Any]:
+    try:
+        yield from itertools.islice(batches, count)
+    finally:
+        close_reader(batches)
 
 
 def _order_of(loader: Any, seed: int) -> str:

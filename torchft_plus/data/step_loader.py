@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
 from torchft_plus.data.across_epochs import AcrossEpochs
 from torchft_plus.data.closing import close_with
+from torchft_plus.data.entry import Entry
 from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
@@ -339,6 +340,20 @@ class StepLoader(EpochLoop):
         if stored is None or stored == own:
             return ""
         return f"the checkpoint was saved with {stored.describe(self._ranks)}, but this run has {own.describe(self._ranks)}"
+
+    def _positions_at(self, entry: Entry) -> dict[str, int]:
+        """Return the positions of a run that begins at ``entry``. For a stream without a length, this reads that far."""
+        source = self._source
+        start, ends_epoch = entry.epoch * source.period, False
+        if source.batches is None and entry.first_read:
+            ends_epoch = not self._cursors.take(0, start + entry.first_read, 1)
+            self._keep([])
+        positions = source.positions_after(start, entry.batches, ends_epoch)
+        return positions | self._layout().as_positions(self._name) | entry.as_positions(self._name)
+
+    def _follows_entry(self) -> bool:
+        """Return whether the batches come from the framework's own loaders, which is what an ``Entry`` describes."""
+        return isinstance(self._source, FunctionSource)
 
     def _first_start(self) -> None:
         """Fix the layout, and tell the Manager how the shards are assigned."""

@@ -644,6 +644,7 @@ class Accelerator(_Accelerator):
                             f"{PROGRESS_FILE}: load an earlier one, or load only the weights"
                         )
                     loaded["progress"] = checkpoint_folder.read_progress(Path(folder))
+                deepspeed.refuse_other_ranks(self, Path(folder))
                 with self._within_group(), plain_optimizers(self):
                     super(Accelerator, self).load_state(folder, *args, **kwargs)
 

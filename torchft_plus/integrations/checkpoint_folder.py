@@ -34,10 +34,20 @@ def read_progress(folder: Path) -> dict[str, Any]:
     _check(folder, PROGRESS_FILE, None)
     progress = json.loads((folder / PROGRESS_FILE).read_text())
     # Release 0.2.0 did not list the files.
-    sizes = progress.pop(_SIZES, None) or {path.name: None for path in folder.iterdir() if path.is_file()}
+    sizes = progress.pop(_SIZES, None)
+    if not sizes:
+        check_unlisted(folder)
+        return progress
     for name, size in sizes.items():
         _check(folder, name, size)
     return progress
+
+
+def check_unlisted(folder: Path) -> None:
+    """Raise StateError if a file is cut in a checkpoint that does not list its files."""
+    for path in folder.iterdir():
+        if path.is_file():
+            _check(folder, path.name, None)
 
 
 def holds_progress(folder: Path, progress: dict[str, Any]) -> bool:

@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from torchft_plus.integrations.step_counter import only_stops
 from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.integrations.zero_partitions import ZeroPartitions
 from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import StepPlan
@@ -68,6 +70,19 @@ def loading_through(load_part: Callable[[str, Callable[[], object]], object]) ->
 
     with replaced(module, deepspeed_load_checkpoint=load):
         yield
+
+
+def refuse_other_ranks(accelerator: Any, folder: Path) -> None:
+    """Raise CheckpointMismatch if the complete checkpoint in ``folder`` has the partitions of another number of ranks."""
+    plugin, ranks = accelerator.deepspeed_plugin, accelerator.state.num_processes
+    if plugin is None or plugin.deepspeed_config.get("checkpoint", {}).get("load_universal"):
+        return
+    saved = len({path.name for path in folder.glob("*/*zero_pp_rank_*_optim_states.pt")})
+    if saved and saved != ranks:
+        raise CheckpointMismatch(
+            f"{folder} has DeepSpeed's partitions for {saved} ranks, but a group has {ranks}: resume with {saved} ranks in "
+            "each group, or load only the weights, and start a new run"
+        )
 
 
 def splits_weights(accelerator: Any) -> bool:

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.config.options import variable_of
+from torchft_plus.data.entry import Entry
 from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.data.epoch_source import Split, split_of
 from torchft_plus.data.function_source import LoaderFunction
@@ -40,6 +41,10 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _STOP, _DECISIONS = "stop", "decisions"
+SAME_LAYOUT = (
+    "resume with the stock job's batch size, accumulation and data, and with as many ranks in all groups together, which "
+    "fault_tolerance.virtual_groups can set. Or load only the weights, and start a new run"
+)
 _trained: dict[tuple[str, str], object] = {}
 """For each Lighthouse and job id, the token of the ``Job`` that has trained there with a Manager of its own making."""
 
@@ -216,6 +221,27 @@ class Job:
         """
         self.manager.load_progress(progress)
         self._refuse_other_layout()
+
+    def progress_at(self, step: int, entry: Entry) -> dict[str, Any]:
+        """Return the ``Manager.progress`` for a checkpoint of the stock framework, which would continue at ``entry``."""
+        loader = self.loader
+        assert loader is not None
+        if not loader._follows_entry():  # pyright: ignore[reportPrivateUsage]
+            self.storage.warn(
+                "the checkpoint is the stock job's, but this run splits the data as DistributedSampler does, so the rest "
+                f"of epoch {entry.epoch} may have other samples than it would have had there"
+            )
+        elif repetition := entry.repetition():
+            self.storage.warn(
+                f"as when the stock job resumes from this checkpoint, {repetition}, so samples may be repeated and left "
+                "out. A checkpoint from the end of an epoch avoids that"
+            )
+        return {
+            "step": step,
+            "batches_committed": step * (loader.world_size // self.services.settings.group_world_size),
+            "positions": loader._positions_at(entry),  # pyright: ignore[reportPrivateUsage]
+            "reader_states": {},
+        }
 
     def _refuse_other_layout(self) -> None:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""

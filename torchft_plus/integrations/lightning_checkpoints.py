@@ -15,9 +15,11 @@ from typing import Any, cast
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from torchft_plus.integrations.lightning_entry import is_within_last_batch, stock_entry
 from torchft_plus.integrations.lightning_plateau import Monitors
 from torchft_plus.integrations.storage import unchanged
 from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.loading import recognizing_mismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 
@@ -36,6 +38,8 @@ class Checkpointing(_Base):
     """The progress of the loaded checkpoint, until training starts."""
     _closed_epochs = 0
     """The epochs whose ``on_train_epoch_end`` the loaded checkpoint includes. Lightning may count one more when it resumes."""
+    _has_workers = False
+    """Whether the script's training loader has worker processes."""
     _last_written = False
     """Whether this group has written the last checkpoint that was due. Otherwise no older one is removed."""
     _upload: Future[Any] | None = None
@@ -205,11 +209,6 @@ class Checkpointing(_Base):
         def load(candidate: str) -> None:
             with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
                 start(candidate, *args, **kwargs)
-            if PROGRESS_KEY not in connector._loaded_checkpoint:
-                raise SettingsError(
-                    f"the checkpoint {candidate} was not written by torchft_plus, so it has no data position: load its "
-                    "weights with load_from_checkpoint, and call fit() without ckpt_path"
-                )
 
         savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None
@@ -220,11 +219,47 @@ class Checkpointing(_Base):
                 storage.warn(
                     'ckpt_path is "last", but no ModelCheckpoint has save_last, so training starts from step 0'
                 )
-        else:
-            self._resumed = connector._loaded_checkpoint[PROGRESS_KEY]
+
+    def _restore_model(self, restore: Callable[[], None]) -> None:
+        """Load the weights of the chosen checkpoint and, if they fit, the run's progress."""
+        connector, fit_loop = self._trainer._checkpoint_connector, self._trainer.fit_loop
+        checkpoint = connector._loaded_checkpoint
+        if not (self._fitting and checkpoint):
+            restore()
+            return
+        if not self._job.storage.load_more(connector._ckpt_path, restore):
+            connector._ckpt_path, connector._loaded_checkpoint = None, {}
+            return
+        if loops := checkpoint.get("loops"):
+            self._closed_epochs = loops["fit_loop"]["epoch_progress"]["current"]["processed"]
+        if PROGRESS_KEY in checkpoint:
+            self._resumed = checkpoint[PROGRESS_KEY]
             self._job.load_progress(self._resumed)
-            if loops := connector._loaded_checkpoint.get("loops"):
-                self._closed_epochs = loops["fit_loop"]["epoch_progress"]["current"]["processed"]
+        else:  # The position follows from Lightning's counters and the loader, which come later.
+            fit_loop.run = partial(self._run_from_stock, partial(type(fit_loop).run, fit_loop))
+
+    def _restore_optimizers(self, restore: Callable[[], None]) -> None:
+        with recognizing_mismatch(self._trainer.ckpt_path):
+            restore()
+
+    def _run_from_stock(self, run: Callable[[], None]) -> None:
+        """Run the fit loop from a checkpoint that Lightning has written without this strategy."""
+        trainer, job, fit_loop = self._trainer, self._job, self._trainer.fit_loop
+        is_stateful = bool(fit_loop._combined_loader_states_to_load)
+        fit_loop._combined_loader_states_to_load = []  # They are those of rank 0's loader.
+        fit_loop.setup_data()
+        progress: dict[str, Any] = {"batches": fit_loop.epoch_loop.batch_progress.total.processed}
+
+        def locate() -> None:
+            length = self._package.fabric("utilities.data.sized_len")(job.loader)
+            entry = stock_entry(trainer, length, self._has_workers, is_stateful)
+            progress.update(job.progress_at(trainer.global_step, entry))
+
+        if job.storage.load_more(trainer.ckpt_path, locate):
+            self._resumed = progress
+            self._closed_epochs += is_within_last_batch(trainer)
+            job.load_progress(progress)
+        run()
 
 
 def refuse_unsafe_path(path: Any) -> None:

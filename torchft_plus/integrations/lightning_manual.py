@@ -162,8 +162,9 @@ class ManualLoop(TrainingLoader):
             closed_epochs: the number of epochs whose ``on_train_epoch_end`` the checkpoint includes.
         """
         if progress is not None and "gradients" in progress:
-            self._batches_done = progress["batches"]
             self._set_gradients(progress["gradients"])
+        if progress is not None and "batches" in progress:
+            self._batches_done = progress["batches"]
         if not self.is_over():
             self._count_epochs(closed_epochs)
             self._join()

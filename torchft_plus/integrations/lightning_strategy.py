@@ -138,7 +138,14 @@ class FaultTolerant(Checkpointing):
         checkpoints._select_ckpt_path = partial(
             self._select, type(checkpoints)._select_ckpt_path, checkpoints
         )
-        checkpoints.resume_start = partial(self._resume, partial(type(checkpoints).resume_start, checkpoints))
+        for name, around in (
+            ("resume_start", self._resume),
+            ("restore_model", self._restore_model),
+            ("restore_optimizers_and_schedulers", self._restore_optimizers),
+        ):
+            setattr(
+                checkpoints, name, partial(around, partial(getattr(type(checkpoints), name), checkpoints))
+            )
         data.prepare_data = partial(self._prepare_data, partial(type(data).prepare_data, data))
         return run()
 
@@ -207,6 +214,7 @@ class FaultTolerant(Checkpointing):
         if not trainer.training:
             return dataloader
         refuse({"several training DataLoaders": self._loader is not None}, _INSTEAD)
+        self._has_workers = bool(getattr(dataloader, "num_workers", 0))
         is_automatic = self.lightning_module.automatic_optimization
         loader = self._job.wrap_loader(
             dataloader,

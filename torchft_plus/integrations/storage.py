@@ -14,6 +14,7 @@ from torchft_plus.data.seeding import generator_states, generators_kept, restore
 from torchft_plus.integrations.staging import UPDATE, Staging, complete_update, files_in, leftovers
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.loading import CheckpointMismatch, recognizing_mismatch
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of, is_failure, is_storage_error
 from torchft_plus.state.errors import StateError
@@ -184,7 +185,7 @@ class Storage:
         if self.from_peers:
             return False
         try:
-            with self.within_group(), self.together(is_failure):
+            with self.within_group(), recognizing_mismatch(checkpoint), self.together(is_failure):
                 load()
         except BaseException as error:
             if not is_failure(error):
@@ -192,7 +193,8 @@ class Storage:
             problem = f"the checkpoint {checkpoint} cannot be loaded ({cause_of(error)})"
             self.from_peers = self._services.rely_on_peers(problem)
             if not self.from_peers:
-                error.add_note(f"{problem}: restore it, or remove it to resume from an older one")
+                if not isinstance(error, CheckpointMismatch):
+                    error.add_note(f"{problem}: restore it, or remove it to resume from an older one")
                 raise
         return not self.from_peers
 

@@ -31,6 +31,7 @@ from torchft_plus.integrations.staging import complete_update, local_path, stand
 from torchft_plus.integrations.support import check_hooks, refuse
 from torchft_plus.integrations.token_weights import TokenWeights
 from torchft_plus.integrations.trainer_data import TrainerLoaders
+from torchft_plus.integrations.trainer_entry import stock_entry
 from torchft_plus.integrations.trainer_hub import HubUploads
 from torchft_plus.integrations.trainer_loss import RunningLoss
 from torchft_plus.integrations.trainer_schedule import SharedSchedule
@@ -38,6 +39,7 @@ from torchft_plus.integrations.trainer_totals import JobTotals
 from torchft_plus.integrations.trainer_turns import TrainerTurns
 from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.errors import StateError
@@ -128,7 +130,10 @@ class FaultTolerantMixin(HubUploads):
         """The Manager's step after this process's last step."""
         self._resume_from: str | None = None
         self._progress: dict[str, Any] = {}
-        """The progress in ``_resume_from``, which the Manager gets once everything else is loaded."""
+        """The progress in ``_resume_from``, which the Manager gets once everything else is loaded.
+
+        For a checkpoint of the stock Trainer it is empty until Trainer has loaded its state.
+        """
         self._staged_in: str | None = None
         """Stands in for ``output_dir`` while a checkpoint is written."""
 
@@ -302,8 +307,8 @@ class FaultTolerantMixin(HubUploads):
         """Train as ``Trainer.train`` does. ``resume_from_checkpoint=True`` starts from scratch if there is no checkpoint.
 
         Raises:
-            SettingsError: this trainer has trained before, or the checkpoint was not written by it.
-            StateError: the named checkpoint, or else every checkpoint, is damaged, and no other group holds the state.
+            SettingsError: this trainer has trained before, or the named folder is no checkpoint.
+            StateError: no other group holds the state, and the checkpoint does not fit the script, or all are damaged.
             OSError: the last checkpoint could not be written by any group.
             GracefulExit: this group was asked to leave, or training ended before it had caught up.
         """
@@ -315,11 +320,12 @@ class FaultTolerantMixin(HubUploads):
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         if self._resume_from and not (self.is_fsdp_enabled or self.is_deepspeed_enabled):
             self._load_from_checkpoint(self._resume_from)
-        if self._resume_from:  # Trainer derives its schedule from the loader before the progress is loaded.
+        has_progress = self._resume_from and self._progress
+        if has_progress:  # Trainer derives its schedule from the loader before the progress is loaded.
             self._job.expect_progress(self._progress)
         loader = self._training_loader()
         self._replace_methods(get_train_dataloader=lambda: loader)
-        if self._resume_from:
+        if has_progress:
             self._shuffle_seed.load(self._progress)
         return super()._inner_training_loop(*args, **(kwargs | {"resume_from_checkpoint": self._resume_from}))
 
@@ -648,22 +654,40 @@ class FaultTolerantMixin(HubUploads):
                 raise SettingsError(
                     f"resume_from_checkpoint is {name!r}, which is not a folder with a {_STATE_FILE}"
                 )
-            if (folder / _STATE_FILE).exists() and not (folder / PROGRESS_FILE).exists():
-                raise SettingsError(
-                    f"{folder} has no {PROGRESS_FILE}, so it has no data position: if torchft_plus did not write it, "
-                    "load its weights with from_pretrained, and train with another output_dir"
-                )
-            self._progress = checkpoint_folder.read_progress(folder)
-            # Without the optimizer's state, Trainer would resume and not say so.
-            parts = ["global_step*"] if self.is_deepspeed_enabled else ["optimizer*", "scheduler.pt"]
-            needed = [_STATE_FILE] if self.args.save_only_model else [_STATE_FILE, *parts]
-            if missing := [pattern for pattern in needed if not any(folder.glob(pattern))]:
-                raise StateError(f"{missing[0]} is missing")
-            if not any(folder.rglob("*model*")):
-                raise StateError("the weights are missing")
+            self._progress = self._read_progress(folder)
 
         named = Path() if isinstance(wanted, bool) else local_path(wanted, "resume_from_checkpoint")
         return self._job.storage.resume(find, check, parent)
+
+    def _read_progress(self, folder: Path) -> dict[str, Any]:
+        """Return the progress in an intact checkpoint. The stock Trainer's has none."""
+        progress: dict[str, Any] = {}
+        if (folder / PROGRESS_FILE).exists():
+            progress = checkpoint_folder.read_progress(folder)
+        else:
+            checkpoint_folder.check_unlisted(folder)
+        # Without the optimizer's state, Trainer would resume and not say so. It writes its own state last.
+        parts = ["global_step*"] if self.is_deepspeed_enabled else ["optimizer*", "scheduler.pt"]
+        needed = [_STATE_FILE] if self.args.save_only_model else [_STATE_FILE, *parts]
+        if missing := [pattern for pattern in needed if not any(folder.glob(pattern))]:
+            has_other_optimizer = any(
+                folder.glob("optimizer*" if self.is_deepspeed_enabled else "global_step*")
+            )
+            if _STATE_FILE not in missing and (has_other_optimizer or not any(folder.glob("rng_state*"))):
+                raise CheckpointMismatch(
+                    f"{folder} has no {missing[0]}, because it was saved with another save_only_model or deepspeed: "
+                    "resume with those settings, or load its weights with from_pretrained, and train with another output_dir"
+                )
+            raise StateError(f"{missing[0]} is missing")
+        if not any(folder.rglob("*model*")):
+            raise StateError("the weights are missing")
+        if self._own_split and not progress:
+            raise SettingsError(
+                f"{folder} was not written by torchft_plus, and {type(self).__name__} splits its data in another way than "
+                "the stock trainer: load the weights with from_pretrained, and train with another output_dir"
+            )
+        deepspeed.refuse_other_ranks(self.accelerator, folder)
+        return progress
 
     def _load_part(self, checkpoint: str | None, load: Callable[[], object]) -> bool:
         if checkpoint is None or checkpoint != self._resume_from or self.manager.started:
@@ -672,9 +696,8 @@ class FaultTolerantMixin(HubUploads):
 
         def load_and_check() -> None:
             load()
-            os.stat(
-                Path(checkpoint, PROGRESS_FILE)
-            )  # Trainer skips missing files, as those of a pruned checkpoint.
+            # Trainer skips missing files, as those of a pruned checkpoint.
+            os.stat(Path(checkpoint, _STATE_FILE))
 
         return self._job.storage.load_more(checkpoint, load_and_check)
 
@@ -691,7 +714,15 @@ class FaultTolerantMixin(HubUploads):
             super()._init_training_state, max_steps, num_update_steps_per_epoch, num_train_epochs
         )
         checkpoint, results = resume_from_checkpoint, []
-        if self._load_part(checkpoint, lambda: results.append(initialize(checkpoint, trial))):
+
+        def load() -> None:
+            results.append(initialize(checkpoint, trial))
+            if checkpoint and not self._progress:
+                folder = Path(checkpoint)
+                entry = stock_entry(self, self._training_loader(), folder, num_update_steps_per_epoch)
+                self._progress = self._job.progress_at(self.state.global_step, entry)
+
+        if self._load_part(checkpoint, load):
             return results[0]
         return initialize(None, trial)
 

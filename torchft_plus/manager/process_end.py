@@ -30,7 +30,9 @@ from typing import Any, NoReturn, Protocol
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.formats import FormatError
 from lighthouse.common.spool import flush_all
+from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.process import last_words
@@ -92,8 +94,10 @@ def unhandled_exception() -> BaseException | None:
 
 
 def is_refusal(error: BaseException | None) -> bool:
-    """Return whether ``error`` rejects the script or its settings. All ranks raise it, and a restart would not help."""
-    return isinstance(error, SettingsError | RegistrationError | UnsupportedStateError)
+    """Return whether ``error`` rejects the script, its settings or its checkpoint. A restart would not help."""
+    return isinstance(
+        error, SettingsError | RegistrationError | UnsupportedStateError | CheckpointMismatch | FormatError
+    )
 
 
 def end_managers(reason: str | None) -> None:

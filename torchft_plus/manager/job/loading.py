@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
@@ -20,7 +21,10 @@ T = TypeVar("T")
 
 
 class CheckpointMismatch(StateError):
-    """A checkpoint is intact, but does not fit this script. An older one is not tried, since it would hide the mistake."""
+    """A checkpoint is intact, but does not fit this script. The process exits with status 2.
+
+    An older checkpoint is not tried, since it would hide the mistake.
+    """
 
 
 class NoUsableCheckpoint(StateError):
@@ -28,6 +32,33 @@ class NoUsableCheckpoint(StateError):
 
 
 _MISMATCHES = (CheckpointMismatch, FormatError, SettingsError, ConfigError)
+_SIGNS_OF_MISMATCH = (
+    "Error(s) in loading state_dict",
+    "Missing key",
+    "Size mismatch",
+    "parameter group",
+    "checkpoint contains only the model",
+    "only supported when using PyTorch FSDP",
+    "Number of custom checkpoints",
+)
+"""torch and the frameworks raise built-in exceptions for a checkpoint of another model, optimizer or script."""
+
+
+@contextmanager
+def recognizing_mismatch(checkpoint: object) -> Generator[None]:
+    """Raise ``CheckpointMismatch`` in place of an error with which a library rejects the contents of ``checkpoint``."""
+    try:
+        yield
+    except BaseException as error:
+        if not is_failure(error) or isinstance(error, _MISMATCHES):
+            raise
+        cause = cause_of(error)
+        if not any(sign in cause for sign in _SIGNS_OF_MISMATCH):
+            raise
+        raise CheckpointMismatch(
+            f"the checkpoint {checkpoint} does not fit this script ({cause}): resume with the model and optimizer that "
+            "saved it, or load only its weights, or use another folder"
+        ) from error
 
 
 def newest_usable(
@@ -43,7 +74,8 @@ def newest_usable(
         candidates: the checkpoints, newest first, and the same on all ranks. To load a checkpoint that the user has
             named, pass only that one.
         load: loads a checkpoint, and overwrites all that a failed call may have loaded. Any exception means damage,
-            except ``CheckpointMismatch``, ``FormatError``, ``SettingsError`` and ``ConfigError``.
+            except ``CheckpointMismatch``, ``FormatError``, ``SettingsError``, ``ConfigError`` and those that
+            ``recognizing_mismatch`` knows.
         warn: called with a message for each skipped checkpoint.
         exchange: returns the value of each rank. Not needed if ``load`` fails on all ranks alike.
         describe: names a checkpoint in messages.
@@ -58,7 +90,8 @@ def newest_usable(
             warn(damage)
         failure = None
         try:
-            load(candidate)
+            with recognizing_mismatch(describe(candidate)):
+                load(candidate)
         except BaseException as error:
             if not is_failure(error):
                 raise

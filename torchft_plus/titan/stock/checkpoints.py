@@ -37,6 +37,7 @@ class StockCheckpoints:
         self._checkpointer, self._write_timeout_s = checkpointer, write_timeout_s
         self._load, self._save = checkpointer.load, checkpointer.save
         self.folder: str = checkpointer.folder
+        self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)
         self._saving = 0
         self._unfinished_since: dict[str, float] = {}

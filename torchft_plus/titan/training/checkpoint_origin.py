@@ -1,4 +1,4 @@
-"""Recognizes the torchtitan version that wrote a checkpoint, to explain why another version cannot resume from it."""
+"""Recognizes from the keys of a checkpoint which torchtitan version wrote it, and how it split the data."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from torchft_plus.titan import versions
 _EXTRAS = {"0.2": ".[titan02]", "0.3": ".[titan03]", "0.4": ".[titan04]"}
 _FUSED = re.compile(r"layers\.\d+\.(feed_forward|moe)\b.*\.w13")
 _SEPARATE = re.compile(r"layers\.\d+\.(feed_forward|moe)\b.*\.w3")
+_LOADER_OF_RANK = re.compile(r"dataloader\.dp_rank_(\d+)\b")
 
 
 def written_by(keys: Collection[str]) -> str | None:
@@ -25,10 +26,7 @@ def written_by(keys: Collection[str]) -> str | None:
 
 def other_version_advice(path: str) -> str | None:
     """Return how to resume from the checkpoint at ``path`` if another torchtitan wrote it, and otherwise None."""
-    try:
-        writer = written_by(_reader(path).read_metadata().state_dict_metadata)
-    except Exception:  # noqa: BLE001 - The caller is reporting an error already, and unpickling may raise anything.
-        return None
+    writer = written_by(_keys(path))
     installed = "{}.{}".format(*versions.check_installed())
     if writer is None or writer == installed:
         return None
@@ -36,6 +34,19 @@ def other_version_advice(path: str) -> str | None:
         f"torchtitan {writer} wrote it, and {installed} stores the weights differently. To continue this run, install"
         f' {writer} again: pip install "{_EXTRAS[writer]}" in a clone of torchft-plus. The checkpoint is unchanged.'
     )
+
+
+def data_ranks_of(path: str) -> int:
+    """Return how many data-parallel ranks have saved their dataloader at ``path``. Our own checkpoints have none."""
+    return len({match[1] for key in _keys(path) if (match := _LOADER_OF_RANK.match(key))})
+
+
+def _keys(path: str) -> Collection[str]:
+    """Return no keys if the checkpoint is unreadable, or has another format than torch's."""
+    try:
+        return _reader(path).read_metadata().state_dict_metadata
+    except Exception:  # noqa: BLE001 - Unpickling may raise anything.
+        return ()
 
 
 def _reader(path: str) -> FileSystemReader:

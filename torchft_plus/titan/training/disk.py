@@ -45,6 +45,8 @@ class Disk:
         self._skipped_step: int | None = None
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
+        self.source: str | None = None
+        """The checkpoint that is being loaded, or was loaded last."""
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
@@ -58,6 +60,7 @@ class Disk:
             return False
         steps: list[int] = by_leader(lambda: port.complete_steps()[:_MAX_TRIES], self._context.port.device)
         if not steps:
+            self.source = port.initial_path
             try:
                 return self._checkpoints.load(step)
             except CheckpointException as error:
@@ -84,7 +87,7 @@ class Disk:
 
     def _load(self, port: CheckpointPort, step: int) -> None:
         """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
-        path = port.path_of(step)
+        path = self.source = port.path_of(step)
         try:
             self._checkpoints.load(step)
         except FormatError as error:

@@ -49,6 +49,8 @@ class CheckpointPort(Protocol):
     """torchtitan's checkpoint manager. ``load`` and ``save`` are collective."""
 
     folder: str
+    initial_path: str | None
+    """The checkpoint that is loaded if ``folder`` has none."""
     load_only: bool
     restarts_data: bool
     """The user excludes the dataloader from loading, and so accepts that data is read again."""

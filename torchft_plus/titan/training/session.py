@@ -32,6 +32,7 @@ from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.seam import connect, peers_hold_state
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
+from torchft_plus.titan.training.checkpoint_origin import data_ranks_of
 from torchft_plus.titan.training.constant_batch import ConstantSteps
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, Share
@@ -334,15 +335,11 @@ class Session:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Inverse of ``state_dict``. Call after the trainer has loaded its own entries."""
         text, step = state_dict.get(KEY), self.port.completed_steps
-        if text is not None:
-            saved = SavedHead.from_text(text)
-        # The stock trainer wrote this checkpoint, and it reads the same share in the same order.
-        elif self._mode.shares == 1:
-            saved = SavedHead(step, 0, self._shares, {self.reader.name: step * self.context.batches_per_step})
-        else:
-            saved = SavedHead(step, 0)
         may_restart = self.port.checkpoints is not None and self.port.checkpoints.restarts_data
-        saved = saved.for_shares(self._shares, may_restart)
+        if text is None:
+            self._load_stock_head(step, may_restart)
+            return
+        saved = SavedHead.from_text(text).for_shares(self._shares, may_restart)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         layout, readers = from_stored(state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]"))
         self._saved_readers = readers if layout == self._data_layout and self._saved.positions else {}
@@ -356,6 +353,30 @@ class Session:
             self._data_doubt = (
                 f"the checkpoint of step {step} was written with another parallelism, dataloader or torchtitan version:"
                 " each share skips its saved number of batches, which may not be the same samples"
+            )
+
+    def _load_stock_head(self, step: int, restarts_data: bool) -> None:
+        """Continue from a checkpoint of the stock trainer, each of whose ranks has read the same number of batches."""
+        ranks = data_ranks_of(self._disk.source) if self._disk.source else 0
+        # A dataloader that does not name its ranks is taken to match, unless this run has to split its data further.
+        is_same_split = ranks == self._shares or (not ranks and self._mode.shares == 1)
+        positions: dict[str, int] = {}
+        if not restarts_data and (is_same_split or self._mode.shares == 1):
+            positions = {
+                str(share): step * self.context.batches_per_step for share in range(self._mode.shares)
+            }
+        saved = SavedHead(step, 0, self._shares, positions)
+        self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
+        self._saved_readers = {}
+        self._data_doubt = ""
+        if step and not (is_same_split or restarts_data):
+            effect = (
+                "skips as many batches as it would have read" if positions else "is read from the beginning"
+            )
+            self._data_doubt = (
+                f"the stock trainer's checkpoint of step {step} holds the data positions of {ranks} data-parallel ranks, but"
+                f" this run has {self._shares} shares: each {effect}, so samples may be repeated. To continue the data, use"
+                ' as many data-parallel ranks in all groups together and, with gradient accumulation, batch = "elastic"'
             )
 
     @property
