@@ -1,6 +1,6 @@
 """Trainer and Lightning jobs that save at every step, and record their samples. They run with and without torchft_plus.
 
-As a script, it is one rank of the stock job. It plays the given jobs, and saves what ``train`` returns.
+As a script, it is one rank of the stock job or of a group. It plays the given jobs, and saves what ``train`` returns.
 """
 
 import json
@@ -209,8 +209,12 @@ if __name__ == "__main__":
     options = json.loads(sys.argv[2])
     # As the last owner of the group, DDP could deadlock while it joins gloo's threads.
     torch.distributed.destroy_process_group = lambda group=None: None
-    results = {}
+    results, manager, rank = {}, None, os.environ["RANK"]
+    if not options["stock"]:
+        from torchft_plus import Manager
+
+        manager, rank = Manager(), os.environ["REPLICA_ID"].removeprefix("replica_")
     for name, output, checkpoint in options["runs"]:
-        results[output] = train(JOBS[name], Path(options["folder"], output), checkpoint)
+        results[output] = train(JOBS[name], Path(options["folder"], output), checkpoint, manager)
         torch.distributed.barrier()
-    torch.save(results, Path(options["folder"], f"results-{os.environ['RANK']}.pt"))
+    torch.save(results, Path(options["folder"], f"results-{rank}.pt"))

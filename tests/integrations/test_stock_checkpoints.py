@@ -20,9 +20,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group
 IN_CI = ("trainer", "trainer_stream", "lightning", "lightning_workers", "lightning_stream")
 
 
-def play_stock(folder, runs):
+def play(folder, runs, stock=True):
     """``runs`` has a job's name, an output folder and a checkpoint for each run. Return the results by output folder."""
-    run(folder, "any", 1, RANKS, HERE / "moving_jobs.py", stock=True, runs=runs)
+    groups, ranks = (1, RANKS) if stock else (RANKS, 1)
+    run(folder, "any", groups, ranks, HERE / "moving_jobs.py", stock=stock, runs=runs)
     first, second = (torch.load(folder / f"results-{rank}.pt") for rank in range(RANKS))
     return {name: one | {"batches": one["batches"] | second[name]["batches"]} for name, one in first.items()}
 
@@ -40,7 +41,7 @@ def stock(tmp_path_factory):
                 if (job.framework, other in IN_CI) == kind:
                     runs += [(other, other, None)]
                     runs += [(other, f"{other} {one}", str(folder / other / one)) for one in job.checkpoints]
-            played[kind] = folder, play_stock(folder, runs)
+            played[kind] = folder, play(folder, runs)
         folder, results = played[kind]
         return folder / name / checkpoint, results.get(f"{name} {checkpoint}")
 
@@ -86,9 +87,13 @@ def assert_same(result, expected):
         for checkpoint in job.checkpoints
     ],
 )
-def test_a_stock_checkpoint_is_resumed_as_by_the_stock_job(stock, ours, name, checkpoint):
+def test_a_stock_checkpoint_is_resumed_as_by_the_stock_job(stock, ours, tmp_path, name, checkpoint):
     path, expected = stock(name, checkpoint)
-    assert_same(ours(JOBS[name], path), expected)
+    if JOBS[name].manual:  # It waits for all groups.
+        result = play(tmp_path / "groups", [(name, "ours", str(path))], stock=False)["ours"]
+    else:
+        result = ours(JOBS[name], path)
+    assert_same(result, expected)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +116,7 @@ def test_our_later_checkpoints_continue_the_same_run(stock, ours, tmp_path, capl
 def test_the_stock_trainer_resumes_from_our_checkpoints_as_from_its_own(stock, ours, tmp_path):
     ours(JOBS["trainer"], None)
     checkpoints = JOBS["trainer"].checkpoints
-    results = play_stock(
+    results = play(
         tmp_path / "stock", [("trainer", one, str(tmp_path / "ours" / one)) for one in checkpoints]
     )
     for checkpoint in checkpoints:
