@@ -329,8 +329,7 @@ class LightningSweep(FrameworkSweep):
             tried.append(Path(path))
             connector._loaded_checkpoint = load(tried[-1] / "meta.pt" if tried[-1].is_dir() else tried[-1])
 
-        with mock.patch.object(strategy._job, "load_progress"):
-            strategy._resume(start)
+        strategy._resume(start)
         assert len(tried) <= 1, f"{tried[0]} is damaged"
         stamps = {path: self._stamp_in(path) for path in self.root.glob("*.ckpt")}
         return stamps[tried[0]] if tried else None
