@@ -110,6 +110,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_share": {"loader": str, "groups": int},
     "ordered": {"order": str},
     "left": {"reason": str},
+    "last_holder": {"step": int},
     "fatal": {"reason": str, "status": int | None, "silent_rank": int | None},
     "nonfinite": {"step": int, "in_a_row": int},
     "spike": {
@@ -129,7 +130,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "resumed": {"step": int, "seconds": _NUMBER},
     "save_due": {**_SAVE, "writer": str},
     "saving": _SAVE,
-    "saved": _SAVE,
+    "saved": {**_SAVE, "resumable": bool | None},
     "not_saved": {**_SAVE, "text": str},
     "own_counter": {"text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},

@@ -27,6 +27,8 @@ OVERDUE = "overdue "
 """Precedes a save in ``waits_for``: the next step has made this group the writer, and it asks if the save is missing."""
 START = "start"
 """In ``Attendance.failed``: the process is exiting with an error before its first step."""
+LEAVING = "leaving"
+"""The digest of ``Attendance.head`` once the group has left the run. Such groups elect a writer among themselves."""
 SCRIPT_ENDED = 2**62
 """The value of ``Attendance.barriers`` of a group that makes no further calls."""
 REPORT_EVERY_MS = 1_000
@@ -43,6 +45,8 @@ class Verdict(StrEnum):
     WRITE = "write"
     FAILED = "failed"
     """Every group that could write the save has failed."""
+    RELIEVED = "relieved"
+    """For a group that has left: others have taken further steps, so its state is not needed."""
     NO_WRITER = "no writer"
     """Before the first step, the writer has not appeared in time."""
 
@@ -172,6 +176,8 @@ class Board:
                 present = [name for name in names if self._is_present(meeting, name, alive, now_ms)]
                 decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
                 verdict, awaited = decide(meeting, report, present)
+            elif report.head.digest == LEAVING:
+                verdict = Verdict.RELIEVED
         return Answer(verdict, meeting.writer, meeting.term, meeting.previous, meeting.complete, awaited)
 
     def _belongs_to_earlier_run(self, meeting: _Meeting, report: Attendance) -> bool:

@@ -66,6 +66,8 @@ class RunRecord:
         self.recent_stacks: deque[Event] = deque(maxlen=_KEPT_STACKS)
         self.groups: set[str] = set()
         self.step = 0
+        self.first_step: int | None = None
+        """The step from which the run began, which is 0 unless it has resumed. None until it has committed a step."""
         self.last_commit: Event | None = None
         self.seconds = 0.0
         self.lost_steps: deque[tuple[str, int, str]] = deque(maxlen=KEPT)
@@ -280,6 +282,7 @@ class RunRecord:
     def _commit(self, event: Event) -> None:
         step, quorum_id = event.integer("step"), event.integer("quorum_id")
         self.groups.add(event.replica_id)
+        self.first_step = step - 1 if self.first_step is None else min(self.first_step, step - 1)
         if step >= self.step:
             self.step, self.last_commit = step, event
         # A step that is too old to be remembered is committed again if a newer quorum commits it.

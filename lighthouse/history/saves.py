@@ -35,6 +35,8 @@ class Saves:
         """The last step that the current process of each group has committed."""
         self._awaited: dict[tuple[int, str], _Save] = {}
         """The saves that are neither begun nor last."""
+        self.resumable_step = 0
+        """The newest committed step that is known to be in a checkpoint from which training can resume."""
 
     def add(self, event: Event) -> None:
         """Process one event."""
@@ -44,6 +46,8 @@ class Saves:
             return
         key = (event.integer("step"), event.text("name"))
         save = self._saves.setdefault(key, _Save(event.integer("commit", -1)))
+        if event.kind == "saved" and event.fields.get("resumable", True):
+            self.resumable_step = max(self.resumable_step, save.commit)
         save.last |= bool(event.fields.get("last"))
         # Releases up to 0.2.0 have no names, and logged "saved" before an asynchronous write had ended.
         revoked = event.kind == "not_saved" and "name" not in event.fields

@@ -108,6 +108,10 @@ class Summary:
     """These two are as in ``End``."""
     hangs: list[Finding] = field(default_factory=list[Finding])
     """Where a rank was each time that a step was overdue, or that a live group was evicted."""
+    first_step: int | None = None
+    """The step from which the run began, or None if it has committed none."""
+    saved_step: int | None = None
+    """The newest step in a checkpoint that the run has reported or resumed from, 0 for none, or None if that is not known."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the contents of summary.json."""
@@ -146,6 +150,8 @@ def summarise(
         abandoned=end.abandoned,
         lost_output=end.lost_output,
         steps=record.step,
+        first_step=record.first_step,
+        saved_step=None if record.first_step is None else max(record.first_step, record.saves.resumable_step),
         steps_wanted=steps_wanted,
         loss=loss_of(record.last_commit) if record.last_commit is not None else None,
         seconds=record.seconds,

@@ -56,6 +56,8 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
+    if is_over and with_verdict and not summary.finished and summary.saved_step is not None:
+        lines.append(_saved_line(summary.saved_step, summary.steps, unit))
     return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
 
 
@@ -71,6 +73,14 @@ def _lost_line(summary: Summary, unit: str) -> str:
     rolled_back = summary.rolled_back_step_count * summary.steps_per_commit
     amount = f"at least {rolled_back}" if rolled_back else "none known"
     return f"{steps} lost by total loss: {amount}." + (f" Also lost by survivors: {lost}." if lost else "")
+
+
+def _saved_line(saved: int, committed: int, unit: str) -> str:
+    if saved >= committed:
+        return f"The checkpoint of {unit} {saved} is on disk, so no {unit} is lost."
+    newest = f"the newest known checkpoint is of {unit} {saved}" if saved else "no checkpoint is known"
+    lost = f"{unit} {committed} is" if committed == saved + 1 else f"{unit}s {saved + 1} to {committed} are"
+    return f"NOT SAVED: {newest}, so {lost} lost, unless the script has saved in its own way."
 
 
 def _failure_lines(number: int, failure: Failure, unit: str, is_over: bool) -> list[str]:

@@ -532,7 +532,7 @@ class ReaderStatus(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., name: _Optional[str] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ..., steps_behind: _Optional[int] = ..., silent_ms: _Optional[int] = ...) -> None: ...
 
 class BoardRequest(_message.Message):
-    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for")
+    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for", "leaving")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -545,6 +545,7 @@ class BoardRequest(_message.Message):
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     process: Process
     head: Head
@@ -557,7 +558,8 @@ class BoardRequest(_message.Message):
     written: _containers.RepeatedScalarFieldContainer[str]
     failed: _containers.RepeatedScalarFieldContainer[str]
     waits_for: str
-    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ...) -> None: ...
+    leaving: bool
+    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ..., leaving: bool = ...) -> None: ...
 
 class BoardReply(_message.Message):
     __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited")

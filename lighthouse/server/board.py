@@ -10,7 +10,7 @@ import grpc
 from lighthouse.common import wire
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import Attendance, Board
+from lighthouse.core.board import LEAVING, Attendance, Board
 from lighthouse.core.interface import JobView
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
@@ -70,6 +70,7 @@ def _attendance(request: pb.BoardRequest) -> Attendance:
     head = Head(
         wire.number_in(request.head.step, "head.step"),
         wire.number_in(request.head.quorum_id, "head.quorum_id"),
+        LEAVING if request.leaving else "",
     )
     return Attendance(
         wire.process_in(request.process),

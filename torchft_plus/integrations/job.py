@@ -77,7 +77,7 @@ class Job:
         """The groups have agreed to stop after the last committed step."""
         self.finished = False
         self.save_on_stop: Callable[[], object] = lambda: None
-        """Saves a checkpoint when an operator stops the run."""
+        """Saves a checkpoint when the last groups that hold the state leave."""
         self.after_vote: Callable[[], object] = lambda: None
         """Applies the step where the framework does so within its backward."""
         self.plateaus = Plateaus(self.manager)
@@ -324,7 +324,7 @@ class Job:
             except StopIteration:
                 return
             except GracefulExit as leaving:
-                self._leave(leaving)
+                self.leave(leaving)
                 raise
             yield drawn
 
@@ -404,11 +404,14 @@ class Job:
         try:
             self.manager.ensure_step()
         except GracefulExit as leaving:
-            self._leave(leaving)
+            self.leave(leaving)
             raise
 
-    def _leave(self, leaving: GracefulExit) -> None:
+    def leave(self, leaving: GracefulExit) -> None:
+        """Save the framework's checkpoint, once, if no group stays. Call it outside any backward."""
         if leaving.save and self.up_to_date:
+            self.up_to_date = False
+            reshard_all()
             self.save_on_stop()
 
 

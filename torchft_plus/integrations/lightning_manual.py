@@ -126,7 +126,7 @@ class ManualLoop(TrainingLoader):
         except GracefulExit as leaving:
             if leaving.save and self._job.up_to_date:
                 self._restore()
-                self._job.save_on_stop()
+                self._job.leave(leaving)
             raise
         self._data.batch_ended(is_committed=not self._is_void)
         self._batches_done += not self._is_void

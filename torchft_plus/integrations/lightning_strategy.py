@@ -27,7 +27,7 @@ from torchft_plus.integrations.lightning_progress import TrainingLoader
 from torchft_plus.integrations.lightning_turns import Turns, obstacle_in, takes_iterator
 from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.integrations.turns import FrameworkLoader
-from torchft_plus.torchft_api.manager import Manager
+from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
 _AVERAGE = "Keep the average in a callback of your own that has a state_dict"
 _UNSUPPORTED_CALLBACKS = {
@@ -293,6 +293,12 @@ class FaultTolerant(Checkpointing):
         loader.locate()
         self._set_writing(self.is_global_zero)
         self._defer_stop()
+
+    def on_exception(self, exception: BaseException) -> None:
+        """Save before leaving, if the group has left within a step."""
+        if isinstance(exception, GracefulExit) and self._job is not None:
+            self._job.leave(exception)
+        super().on_exception(exception)
 
     def _send_checkpointed_state(self) -> None:
         """Send the state of callbacks and the data module to a restarted group, as a checkpoint would restore it."""

@@ -43,7 +43,7 @@ from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.errors import StateError
-from torchft_plus.torchft_api.manager import Manager
+from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ _INSTEAD = {
     "a model loaded with distributed_config": "Load the model without it, and shard it with FSDP2",
     "FSDP1": 'Set "version": 2 in fsdp_config',
     "auto_find_batch_size": "Turn it off, and set per_device_train_batch_size",
-    "enable_jit_checkpoint": "Turn it off: a group that gets SIGTERM leaves the run, and the others keep the state",
+    "enable_jit_checkpoint": "Turn it off: on SIGTERM, the last group to leave saves a checkpoint anyway",
     "ignore_data_skip": "Turn it off: a resumed run continues at its position in the data",
     "several GPUs in one process": "Start one rank for each GPU",
     "a second call of train()": "Start each training as a run of its own",
@@ -327,7 +327,11 @@ class FaultTolerantMixin(HubUploads):
         self._replace_methods(get_train_dataloader=lambda: loader)
         if has_progress:
             self._shuffle_seed.load(self._progress)
-        return super()._inner_training_loop(*args, **(kwargs | {"resume_from_checkpoint": self._resume_from}))
+        try:
+            return super()._inner_training_loop(*args, **(kwargs | {"resume_from_checkpoint": self._resume_from}))
+        except GracefulExit as leaving:
+            self._job.leave(leaving)
+            raise
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         job, loader, epoch = self._job, self._training_loader(), kwargs["epoch"]

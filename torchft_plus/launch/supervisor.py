@@ -39,7 +39,6 @@ from torchft_plus.launch.event_follower import EventFollower
 from torchft_plus.launch.exit_cause import cause_of
 from torchft_plus.launch.fleet import Arrival
 from torchft_plus.launch.handover import HandoverWriter, read_handover
-from torchft_plus.launch.host.main import leave_grace_s
 from torchft_plus.launch.host_checks import HostChecks
 from torchft_plus.launch.host_watch import HostWatch
 from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
@@ -65,6 +64,7 @@ from torchft_plus.launch.policy.interface import (
     Kill,
     KillStandby,
     KillSuccessor,
+    LastHolder,
     Limits,
     Notice,
     PolicyEvent,
@@ -402,7 +402,9 @@ class Supervisor:
         deadline_s = self._run.launch.deadline_s
         reason = f"The run did not end within launch.deadline_s = {deadline_s:g}."
         if self._kill_at_s is None and deadline_s and time.monotonic() >= self._began_s + deadline_s:
-            self._kill_at_s = now_s + leave_grace_s(self._run)
+            table = self._run.fault_tolerance
+            saving_s = table.busy_timeout_ms / 1000 if table.checkpoint_on_sigterm else 0.0
+            self._kill_at_s = now_s + self._run.launch.stop_grace_s + saving_s
             self._stop_once(reason, now_s)
         elif self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = math.inf
@@ -418,6 +420,8 @@ class Supervisor:
             )
         else:
             self._decide(StopRequested(f"{name}: stopping the run."), now_s)
+            if len(self._signals) == 1:
+                self._observer.say("The groups finish their step and save. A second signal kills them.")
 
     def _wait(self) -> None:
         """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
@@ -503,6 +507,8 @@ class Supervisor:
                 self._decide(Progressed(event.replica_id), now_s)
             elif event.kind == "ordered":
                 self._handle_order(incarnation, event.text("order"), now_s)
+            elif event.kind == "last_holder":
+                self._decide(LastHolder(event.replica_id), now_s)
             elif event.kind == "busy":
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
 

@@ -26,6 +26,7 @@ from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.job import single_use
 from torchft_plus.manager.job.checkpoints import Save
+from torchft_plus.manager.job.leaving import Leaving
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.place import group_in_run, refuse_split_if_alone
 from torchft_plus.manager.job.ranks import GroupRanks
@@ -72,7 +73,7 @@ class Manager:
     Args:
         backend: creates the communicators between the groups.
         settings: this rank's settings.
-        handle_sigterm: on SIGTERM or SIGHUP, finish the step or interrupt the wait, and raise ``Left``.
+        handle_sigterm: on SIGTERM, SIGUSR1 or SIGHUP, finish the step or interrupt the wait, and raise ``Left``.
 
     Raises:
         SettingsError: a setting cannot be used on this host.
@@ -127,6 +128,7 @@ class Manager:
         self._job = JobServices(self, self._runtime)
         self.ranks = GroupRanks(self._runtime, self._job.group)
         self._observers: list[StepObserver] = [*verify_observer.observers(self, self._job), self.ranks]
+        self._leaving = Leaving(self._job, self._runtime, self._observers)
         self._generators = GlobalGenerators()
         self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -307,7 +309,11 @@ class Manager:
             ManagerError: another rank of this group did not make this call within ``busy_timeout_ms``.
         """
         poll = pb.RankPoll(count=inner_steps, ready=ready, least_peers=least_peers, grace_ms=grace_ms)
-        return self._loop.poll(poll, self._runtime.stall_limit_ms)
+        try:
+            return self._loop.poll(poll, self._runtime.stall_limit_ms)
+        except Left as left:
+            self._leave(left)
+            raise
 
     def wait_for_window(self, inner_steps: int, seconds: float, least_peers: int = 1) -> None:
         """Wait until ``least_peers`` other groups have reached their sync, for at most ``seconds``.
@@ -331,9 +337,13 @@ class Manager:
         Call between two inner steps. Like ``window_is_due``, this is a collective over the ranks of the group.
         """
         has_left = self._loop.core.leaving and self._loop.core.ended
-        if has_left or self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
-            self._loop.core.end()
-            raise Left(self._runtime.mailbox.save_is_wanted)
+        try:
+            if has_left or self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
+                self._loop.core.end()
+                raise Left(self._runtime.mailbox.save_is_wanted)
+        except Left as left:
+            self._leave(left)
+            raise
 
     def launch_step(self, weight: float) -> None:
         """Start reducing the window's inputs, which must be complete. ``finish_step`` waits for the result.
@@ -380,6 +390,16 @@ class Manager:
 
     def _start_step(self, in_backward: bool = False, first_quorum_timeout_s: float | None = None) -> StepPlan:
         """Start a step. Within a backward, fetched state is not loaded, because the autograd graph holds the old state."""
+        try:
+            return self._open_step(in_backward, first_quorum_timeout_s)
+        except Left as left:
+            if self.windowed:  # The script finishes its inner step first, and then the outer loop calls ``_leave``.
+                self._leaving.has_left(left)
+            else:
+                self._leave(left)
+            raise
+
+    def _open_step(self, in_backward: bool, first_quorum_timeout_s: float | None) -> StepPlan:
         if self.warming_up:
             raise ManagerError(
                 "a step was started inside warm_up(): run only the forward and backward pass there, without the "
@@ -527,7 +547,11 @@ class Manager:
         if not self.in_step:
             raise ManagerError("finish_step() was called without start_step()")
         observed = {name: number for source in self._observers for name, number in source.notes().items()}
-        outcome = self._decide_step({**(scalars or {}), **self._job.notes.encode(observed)}, positions or {})
+        try:
+            outcome = self._decide_step({**(scalars or {}), **self._job.notes.encode(observed)}, positions or {})
+        except Left as left:
+            self._leave(left)
+            raise
         if outcome.top_up:
             return outcome
         sums, notes = self._job.notes.receive(outcome.scalars)
@@ -1063,6 +1087,13 @@ class Manager:
         )
         self._healing.caught_up()
         self._publishing.caught_up()
+
+    def _leave(self, left: Left) -> None:
+        """Call before ``left`` reaches the script. If no group stays, this saves the state of the last commit."""
+        self._leaving.has_left(left)
+        if not self.in_step:
+            self._generators.step_begins(self._loop.core.head.step)
+        self._leaving.save(within_step=self.in_step and not self.windowed)
 
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         del frame

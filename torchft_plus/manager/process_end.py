@@ -35,14 +35,14 @@ from lighthouse.common.spool import flush_all
 from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
-from torchft_plus.process import last_words
+from torchft_plus.process import last_words, worker_signals
 from torchft_plus.state.errors import UnsupportedStateError
 
 logger = logging.getLogger(__name__)
 
 EXIT_EXCEPTION = 1
 """Python's own status after an unhandled exception."""
-_LEAVE_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+_LEAVE_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
 
 
 class Ending(Protocol):
@@ -72,7 +72,8 @@ def end_with_process(ending: Ending) -> None:
 
 
 def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:
-    """Install a handler of SIGTERM and SIGHUP where there is none; forked children do not inherit it. Main thread only."""
+    """Install a handler of the signals to leave where there is none; forked children do not inherit it. Main thread only."""
+    worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
     for number in _LEAVE_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, handler)

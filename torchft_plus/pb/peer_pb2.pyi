@@ -960,12 +960,14 @@ class OverdueCommand(_message.Message):
     def __init__(self, step: _Optional[int] = ..., limit_ms: _Optional[int] = ..., ranks: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LeftCommand(_message.Message):
-    __slots__ = ("asked", "succeeded")
+    __slots__ = ("asked", "succeeded", "relieved")
     ASKED_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    RELIEVED_FIELD_NUMBER: _ClassVar[int]
     asked: bool
     succeeded: bool
-    def __init__(self, asked: bool = ..., succeeded: bool = ...) -> None: ...
+    relieved: bool
+    def __init__(self, asked: bool = ..., succeeded: bool = ..., relieved: bool = ...) -> None: ...
 
 class FatalCommand(_message.Message):
     __slots__ = ("reason", "status")

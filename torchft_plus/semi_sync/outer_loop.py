@@ -192,6 +192,7 @@ class OuterLoop:
         The sync itself returns normally, because the script may have to write that sync's checkpoint.
         """
         if self._left is not None:
+            self._manager._leave(self._left)  # pyright: ignore[reportPrivateUsage]
             raise self._left
 
     def inner_step_done(

@@ -100,7 +100,7 @@ class Manager(NativeManager):
             value overrides it.
         busy_timeout: how long a group may be ``busy``, or hang, while others wait for it. The group then exits with
             status 75. Default: 30 min.
-        handle_sigterm: on SIGTERM or SIGHUP, finish the step or interrupt the wait, and raise ``GracefulExit``.
+        handle_sigterm: on SIGTERM, SIGUSR1 or SIGHUP, finish the step or interrupt the wait, and raise ``GracefulExit``.
         security: token and TLS settings of the run. Default: ``TORCHFT_PLUS_TOKEN``, ``TORCHFT_PLUS_TLS_CERT`` and so
             on.
         options: any field of ``torchft_plus.config.options.Options`` (``job_id``, ``digest_every``, ``catch_up_max_mb``, ...).

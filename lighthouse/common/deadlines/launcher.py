@@ -153,10 +153,17 @@ FINISH = Configured(
     "It is killed. If it writes the output, the status is 8.",
     Cost.STATE,
 )
+LAST_HOLDERS = Configured(
+    "`busy_timeout_ms`",
+    1800.0,
+    "Groups to finish their step after a stop or a signal, and then to save",
+    "They are killed.",
+    Cost.STATE,
+)
 STOP_GRACE = Configured(
-    "`launch.stop_grace_s`, or `busy_timeout_ms` in a save",
+    "`launch.stop_grace_s`",
     15.0,
-    "Ranks to exit after an order to stop or `launch.deadline_s`",
+    "Ranks to exit after `launch.deadline_s`, or after a stop if they keep taking steps",
     "They are killed.",
     Cost.STATE,
 )

@@ -40,6 +40,12 @@ RETURNING_WRITER = Configured(
     "The group warns, and passes the barrier.",
     Cost.NOTHING,
 )
+OTHER_LEAVERS = Deadline(
+    5.0,
+    "The other groups to leave too, or to take a step, when a group has left with the state",
+    "It saves without them.",
+    Cost.NOTHING,
+)
 OTHER_GROUPS = Configured(
     "`busy_timeout_ms`",
     1800,

@@ -100,9 +100,8 @@ def longest_shutdown_s(run: RunFile) -> float:
 
 
 def leave_grace_s(run: RunFile) -> float:
-    """Return how long ranks get after SIGTERM when their end cannot be put off."""
-    table = run.fault_tolerance
-    return run.launch.stop_grace_s + table.checkpoint_on_sigterm * table.busy_timeout_ms / 1000
+    """Return how long ranks get after SIGTERM to finish their step and save. A scheduler may end them earlier."""
+    return run.launch.stop_grace_s + run.fault_tolerance.busy_timeout_ms / 1000
 
 
 def _machine() -> str:
@@ -145,6 +144,7 @@ class _Service:
 
     def run(self) -> int:
         signal.signal(signal.SIGTERM, self._on_sigterm)
+        signal.signal(signal.SIGUSR1, self._on_sigterm)
         signal.signal(signal.SIGUSR2, self._notices.on_signal)
         try:
             self._agent.open(self._clock.now_s())

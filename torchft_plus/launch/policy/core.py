@@ -47,6 +47,7 @@ from torchft_plus.launch.policy.interface import (
     Hung,
     Kill,
     KillStandby,
+    LastHolder,
     Limits,
     Notice,
     PolicyEffect,
@@ -154,6 +155,8 @@ class RestartPolicy:
             case Busy(replica_id, begins):
                 allowed_ms = self._limits.busy_timeout_ms if begins else self._limits.stop_grace_ms
                 self.groups[replica_id].incarnation.busy_until_ms = now_ms + allowed_ms
+            case LastHolder(replica_id):
+                self._left_with_state(self.groups[replica_id])
             case Hung():
                 self._hung(self.groups[event.replica_id], event)
             case StandbyExited(replica_id):
@@ -358,6 +361,10 @@ class RestartPolicy:
         self._kill(group)
 
     def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
+        if group.incarnation.is_last_holder and group.phase is Phase.STOPPING:
+            for other in self.groups.values():
+                if not other.incarnation.is_last_holder:
+                    self._hurry(other)
         if group.phase is Phase.KILLED:
             self._restart_or_give_up(group)
         elif group.phase in ACTIVE and all(group.incarnation.ended_ranks.values()):
@@ -376,6 +383,10 @@ class RestartPolicy:
             else:
                 self._start_standby(group)
                 self._release_removed(group)
+        elif group.phase is Phase.STOPPING and not group.incarnation.is_last_holder:
+            group.incarnation.steps_since_stop += self.is_stopping
+            if group.incarnation.steps_since_stop > 2:
+                self._hurry(group)
 
     def _charge(self, group: SupervisedGroup) -> None:
         group.failures += 1
@@ -387,9 +398,21 @@ class RestartPolicy:
         for group in self.groups.values():
             if self._stop_reason and group.phase is Phase.STOPPING:
                 self._kill(group)
-            else:
+            elif group.trains and not (self._status or group.incarnation.finishing):
+                self._ask_to_leave(group)  # It may have to finish a long step, and then save.
+            elif self._status or group.phase is not Phase.STOPPING:
                 self._ask_to_end(group)
         self._ending, self._stop_reason = True, reason
+
+    def _left_with_state(self, group: SupervisedGroup) -> None:
+        group.incarnation.is_last_holder = True
+        if group.phase is Phase.STOPPING:
+            self._enter(group, Phase.STOPPING, max(self._limits.stop_grace_ms, self._limits.busy_timeout_ms))
+
+    def _hurry(self, group: SupervisedGroup) -> None:
+        """Leave a stopping group only the short limit, because waiting for it would save no state."""
+        if self._ending and group.phase is Phase.STOPPING and group.until_ms is not None:
+            group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
 
     def _expire(self, group: SupervisedGroup) -> None:
         if group.phase is Phase.WAITING:
@@ -509,7 +532,7 @@ class RestartPolicy:
             self._announce(f"because {failed.replica_id} did not return")
 
     def _ask_to_leave(self, group: SupervisedGroup, keeps_standby: bool = False) -> None:
-        """Stop one group while the run continues. It may have to finish a window, or serve its state to a joiner."""
+        """Stop a group that may have to finish a step or a window, serve its state to a joiner, or save it."""
         limits = self._limits
         for_ms = max(limits.stop_grace_ms, limits.busy_timeout_ms * group.incarnation.progressed)
         if not keeps_standby:

@@ -47,6 +47,10 @@ class SupervisedIncarnation:
     """Whether its successor is due to an operator's drain."""
     saves: bool = False
     """Whether it was ordered to leave with a checkpoint, because all groups have a preemption notice."""
+    is_last_holder: bool = False
+    """Whether it has left with the newest state, so that its exit shows that this was saved if it could be."""
+    steps_since_stop: int = 0
+    """A group that obeys a stop commits at most the step that is running and one more."""
     not_reproducible: bool = False
     """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
     busy_until_ms: int = 0

@@ -77,6 +77,13 @@ class Busy:
 
 
 @dataclass(frozen=True, slots=True)
+class LastHolder:
+    """A group has left with the newest state, and no group trains on. It saves, or waits for the one that does."""
+
+    replica_id: str
+
+
+@dataclass(frozen=True, slots=True)
 class Hung:
     """The watchdog has seen no progress in a group's current incarnation for too long."""
 
@@ -250,6 +257,7 @@ PolicyEvent = (
     | Progressed
     | Finishing
     | Busy
+    | LastHolder
     | Hung
     | StandbyExited
     | Unwound

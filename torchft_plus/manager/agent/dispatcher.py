@@ -44,6 +44,9 @@ class Dispatcher:
                 communicator.renew_deadline()
         elif body == "save":
             self._mailbox.save_is_wanted = True
+        elif body == "left":
+            self._mailbox.is_relieved = command.left.relieved
+            self._mailbox.put(command)
         elif body == "rank_finished":
             if self._mailbox.finished_rank is None:
                 self._mailbox.finished_rank = command.rank_finished.group_rank

@@ -22,6 +22,8 @@ class Mailbox:
     def __init__(self, system: System = SYSTEM) -> None:
         self.save_is_wanted = False
         """True if an operator is stopping the run. Set before the command to leave arrives."""
+        self.is_relieved = False
+        """True if the group has left, and the run's newest state does not depend on it."""
         self.finished_rank: int | None = None
         """A rank of this group that takes no more steps. Set after all commands that preceded its end are queued."""
         self.wait_edges = 0

@@ -43,6 +43,8 @@ class Attendance:
         """The last commit of this quorum has shown that the group's successor can take over (rule M26)."""
         self.relieved = False
         """The drained group's quorum ended with a step that a staying holder committed. Reset by the next quorum."""
+        self.others_stay = False
+        """In the last commit this group has announced that it leaves, and a holder has not. Reset by the next quorum."""
         self.change_wanted = False
         """The quorum is to end at the next boundary."""
         self.kept_back = False
@@ -135,7 +137,7 @@ class Attendance:
         The only holder of the state stays so that joiners can fetch it, instead of ending every quorum (F35). Without
         joiners it asks again, because the quorum may predate its request to leave.
         """
-        self.relieved = self.successor_is_ready = False
+        self.relieved = self.successor_is_ready = self.others_stay = False
         self.kept_back = self.leaving and not others_hold
         self.change_wanted = self.leaving and (others_hold or alone)
 

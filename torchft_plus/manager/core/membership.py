@@ -237,8 +237,11 @@ class Membership:
 
     def left_command(self, succeeded: bool = False) -> pb.Command:
         """Return the command that tells the ranks that the group has left, and whether its successor has taken over."""
-        asked = self._attendance.intent is not Intent.FINISHED
-        return pb.Command(left=pb.LeftCommand(asked=asked, succeeded=succeeded))
+        attendance = self._attendance
+        asked = attendance.intent is not Intent.FINISHED
+        was_left_out = self.fenced_id > self.quorum.id
+        relieved = succeeded or attendance.relieved or attendance.others_stay or was_left_out
+        return pb.Command(left=pb.LeftCommand(asked=asked, succeeded=succeeded, relieved=relieved))
 
     def end_fatally(self, reason: str, status: int = 0) -> None:
         """End the group with the exit ``status`` or, if that is 0, with an exception in every rank."""

@@ -534,8 +534,10 @@ class Voting:
     def _finish(self, open_vote: OpenVote) -> None:
         """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
         heard = self.attempt.heard
-        drained = self._attendance.drained and heard.blocks[self._member.rank].leaves
-        if drained and has_staying_holder(heard.complete or (), self._member.succession.successors):
+        leaves = heard.blocks[self._member.rank].leaves
+        others_stay = leaves and has_staying_holder(heard.complete or (), self._member.succession.successors)
+        self._attendance.others_stay = others_stay and open_vote.summary.change_wanted
+        if others_stay and self._attendance.drained:
             self._attendance.staying_holder_committed(open_vote.summary.change_wanted)
         self._member.succession.committed(heard.complete or (), self._attendance)
         self._commit(open_vote)

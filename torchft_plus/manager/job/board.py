@@ -19,7 +19,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
-from lighthouse.core.board import REPORT_EVERY_MS, Answer, Attendance, Verdict
+from lighthouse.core.board import LEAVING, REPORT_EVERY_MS, Answer, Attendance, Verdict
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
 from torchft_plus.manager import process_end
@@ -192,4 +192,5 @@ def _request(job_id: str, attendance: Attendance) -> pb.BoardRequest:
         written=attendance.written,
         failed=attendance.failed,
         waits_for=attendance.waits_for,
+        leaving=head is not None and head.digest == LEAVING,
     )

@@ -335,9 +335,10 @@ class Checkpoints:
     def _saving(self, call: _Call) -> Generator[RunningSave]:
         request, role = call.request, self._role
         writes = self._host.is_writer_group or (request.every_group and role.holds_state)
-        if not writes and role.holds_state and role.head is not None:
+        if not writes and role.holds_state and role.head is not None and not role.is_leaving:
             self._emit("save_due", call, writer=role.writer)
-        final = request.last and not request.every_group and role.holds_state and role.head is not None
+        no_step_follows = request.last or role.is_leaving
+        final = no_step_follows and not request.every_group and role.holds_state and role.head is not None
         if final:
             writes = self._await(call) is Verdict.WRITE
         if not writes:
@@ -347,7 +348,7 @@ class Checkpoints:
             yield save
         if call.failure and (request.strict or (request.last and not final)):
             raise OSError(call.failure) from call.error
-        if final and (error := self._error_after(call, self._await(call))) is not None:
+        if final and (error := self._error_after(call, self._await(call))) is not None and request.last:
             self._host.finish()  # Training is complete, so a launcher must not restart this group.
             raise error
 
@@ -358,7 +359,7 @@ class Checkpoints:
             True, host.settings.group_rank, lambda: moment.progress if moment else host.progress()
         )
         save.moment = moment
-        save.committed = lambda: self._log_as_saved(call)
+        save.committed = lambda: self._log_as_saved(call, save.resumable)
         call.failure, call.error, call.logged_as_saved = "", None, False
         self._emit("saving", call)
         self._mark(call, "reached")
@@ -417,15 +418,15 @@ class Checkpoints:
                     call.request.discard()
         else:
             self.any_written = True
-            self._log_as_saved(call)
+            self._log_as_saved(call, resumable)
             if resumable and call.head.step:
                 self._host.disk_saved(call.head)
         call.reported.set()
 
-    def _log_as_saved(self, call: _Call) -> None:
+    def _log_as_saved(self, call: _Call, resumable: bool) -> None:
         if not call.logged_as_saved:
             call.logged_as_saved = True
-            self._emit("saved", call)
+            self._emit("saved", call, resumable=resumable)
 
     def _await(self, call: _Call) -> Verdict:
         """Wait for the board's verdict on a last save."""

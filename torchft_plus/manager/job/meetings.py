@@ -7,13 +7,14 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
 from typing import Any
 
 import xxhash
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from lighthouse.core.board import BARRIER, OVERDUE, SCRIPT_ENDED, START, WRITER_BARRIER, Answer, Verdict
+from lighthouse.core.board import BARRIER, LEAVING, OVERDUE, SCRIPT_ENDED, START, WRITER_BARRIER, Answer, Verdict
 from torchft_plus.manager import process_end
 from torchft_plus.manager.job.board import BoardLink
 from torchft_plus.manager.job.role import Role
@@ -132,6 +133,33 @@ class Meetings:
                 " step, has not started: what that group prepares may be missing or out of date"
             )
 
+    def meet_leavers(self) -> bool:
+        """After leaving the run, return whether no group trains on. If so, one that has left is the writer afterwards.
+
+        The writer keeps its role if it leaves too. One that hangs or stays loses it only among those that have left.
+        """
+        role = self._role
+        role.is_leaving, role.term = True, 0
+        self._calls, self._marks, self._barriers = Counter(), {}, 1
+        answer = self._ask_until(BARRIER, time.monotonic() + deadlines.OTHER_LEAVERS.s)
+        if answer is None or (answer.verdict is Verdict.WAIT and role.writer in answer.awaited):
+            role.writer, role.term = self._settings.replica_id, role.term + 1
+            # If several groups do this at once, the board names the first.
+            answer = answer and self._ask_until(BARRIER, 0.0)
+        self.attend(wait=False)
+        return answer is None or answer.verdict is not Verdict.RELIEVED
+
+    def _ask_until(self, what: str, end_s: float) -> Answer | None:
+        """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
+        assert self._link is not None
+        limit_s = deadlines.OTHER_LEAVERS.s
+        while (answer := self._link.ask(limit_s, limit_s, **self._state(what))) is not None:
+            self._adopt(answer)
+            if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
+                break
+            time.sleep(_POLL_S[1] / 10)
+        return answer
+
     def count_barrier(self) -> None:
         """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
         self._follow_head()
@@ -221,7 +249,7 @@ class Meetings:
         if role.head is None or not answer.writer:
             return
         moved, role.writer, role.term = answer.term > role.term, answer.writer, answer.term
-        if moved and role.is_writer_group:
+        if moved and role.is_writer_group and not role.is_leaving:
             logger.warning("%s takes over as the writer from %s", answer.writer, answer.previous)
             is_late = self._link is not None and self._link.attendance.waits_for in self._passed
             complete = answer.complete and not is_late
@@ -236,7 +264,7 @@ class Meetings:
         self._follow_head()
         role, marks = self._role, self._marks
         return {
-            "head": role.head,
+            "head": replace(role.head, digest=LEAVING) if role.head and role.is_leaving else role.head,
             "committed": role.committed,
             "writer": role.writer,
             "term": role.term,

@@ -43,6 +43,9 @@ class StepObserver:
     def before_update(self) -> None:
         """Called just before an optimizer applies or records a step."""
 
+    def save_last_state(self, within_step: bool) -> None:
+        """Called when the group has left and no other stays. With ``within_step``, it has abandoned a step."""
+
     def before_shutdown(self) -> None:
         """Called in ``shutdown``, after ``between_steps``, while the group is still in the run."""
 

@@ -32,6 +32,8 @@ class Role:
         """How often the role has moved since ``head``."""
         self.holds_state = True
         """Whether this group could write. If False, it is not the writer, whatever ``writer`` says."""
+        self.is_leaving = False
+        """The group has left the run, and no other stays. Those that have left then take over each other's saves."""
 
     @property
     def is_writer_group(self) -> bool:

@@ -272,6 +272,18 @@ class JobServices:
         self.role.elect(core.quorum, core.head, not (outcome.refused or core.catching_up), committed=True)
         self.checkpoints.step_finished()
 
+    def meet_leavers(self, holds_state: bool) -> bool:
+        """Call on all ranks when the group has left. Return whether it must take part in saving the state."""
+        if not all(self.exchange(holds_state)):
+            return False
+        self.role.is_leaving = True
+        if not self.from_leader(self._meetings.meet_leavers):
+            self.role.holds_state = False
+            return False
+        if self.settings.group_rank == 0:
+            self.emit("last_holder", step=self._runtime.loop.core.head.step)
+        return True
+
     def before_leaving(self, wait: bool) -> OSError | None:
         """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""
         done = wait and not self._runtime.loop.core.ended and sys.exception() is None

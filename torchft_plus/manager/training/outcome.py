@@ -100,7 +100,7 @@ class Left(SystemExit):
     def __init__(self, save: bool = False) -> None:
         super().__init__(0)
         self.save = save
-        """True if an operator has stopped the whole run, and the script should save a checkpoint."""
+        """True if the run is being stopped or no other group stays, so that the state must be saved."""
 
 
 class Ended(SystemExit):

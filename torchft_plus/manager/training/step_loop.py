@@ -277,7 +277,7 @@ class StepLoop:
         self.meter.compute_s = 0.0
         with self._lock:
             effects = self.core.start_over(any(reduction.has_posted() for reduction in self.reductions))
-        self._drop_inputs()
+        self.drop_inputs()
         self._carry_out(effects)
 
     def finish(
@@ -519,7 +519,7 @@ class StepLoop:
         if self.exact is not None:
             total_weight, scalars = self.exact.totals(total_weight, scalars)
         if command.skip:
-            self._drop_inputs()
+            self.drop_inputs()
         else:
             for reduction in self.reductions:
                 reduction.write_back(total_weight)
@@ -557,10 +557,11 @@ class StepLoop:
         self._forget_state()
         self._fetcher.reset()
         self._catch_up.begin(self.core.head)
-        self._drop_inputs()
+        self.drop_inputs()
         return StepOutcome(head=self.core.head, refused=True, catching_up=True)
 
-    def _drop_inputs(self) -> None:
+    def drop_inputs(self) -> None:
+        """Forget the step's gradients, and roll the buffers back."""
         for reduction in self.reductions:
             reduction.discard()
 

@@ -156,7 +156,10 @@ class Disk:
             return
         with context.manager.busy("saving"):
             is_missing = step == self._skipped_step or not port.is_due(step, False)
-            if is_missing and by_leader(lambda: self._claim(port.path_of(step)), context.port.device):
+            if is_missing and job_of(context.manager).role.is_leaving:
+                port.make_due()
+                self.save(step, False)
+            elif is_missing and by_leader(lambda: self._claim(port.path_of(step)), context.port.device):
                 port.make_due()
                 self.save(step, False, every_group=True)
             self._await_upload(port)
