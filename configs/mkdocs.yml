@@ -24,6 +24,7 @@ nav:
       - From torchft: from-torchft.md
       - Verify a script: verify.md
       - Checkpoints: checkpoints.md
+      - Autosave: autosave.md
       - DiLoCo and LocalSGD: diloco.md
       - Constant batch: constant-batch.md
       - Reinforcement learning: reinforcement-learning.md

@@ -1,6 +1,7 @@
 """``torchft-plus ARGUMENT...`` in a process of ``forks.py``. The zygote and the Lighthouse inherit its imports."""
 
 import os
+import signal
 import sys
 from functools import partial
 
@@ -26,6 +27,16 @@ def detach():
     with open(os.devnull, "wb") as nothing:
         for stream in (1, 2):
             os.dup2(nothing.fileno(), stream)
+
+    def survive(*_):
+        """A test may signal every process of a run, and a real launcher has no such server."""
+
+    def restore_default():
+        if signal.getsignal(signal.SIGTERM) is survive:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    signal.signal(signal.SIGTERM, survive)
+    os.register_at_fork(after_in_child=restore_default)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ gpusPerHost: 0
 gpuResource: nvidia.com/gpu     # or amd.com/gpu
 hostCpus: 1                     # requests of each host's pod
 hostMemory: 2Gi
-hostGraceSeconds: 45            # launch.stop_grace_s + 30, and busy_timeout_ms with checkpoint_on_sigterm
+hostGraceSeconds: 1845          # launch.stop_grace_s + busy_timeout_ms + 30
 dataClaim: ""                   # a ReadWriteMany claim for data and checkpoints, mounted at /data
 runClaim: ""                    # a ReadWriteMany claim for the run folder; by default dataClaim
 workerPools: []                 # each [[launch.workers]] with hosts, as {name, hosts, gpus, cpus, memory} with one pod's requests

@@ -110,6 +110,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_share": {"loader": str, "groups": int},
     "ordered": {"order": str},
     "left": {"reason": str},
+    "autoresumed": {"step": int, "exact": bool},
     "last_holder": {"step": int},
     "fatal": {"reason": str, "status": int | None, "silent_rank": int | None},
     "nonfinite": {"step": int, "in_a_row": int},

@@ -74,6 +74,12 @@ class RunRecord:
         self.lost_step_count = 0
         self.forked_steps: deque[int] = deque(maxlen=KEPT)
         self.total_losses: deque[str] = deque(maxlen=KEPT)
+        self.unrepaired_losses = 0
+        """The total losses after which the job did not resume by itself, or with steps that may differ."""
+        self._autoresumed_step: int | None = None
+        """The step from which a group has last resumed by itself, with steps that are exactly the lost ones."""
+        self.ignored_checkpoint = ""
+        """Describes a checkpoint that the run has written, and that is newer than the step to which it fell back."""
         self.rolled_back_steps = 0
         """Committed steps that total losses have undone, as far as that is known."""
         self.unfired_chaos: dict[int, str] = {}
@@ -146,6 +152,8 @@ class RunRecord:
                 self._count(event, event.text("text"))
             case "quorum" if event.fields.get("reload") and "lighthouse" not in self._writers:
                 self._reload(event)
+            case "autoresumed":
+                self._autoresumed_step = event.integer("step") if event.fields.get("exact") else None
             case "formed":
                 self._resume(event.integer("base_step"))
             case "fatal":
@@ -229,6 +237,7 @@ class RunRecord:
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
         self.total_losses.append(text)
+        self.unrepaired_losses += self._open_loss is None
         self._skipped_step = 0
         step, counted = self._open_loss or (self.step, 0)
         self.rolled_back_steps += max(0, lost_steps - counted)
@@ -238,6 +247,13 @@ class RunRecord:
         """The Lighthouse counts lost steps from heartbeats, which lag. The commits in the logs may show more."""
         if self._open_loss is not None:
             (step, counted), self._open_loss = self._open_loss, None
+            self.unrepaired_losses -= base_step == self._autoresumed_step
+            if base_step < self.saves.resumable_step:
+                name = f" ({self.saves.resumable_name})" if self.saves.resumable_name else ""
+                self.ignored_checkpoint = (
+                    f"the run fell back to step {base_step} beside its checkpoint of step "
+                    f"{self.saves.resumable_step}{name}"
+                )
             if (lost_steps := step - base_step) > counted:
                 self.rolled_back_steps += lost_steps - counted
                 self.total_losses[-1] = (

@@ -37,6 +37,7 @@ class Saves:
         """The saves that are neither begun nor last."""
         self.resumable_step = 0
         """The newest committed step that is known to be in a checkpoint from which training can resume."""
+        self.resumable_name = ""
 
     def add(self, event: Event) -> None:
         """Process one event."""
@@ -46,8 +47,12 @@ class Saves:
             return
         key = (event.integer("step"), event.text("name"))
         save = self._saves.setdefault(key, _Save(event.integer("commit", -1)))
-        if event.kind == "saved" and event.fields.get("resumable", True):
-            self.resumable_step = max(self.resumable_step, save.commit)
+        if (
+            event.kind == "saved"
+            and event.fields.get("resumable", True)
+            and save.commit >= self.resumable_step
+        ):
+            self.resumable_step, self.resumable_name = save.commit, event.text("name")
         save.last |= bool(event.fields.get("last"))
         # Releases up to 0.2.0 have no names, and logged "saved" before an asynchronous write had ended.
         revoked = event.kind == "not_saved" and "name" not in event.fields

@@ -112,6 +112,8 @@ class Summary:
     """The step from which the run began, or None if it has committed none."""
     saved_step: int | None = None
     """The newest step in a checkpoint that the run has reported or resumed from, 0 for none, or None if that is not known."""
+    ignored_checkpoint: str = ""
+    """Describes a checkpoint that a total loss should have resumed from."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the contents of summary.json."""
@@ -151,6 +153,7 @@ def summarise(
         lost_output=end.lost_output,
         steps=record.step,
         first_step=record.first_step,
+        ignored_checkpoint=record.ignored_checkpoint,
         saved_step=None if record.first_step is None else max(record.first_step, record.saves.resumable_step),
         steps_wanted=steps_wanted,
         loss=loss_of(record.last_commit) if record.last_commit is not None else None,
@@ -203,6 +206,8 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         # A loader takes a group whose batch was dropped for an absent one.
         if skip.kind == "batches_skipped" and skip.count > record.spikes["dropped"]
     ]
+    if summary.total_losses and not record.unrepaired_losses:
+        found.append("steps were computed again after a total loss")
     found += ["batches were dropped for gradient spikes"] * ("dropped" in record.spikes)
     if record.applied_outliers:
         names = ", ".join(sorted(record.applied_outliers))
@@ -238,4 +243,4 @@ def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
         return ExitCode.REPLICAS_DIFFER
     if record.unsaved:
         return ExitCode.NOT_SAVED
-    return ExitCode.STEPS_LOST if summary.lost_steps or summary.total_losses else ExitCode.GOOD
+    return ExitCode.STEPS_LOST if summary.lost_steps or record.unrepaired_losses else ExitCode.GOOD

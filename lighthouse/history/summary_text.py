@@ -34,6 +34,9 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     lines = [f"Run {state}: {summary.steps}{of} {unit}s committed{inner}{loss}, {summary.seconds:.1f} s."]
     lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
     lines += [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in summary.total_losses]
+    if summary.ignored_checkpoint:
+        remedy = "Unless that was damaged, make the script load it, or set fault_tolerance.autosave"
+        lines.append(f"NOT RESUMED: {summary.ignored_checkpoint}. {remedy}.")
     if len(summary.failures) <= _IN_FULL:
         for number, failure in enumerate(summary.failures, 1):
             lines += _failure_lines(number, failure, unit, is_over)

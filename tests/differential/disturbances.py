@@ -171,6 +171,23 @@ def time_limit(launch, case):
     _until_end(launch)
 
 
+def sigterm(launch, case):
+    """A scheduler signals every process: also the Lighthouse, the zygote and the loaders' workers."""
+    with _after_a_checkpoint(launch):
+        for pid in _with_descendants(launch.process.pid):
+            _signal(pid, signal.SIGTERM)
+    _until_end(launch)
+
+
+def stop_in_hang(launch, case):
+    """The writer never continues, so the other group abandons its step and saves."""
+    step = (launch.step // SAVE_EVERY + 1) * SAVE_EVERY + 2
+    writer = launch.catch(lambda one: one.step >= step and (one.group, one.rank) == (0, 0))
+    launch.until(lambda: any(one.group == 1 and one.step >= writer.step for one in launch.reports))
+    assert not cli.main(["stop", "--yes", "--address", str(launch.folder / "run")])
+    launch.finish()
+
+
 def total_loss(launch, case):
     with _after_a_checkpoint(launch):
         for rank in _ranks(launch).values():

@@ -12,7 +12,13 @@ from differential.jobs import GROUPS, SAVE_EVERY, STEPS
 
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
 """The largest difference of one weight. A missed hook or another data order gives 0.02 to 0.1."""
-_STATUSES = {"stop": [1, 0], "time_limit": [128 + signal.SIGUSR1, 0], "total_loss": [4]}
+_STATUSES = {
+    "stop": [1, 0],
+    "stop_in_hang": [1, 0],
+    "time_limit": [128 + signal.SIGUSR1, 0],
+    "sigterm": [128 + signal.SIGTERM, 0],
+    "total_loss": [4],
+}
 """Those of docs/configuration.md, for each launch."""
 _RESTARTS = {"kill": 1, "hang": 1, "kills": GROUPS, "total_loss": GROUPS}
 _OUR_FILES = re.compile(r"(.*/)?torchft_plus[^/]*")
@@ -49,7 +55,7 @@ def judge(case, stock, ours):
 
 def status(case, stock, ours):
     statuses = [one.status for one in ours.launches]
-    expected = _STATUSES.get(case.fault, [0])
+    expected = [0] if case.has(fault="total_loss", asks_to_resume=False) else _STATUSES.get(case.fault, [0])
     return statuses != expected and f"the launches ended with {statuses} instead of {expected}"
 
 

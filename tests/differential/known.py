@@ -27,18 +27,7 @@ class Known:
     may_fail: tuple[str, ...] = ()
 
 
-_OWN_LOOPS = ("plain", "diloco", "accelerate", "fabric")
-
 KNOWN = [
-    Known(
-        "a stop does not save a loop of the user's own", {"fault": "stop", "front_end": _OWN_LOOPS}, "steps"
-    ),
-    Known("a time limit saves nothing", {"fault": "time_limit"}, "steps"),
-    Known(
-        "a script that does not ask to resume starts over",
-        {"asks_to_resume": False, "fault": RESTARTS_ALL},
-        "steps",
-    ),
     Known(
         "a restarted group misses a hook",
         {"hook": ("unfreeze", "attribute"), "fault": RESTARTS_ONE},
@@ -46,7 +35,7 @@ KNOWN = [
     ),
     Known(
         "a resumed job misses a hook",
-        {"hook": ("unfreeze", "attribute"), "fault": RESTARTS_ALL, "asks_to_resume": True},
+        {"hook": ("unfreeze", "attribute"), "fault": RESTARTS_ALL},
         "weights",
     ),
     Known(

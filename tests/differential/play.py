@@ -18,7 +18,7 @@ from differential import disturbances
 from differential.jobs import GROUPS
 from differential.judge import Record, Result, judge
 from differential.launch import Ended, Launch
-from differential.traits import FRAMEWORKS
+from differential.traits import FRAMEWORKS, LEAVES
 
 HERE = Path(__file__).parent
 _FRAMEWORKS_ON = {"cpu": ".venv-frameworks", "cuda": ".venv-frameworks-cuda"}
@@ -55,7 +55,7 @@ class Player:
                     break
             launch.finish()
         records = [_record(launch)]
-        if case.has(fault=("stop", "time_limit")) and not unfinished:
+        if case.has(fault=LEAVES) and not unfinished:
             with self._launch(case, folder / "second", _launcher, _our_imports(case)) as launch:
                 launch.finish()
             records.append(_record(launch))
@@ -70,13 +70,14 @@ class Player:
         folder.mkdir()
         interpreter = self._interpreter(case.front_end in FRAMEWORKS, case.device)
         environment = os.environ | dict(interpreter.variables) | {"SLOW_FOLDER": str(home)}
+        environment["PLAN"] = str(folder / "plan.json")  # The command is the same in every launch.
 
         def start(address):
             plan = {"case": vars(case), "address": address, "folder": home, "assets": self._tools}
             (folder / "plan.json").write_text(
                 json.dumps(plan | {"run_file": folder / "run.toml"}, default=str)
             )
-            command = make_command(case, folder, [str(HERE / "jobs/rank.py"), str(folder / "plan.json")])
+            command = make_command(case, folder, [str(HERE / "jobs/rank.py")])
             console = folder / "console.txt"
             return forks.Forked(command, environment, console, preload, interpreter=interpreter, cwd=home)
 
@@ -145,6 +146,8 @@ def _launcher(case, folder, script):
     }
     if case.batch != "unset" and case.front_end != "diloco":
         keys["fault_tolerance.batch"] = case.batch
+    if case.names_autosave():
+        keys["fault_tolerance.autosave"] = str(folder.parent / "autosave")
     if case.device == "cuda":
         keys["launch.gpus_per_rank"] = 1
     if case.has(device="cuda", front_end="titan"):

@@ -17,7 +17,8 @@ SYNCHRONOUS = ("plain", "titan", *FRAMEWORKS)
 ZERO = ("zero1", "zero2", "zero3")
 PAUSES = ("storage_pause", "gil_pause", "sigstop")
 RESTARTS_ONE = ("kill", "kills", "hang")
-RESTARTS_ALL = ("stop", "time_limit", "total_loss")
+LEAVES = ("stop", "time_limit", "sigterm", "stop_in_hang")
+RESTARTS_ALL = (*LEAVES, "total_loss")
 
 
 def _trait(*values, of_stock_job=True):
@@ -63,6 +64,14 @@ class Case:
         return all(
             getattr(self, name) in (wanted if isinstance(wanted, tuple) else (wanted,))
             for name, wanted in traits.items()
+        )
+
+    def names_autosave(self):
+        """Whether the manual asks for that: the script cannot resume, or cannot save when it is told to leave."""
+        if self.has(fault=LEAVES):
+            return not self.asks_to_resume or self.has(front_end=("accelerate", "fabric"))
+        return self.has(fault="total_loss", asks_to_resume=False) and not self.front_end.startswith(
+            "patched_"
         )
 
     def is_possible(self):
@@ -119,12 +128,16 @@ _NEEDS = [
     # After a slow save the writer gets no batches for about ten steps, which leaves too few for two kills.
     ({"front_end": LIGHTNINGS, "condition": "slow_close", "fault": "kills"}, {"batch": "wait"}),
     # DiLoCo promises no result for a sync that lacks a group.
-    ({"front_end": "diloco"}, {**_NO_GROUP_IS_LEFT_OUT, "fault": ("none", *RESTARTS_ALL)}),
+    (
+        {"front_end": "diloco"},
+        {**_NO_GROUP_IS_LEFT_OUT, "fault": ("none", "stop", "time_limit", "total_loss")},
+    ),
     (
         {"asks_to_resume": False},
         {"front_end": ("plain", *FRAMEWORKS), "fault": (*RESTARTS_ONE, *RESTARTS_ALL)},
     ),
-    ({"asks_to_resume": False, "fault": RESTARTS_ALL}, {"front_end": (*TRAINERS, *LIGHTNINGS)}),
+    # Only these resume from their own checkpoints unasked. An autosave follows those of the others by a step.
+    ({"asks_to_resume": False, "fault": "total_loss"}, {"front_end": (*TRAINERS, *LIGHTNINGS)}),
     # All processes share the storage.
     ({"paused": ("each_group", "one_rank")}, {"condition": ("gil_pause", "sigstop")}),
     ({"moment": ("start", "save", "recovery")}, {"condition": PAUSES}),

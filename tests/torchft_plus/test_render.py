@@ -352,8 +352,7 @@ def test_a_job_that_times_out_in_the_queue_asks_for_more_time_and_finally_gives_
 
 def test_the_grace_period_covers_a_last_checkpoint(call: Call) -> None:
     line = f"{KUBERNETES} --values --launch.stop_grace_s 100.5 --fault_tolerance.busy_timeout_ms 200000"
-    assert yaml.safe_load(call(line))["hostGraceSeconds"] == 131
-    assert yaml.safe_load(call(f"{line} --fault_tolerance.checkpoint_on_sigterm"))["hostGraceSeconds"] == 331
+    assert yaml.safe_load(call(line))["hostGraceSeconds"] == 331
 
 
 def test_a_memory_request_replaces_the_default(call: Call) -> None:

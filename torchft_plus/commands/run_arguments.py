@@ -57,6 +57,9 @@ def add_run_flags(parser: Parser) -> None:
         const="true",
         help="make the command's Hugging Face or Lightning Trainer fault tolerant, with no change to its code",
     )
+    own.add_argument(
+        "--autosave", metavar="FOLDER", help="save the job's state here, and resume from it in a later launch"
+    )
     torchrun = parser.add_argument_group("torchrun's flags, which describe one group")
     torchrun.add_argument("--nproc-per-node", type=_processes, metavar="N", help="processes per host")
     torchrun.add_argument("--nnodes", type=_nodes, metavar="N", help="hosts per group (default: 1)")
@@ -113,6 +116,8 @@ def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespa
         if twice := sorted(given & settings.keys()):
             raise BadUse(f"--launch.{twice[0]} is also set by another argument: remove one of the two")
         options.overrides += [f"--launch.{key}={value}" for key, value in settings.items()]
+        if options.autosave is not None:
+            options.overrides.append(f"--fault_tolerance.autosave={options.autosave}")
         if options.file is None and "command" not in given | settings.keys():
             parser.error("the following arguments are required: FILE, or a command after --")
         if options.file is None and "replicas" not in given | settings.keys():

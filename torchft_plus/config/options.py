@@ -13,6 +13,7 @@ from torchft_plus.config.strict_table import load_table, number, override_value
 DEFAULT_NONFINITE_STEPS = 10
 DEFAULT_SPIKE_FACTOR = 10.0
 MAX_DIGEST_EVERY = 1 << 20
+DEFAULT_AUTOSAVE_VARIABLE = "TORCHFT_PLUS_DEFAULT_AUTOSAVE"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +60,15 @@ class Options(OldOptions):
     """Whether a gradient that is far larger than recent ones is only reported, kept out of the step, or not looked for."""
     spike_factor: float = number(DEFAULT_SPIKE_FACTOR, 1, above=True)
     """A gradient is a spike if its norm is this many times the largest of recent steps."""
+    autosave: str = ""
+    """A path or URL where the job saves its state and resumes from it by itself, or "off". Empty: the launcher's default."""
+    autosave_every_s: float | None = number(None, 0, above=True)
+    """Seconds between two autosaves. None: at least 600, and more if the saves are slow."""
+
+    @property
+    def names_autosave(self) -> bool:
+        """Whether ``autosave`` names a folder."""
+        return self.autosave not in ("", "off")
 
     def options(self) -> dict[str, Any]:
         """Return the fields of this table that are set, without those of a subclass."""

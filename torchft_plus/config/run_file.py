@@ -55,6 +55,11 @@ NO_FILE = Path(os.devnull)
 """The run file of a run that its overrides describe completely. It is empty, and every host has it."""
 OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
+AUTOSAVE_UNDER_TITAN = (
+    "fault_tolerance.autosave is not for TorchTitan, which resumes from its own checkpoints: remove it, and set"
+    " checkpoint.enable = true."
+)
+
 
 @dataclass(frozen=True, kw_only=True)
 class FaultTolerance(Options, OldFaultTolerance):
@@ -78,7 +83,7 @@ class FaultTolerance(Options, OldFaultTolerance):
     reader_state_every: int = number(DEFAULT_READER_STATE_EVERY, 1)
     """A data reader shares its state with the other groups every N batches, so a restart rereads at most N."""
     checkpoint_on_sigterm: bool = False
-    """Whether a group that receives SIGTERM writes a checkpoint before it exits."""
+    """Under TorchTitan, a group that receives SIGTERM saves even if others stay, and does not finish its window first."""
 
     @property
     def timeouts(self) -> Timeouts:
@@ -466,6 +471,10 @@ def _check_fault_tolerance(table: FaultTolerance) -> None:
             'fault_tolerance.weighting = "tokens" applies only when gradients are averaged in every step, which'
             " semi_sync_method turns off: remove one of the two."
         )
+    if table.windows.semi_sync_method and table.names_autosave:
+        raise ConfigError(
+            "fault_tolerance.autosave does not support semi_sync_method: remove it, and save checkpoints."
+        )
     check_windows(table.windows)
     check_batch(table.batching, table.windows.semi_sync_method is not None, table.group_size)
     size = table.group_size
@@ -537,6 +546,8 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         raise ConfigError(
             "fault_tolerance.enable is false, but [launch] starts replica groups: set it to true."
         )
+    if table.names_autosave and launch.runs_titan:
+        raise ConfigError(AUTOSAVE_UNDER_TITAN)
     if launch.patch_trainers and launch.runs_titan:
         raise ConfigError("launch.patch_trainers is for launch.command, and not for TorchTitan: remove it.")
     if table.lighthouse and has_lighthouse_table and launch.cluster.backend != "kubernetes":

@@ -328,7 +328,7 @@ class StepLoader(EpochLoop):
         return legacy_key(self._name) in positions or (self._has_split_position(positions) and not has_layout)
 
     def _stored_positions(self) -> Mapping[str, int]:
-        return self._manager.positions
+        return self._manager.positions or job_of(self._manager).expected_positions
 
     def _as_split(self, function: LoaderFunction) -> Split:
         """Return what to read in place of ``function`` if the run has the position of an ``EpochDataLoader``."""
@@ -336,7 +336,7 @@ class StepLoader(EpochLoop):
 
     def _layout_change(self) -> str:
         """Return how the layout differs from that of the loaded checkpoint, or an empty string."""
-        stored, own = Layout.stored(self._manager.positions, self._name), self._layout()
+        stored, own = Layout.stored(self._stored_positions(), self._name), self._layout()
         if stored is None or stored == own:
             return ""
         return f"the checkpoint was saved with {stored.describe(self._ranks)}, but this run has {own.describe(self._ranks)}"

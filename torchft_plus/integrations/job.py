@@ -6,7 +6,8 @@ import json
 import logging
 import os
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, TypeVar, cast
 
@@ -27,6 +28,7 @@ from torchft_plus.integrations.sharding import ShardedModel, refuse_offloaded_wi
 from torchft_plus.integrations.storage import Storage
 from torchft_plus.integrations.support import refuse
 from torchft_plus.integrations.turns import FrameworkLoader, FrameworkStep, LoaderHooks
+from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
@@ -91,10 +93,13 @@ class Job:
         """The decisions that the groups last agreed on, as JSON."""
         self.manager.state.register_values(
             "decisions",
-            lambda: {"_decisions": self._decisions, "stopping": self.stopping},
+            lambda: {name: getattr(self, name) for name in ("_decisions", "stopping", "_stop_requested")},
             vars(self).update,
             shared=False,
         )
+        self.autosave = autosave_of(self.manager)
+        if self.autosave is not None:
+            self.autosave.save_within(self._own_decisions)
 
     # --- set-up ---
 
@@ -256,6 +261,17 @@ class Job:
         """Keep JSON values that follow from evaluations equal in all groups, also in one that missed an evaluation."""
         self._get_decisions, self._set_decisions = get, set
 
+    @contextmanager
+    def _own_decisions(self) -> Generator[None]:
+        """Treat the decisions since the last commit as agreed, because all groups that load an autosave then have them."""
+        agreed = self._decisions
+        if self.up_to_date:
+            self._decisions = json.dumps(self._get_decisions())
+        try:
+            yield
+        finally:
+            self._decisions = agreed
+
     def send_state(
         self, owner: object, save: Callable[[Any], object], load: Callable[[Any, Any], object]
     ) -> None:
@@ -409,7 +425,11 @@ class Job:
 
     def leave(self, leaving: GracefulExit) -> None:
         """Save the framework's checkpoint, once, if no group stays. Call it outside any backward."""
-        if leaving.save and self.up_to_date:
+        # The next launch resumes from a named autosave. An operator may want the checkpoint for other uses.
+        is_autosaved = (
+            self.autosave is not None and self.autosave.is_named and not self.services.is_ordered_to_stop
+        )
+        if leaving.save and self.up_to_date and not is_autosaved:
             self.up_to_date = False
             reshard_all()
             self.save_on_stop()

@@ -131,6 +131,7 @@ class Checkpointing(_Base):
             write,
             last,
             after_commit=remove_replaced,
+            resumes_by_itself=True,
             periodic=periodic,
             only_now=self._manual is not None,  # Such a checkpoint includes the gradients.
             decides_output=is_best and not is_in_background,
@@ -198,10 +199,17 @@ class Checkpointing(_Base):
         self._wants_last = stage == "fit" and path == "last"
         return None if self._wants_last else select(connector, stage, path, *args, **kwargs)
 
+    def _own_checkpoints(self, path: Any) -> list[str]:
+        """Return the checkpoints that an autosave has noted, unless the script asks for the newest itself."""
+        own = [found for _, found in self._job.storage.own_checkpoints()]
+        finds_last = self._wants_last and any(saver.save_last for saver in self._savers)
+        return [] if finds_last or (path and own and os.path.abspath(path) == own[0]) else own
+
     def _resume(self, start: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load the named checkpoint or the newest intact one, or else rely on the other groups."""
         connector, storage = self._trainer._checkpoint_connector, self._job.storage
-        if not self._fitting or not (path or self._wants_last):
+        own = self._own_checkpoints(path) if self._fitting else []
+        if not self._fitting or not (path or self._wants_last or own):
             with storage.within_group():
                 start(path, *args, **kwargs)
             return
@@ -209,10 +217,12 @@ class Checkpointing(_Base):
         def load(candidate: str) -> None:
             with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
                 start(candidate, *args, **kwargs)
+            if own:
+                storage.require_own(connector._loaded_checkpoint.get(PROGRESS_KEY, {}))
 
         savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None
-        chosen = storage.resume(lambda: [path] if path else _last_checkpoints(savers), load, folder)
+        chosen = storage.resume(lambda: own or ([path] if path else _last_checkpoints(savers)), load, folder)
         if chosen is None:
             connector._ckpt_path, connector._loaded_checkpoint = None, {}
             if not (storage.from_peers or any(saver.save_last for saver in savers)):

@@ -316,6 +316,8 @@ class FaultTolerant(Checkpointing):
             for candidate in (*owners, self.lightning_module)
             if self._package.is_overridden("on_load_checkpoint", candidate)
         ]
+        if hooked and self._job.autosave is not None:
+            self._job.autosave.write_no_states("they would lack what on_load_checkpoint restores")
         if hooked and self.manager.data_rank() == 0:
             self._job.storage.warn(
                 f"what on_load_checkpoint of {', '.join(type(part).__name__ for part in hooked)} restores does not reach a "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.integrations.staging import UPDATE, Staging, complete_update, files_in, leftovers
+from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import CheckpointMismatch, recognizing_mismatch
@@ -86,6 +87,7 @@ class Storage:
         entry: str = "",
         after_commit: Callable[[], object] = lambda: None,
         surplus: Callable[[], Iterable[Path]] = tuple,
+        resumes_by_itself: bool = False,
         **options: Any,
     ) -> bool:
         """Save a checkpoint: write it under a hidden name, move it to its place, and only then remove older ones.
@@ -98,6 +100,7 @@ class Storage:
             entry: the checkpoint's name within ``staging.path``, if that holds more.
             after_commit: called on rank 0 once the checkpoint is in its place.
             surplus: returns the checkpoints that rank 0 then removes.
+            resumes_by_itself: the front end loads ``own_checkpoints`` if its script names none.
         """
 
         def write(save: RunningSave) -> None:
@@ -110,6 +113,8 @@ class Storage:
                 after_commit()
                 return
             staging.commit(staging.path / entry)
+            if resumes_by_itself and save.resumable and (autosave := autosave_of(self._manager)) is not None:
+                autosave.note_checkpoint(staging.target, save.progress)
             save.committed()
             after_commit()
             for old in surplus():
@@ -138,6 +143,16 @@ class Storage:
             raise OSError(f"another rank has failed: {cause}")
 
     # --- loading ---
+
+    def own_checkpoints(self) -> list[tuple[int, str]]:
+        """See ``Autosave.own_checkpoints``. There are none without an autosave."""
+        autosave = autosave_of(self._manager)
+        return [] if autosave is None else autosave.own_checkpoints()
+
+    def require_own(self, progress: Mapping[str, Any]) -> None:
+        """See ``Autosave.require_own``."""
+        if (autosave := autosave_of(self._manager)) is not None:
+            autosave.require_own(progress)
 
     def resume(
         self, find: Callable[[], Sequence[object]], load: Callable[[str], object], folder: Path | None = None

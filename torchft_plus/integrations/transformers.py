@@ -313,7 +313,9 @@ class FaultTolerantMixin(HubUploads):
             GracefulExit: this group was asked to leave, or training ended before it had caught up.
         """
         refuse({"a second call of train()": self._job.models}, _INSTEAD)
-        self._resume_from = self._find_checkpoint(resume_from_checkpoint) if resume_from_checkpoint else None
+        self._resume_from = self._find_own_checkpoint(resume_from_checkpoint)
+        if self._resume_from is None and resume_from_checkpoint:
+            self._resume_from = self._find_checkpoint(resume_from_checkpoint)
         # Trainer would read the checkpoint outside the methods that can fall back to the other groups.
         return super().train(None, *args, **kwargs)
 
@@ -328,7 +330,9 @@ class FaultTolerantMixin(HubUploads):
         if has_progress:
             self._shuffle_seed.load(self._progress)
         try:
-            return super()._inner_training_loop(*args, **(kwargs | {"resume_from_checkpoint": self._resume_from}))
+            return super()._inner_training_loop(
+                *args, **(kwargs | {"resume_from_checkpoint": self._resume_from})
+            )
         except GracefulExit as leaving:
             self._job.leave(leaving)
             raise
@@ -628,6 +632,7 @@ class FaultTolerantMixin(HubUploads):
             entry=target.name,
             after_commit=lambda: self.args.push_to_hub and self._push_checkpoint(target),
             surplus=surplus,
+            resumes_by_itself=True,
             decides_output=is_best and self.args.load_best_model_at_end,
         )
         if not written:
@@ -641,6 +646,21 @@ class FaultTolerantMixin(HubUploads):
             super()._save_optimizer_and_scheduler(*args, **kwargs)
 
     # --- loading ---
+
+    def _find_own_checkpoint(self, wanted: object) -> str | None:
+        """Return the newest checkpoint that an autosave has noted, unless the script asks for one that is as new."""
+        storage = self._job.storage
+        own = storage.own_checkpoints()
+        asked_step = Path(str(wanted)).name.removeprefix(_PREFIX) if wanted else ""
+        if not own or wanted is True or (asked_step.isdecimal() and int(asked_step) >= own[0][0]):
+            return None
+
+        def check(name: str) -> None:
+            complete_update(Path(name))
+            self._progress = checkpoint_folder.read_progress(Path(name))
+            storage.require_own(self._progress)
+
+        return storage.resume(lambda: [path for _, path in own], check)
 
     def _find_checkpoint(self, wanted: bool | str | os.PathLike[str]) -> str | None:
         """Return the checkpoint that is named, or the newest intact one. None means a new run, or the peers' state."""

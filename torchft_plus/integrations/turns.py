@@ -142,7 +142,7 @@ class FrameworkLoader(StepLoader):
         self._filler = []
 
     def _stored_positions(self) -> Mapping[str, int]:
-        return self._manager.positions or self._hooks.expected()
+        return self._manager.positions or self._hooks.expected() or super()._stored_positions()
 
     def _as_split(self, function: LoaderFunction) -> Split:
         return self._hooks.split()

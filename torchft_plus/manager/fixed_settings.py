@@ -83,6 +83,12 @@ def settings_of(state: StateRegistry, ready: pb.RankReady) -> dict[str, str]:
     found |= {
         f"the batch's {field.name}": str(getattr(policy, field.name)) for field in policy.DESCRIPTOR.fields
     }
+    return found | built_values(state) | {_LAYOUT: ready.layout_digest}
+
+
+def built_values(state: StateRegistry) -> dict[str, str]:
+    """Return, by name, the values with which the registered optimizers and their schedulers were built."""
+    found: dict[str, str] = {}
     optimizers = state.optimizers()
     groups = {id(group) for part in optimizers for group in part.param_groups}
     for index, optimizer in enumerate(optimizers):
@@ -95,8 +101,7 @@ def settings_of(state: StateRegistry, ready: pb.RankReady) -> dict[str, str]:
         ):
             for key, text in _values_of(scheduler).items():
                 merged[f"{key} of {type(scheduler).__name__}"].add(text)
-    found |= {name: "; ".join(sorted(texts)) for name, texts in merged.items()}
-    return found | {_LAYOUT: ready.layout_digest}
+    return found | {name: "; ".join(sorted(texts)) for name, texts in merged.items()}
 
 
 def differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:

@@ -25,6 +25,7 @@ from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.job import single_use
+from torchft_plus.manager.job.autosave import make_autosave
 from torchft_plus.manager.job.checkpoints import Save
 from torchft_plus.manager.job.leaving import Leaving
 from torchft_plus.manager.job.observers import StepObserver
@@ -37,7 +38,14 @@ from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.generators import GlobalGenerators
-from torchft_plus.manager.training.outcome import Left, ManagerError, RegistrationError, StepOutcome, StepPlan
+from torchft_plus.manager.training.outcome import (
+    Ended,
+    Left,
+    ManagerError,
+    RegistrationError,
+    StepOutcome,
+    StepPlan,
+)
 from torchft_plus.manager.training.pace import Pace
 from torchft_plus.manager.training.publishing import Publishing
 from torchft_plus.manager.training.readers import Reader
@@ -128,6 +136,9 @@ class Manager:
         self._job = JobServices(self, self._runtime)
         self.ranks = GroupRanks(self._runtime, self._job.group)
         self._observers: list[StepObserver] = [*verify_observer.observers(self, self._job), self.ranks]
+        self._autosave = make_autosave(self._job, self._runtime)
+        if self._autosave is not None:
+            self._observe(self._autosave)
         self._leaving = Leaving(self._job, self._runtime, self._observers)
         self._generators = GlobalGenerators()
         self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
@@ -393,10 +404,15 @@ class Manager:
         try:
             return self._open_step(in_backward, first_quorum_timeout_s)
         except Left as left:
-            if self.windowed:  # The script finishes its inner step first, and then the outer loop calls ``_leave``.
+            if (
+                self.windowed
+            ):  # The script finishes its inner step first, and then the outer loop calls ``_leave``.
                 self._leaving.has_left(left)
             else:
                 self._leave(left)
+            raise
+        except Ended as ended:
+            self._note_end(ended)
             raise
 
     def _open_step(self, in_backward: bool, first_quorum_timeout_s: float | None) -> StepPlan:
@@ -417,8 +433,7 @@ class Manager:
         if self._loop.core.leaving and self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms):
             self._compare_last_state()
             raise Left(self._runtime.mailbox.save_is_wanted)
-        if not self.started:
-            self._first_start()
+        is_restored = not self.started and self._first_start()
         if self._loop.core.quorum is None:
             self._loop.wait_first_quorum(first_quorum_timeout_s)
             if self._phase:
@@ -459,7 +474,7 @@ class Manager:
         self._pace.compute_begins(time.monotonic())
         core = self._loop.core
         self._job.step_began(first_of_run=core.head.step == 0)
-        plan = StepPlan(core.head.step + 1, core.catching_up, report is not None, core.shards)
+        plan = StepPlan(core.head.step + 1, core.catching_up, report is not None or is_restored, core.shards)
         for observer in self._observers:
             observer.step_begins(plan, at_boundary=not in_backward)
         # Only errors reported since the step was requested make it fail.
@@ -548,9 +563,14 @@ class Manager:
             raise ManagerError("finish_step() was called without start_step()")
         observed = {name: number for source in self._observers for name, number in source.notes().items()}
         try:
-            outcome = self._decide_step({**(scalars or {}), **self._job.notes.encode(observed)}, positions or {})
+            outcome = self._decide_step(
+                {**(scalars or {}), **self._job.notes.encode(observed)}, positions or {}
+            )
         except Left as left:
             self._leave(left)
+            raise
+        except Ended as ended:
+            self._note_end(ended)
             raise
         if outcome.top_up:
             return outcome
@@ -1009,9 +1029,14 @@ class Manager:
         self._generators.set_values(values)
         self._loop.norms.set_values(values)
 
-    def _first_start(self) -> None:
+    def _first_start(self) -> bool:
+        """Report that this rank is ready. Return whether an autosave has replaced its state."""
         for observer in self._observers:
             observer.first_start()
+        restored = None if self._autosave is None else self._autosave.restore(self.windowed)
+        if restored is not None:
+            self.restore_head(restored, self.positions, self.reader_states)
+            self._generators.caught_up(restored.step)
         if self.windowed and self._data:
             raise ManagerError(
                 "this data loader gives one batch per committed step, but a DiLoCo or LocalSGD window needs many: use "
@@ -1038,6 +1063,7 @@ class Manager:
         single_use.note_training(self._runtime.settings)
         scaling.report_untracked_splits(self.events)
         same_program.report(self._runtime.settings, self.events)
+        return restored is not None
 
     def _refuse_unregistered(self) -> None:
         """Raise RegistrationError if a recovering group could not receive some tensors, and would keep its own."""
@@ -1094,6 +1120,10 @@ class Manager:
         if not self.in_step:
             self._generators.step_begins(self._loop.core.head.step)
         self._leaving.save(within_step=self.in_step and not self.windowed)
+
+    def _note_end(self, ended: Ended) -> None:
+        if self._autosave is not None:
+            self._autosave.run_has_ended(ended)
 
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         del frame

@@ -20,7 +20,7 @@ from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
-from torchft_plus.config.options import Options, resolve_options
+from torchft_plus.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options, resolve_options
 from torchft_plus.manager.other_groups import ONLY_GROUP, sign_of_other_groups
 from torchft_plus.process import succession, version
 
@@ -69,6 +69,8 @@ class Settings(Options):
     """These two are set by a launcher that can update the run: see ``process.version``."""
     predecessor: str = ""
     """The running incarnation of this group that the launcher wants this one to replace, or empty."""
+    default_autosave: str = ""
+    """The launcher's folder for autosaves, which applies unless ``autosave`` is set."""
 
     @classmethod
     def resolve(
@@ -158,6 +160,7 @@ class Settings(Options):
             version=_integer(env, version.VARIABLE, 0),
             canary=bool(env.get(version.CANARY_VARIABLE)),
             predecessor=env.get(succession.VARIABLE, ""),
+            default_autosave=env.get(DEFAULT_AUTOSAVE_VARIABLE, ""),
             **chosen.options(),
         )
 

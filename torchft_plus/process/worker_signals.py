@@ -26,7 +26,7 @@ def leave_to_parent(numbers: Collection[int]) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
         threading.Thread(target=_await_parent, args=[numbers], name="signals", daemon=True).start()
 
-    vars(signal_handling)["_set_worker_signal_handlers"] = set_and_block
+    signal_handling._set_worker_signal_handlers = set_and_block  # pyright: ignore[reportPrivateUsage]
 
 
 def _await_parent(numbers: Collection[int]) -> None:

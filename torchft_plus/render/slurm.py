@@ -11,6 +11,7 @@ from typing import cast
 
 from torchft_plus.config import RunFile
 from torchft_plus.config.strict_table import parse_overrides
+from torchft_plus.launch.chain import NO_PROGRESS
 
 OUT_OF_TIME = 128 + 10
 """The launcher's exit status after SIGUSR1."""
@@ -32,6 +33,7 @@ set -u
 cd {directory} || exit 1
 job=$SLURM_JOB_ID
 link=${{TORCHFT_PLUS_LINK:-1}} waits=${{TORCHFT_PLUS_WAITS:-0}} longer=${{TORCHFT_PLUS_LONGER:-}}
+export TORCHFT_PLUS_CHAIN=${{TORCHFT_PLUS_CHAIN:-$job}}
 unset $(compgen -e | grep '^SLURM_' | grep -vx SLURM_CONF)
 
 retry() {{  # The controller may be restarting. A failed query must not be read as "no such job".
@@ -92,7 +94,7 @@ if [[ $end =~ ^[0-9]+$ ]]; then
 fi
 
 {launcher} \\
-    --launch.backend slurm --launch.slurm_job "$hosts" --launch.adopt true --launch.folder {folder}/"$hosts" &
+    {autosave}--launch.backend slurm --launch.slurm_job "$hosts" --launch.adopt true --launch.folder {folder}/"$hosts" &
 launcher=$!
 pass_on
 await $!
@@ -100,7 +102,13 @@ status=$?
 
 if [ $status -eq 137 ] && scontrol requeue "$job"; then exit $status; fi  # Only the launcher was killed.
 release
-if [ $status -eq {out_of_time} ] && [ "$link" -lt {links} ]; then resubmit $((link + 1)) 0 && exit 0; fi
+if [ $status -eq {out_of_time} ] && [ "$link" -lt {links} ]; then
+    began=$({python} -m torchft_plus.launch.chain {folder}/"$hosts" "${{TORCHFT_PLUS_BEGAN:-}}")
+    if [ $? -ne {no_progress} ]; then
+        export TORCHFT_PLUS_BEGAN=$began
+        resubmit $((link + 1)) 0 && exit 0
+    fi
+fi
 exit $status
 """
 
@@ -174,6 +182,8 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
     launcher = [python, "-m", "torchft_plus", "run", str(run.path), *run.trainer_arguments]
     if launch.runs_titan and saves(run):
         launcher += ["--fault_tolerance.checkpoint_on_sigterm", "true"]
+    folder = shlex.quote(launch.folder or f"outputs/{name}")
+    needs_autosave = options.links > 1 and launch.patch_trainers and not run.fault_tolerance.autosave
     return _SCRIPT.format(
         name=name,
         minutes=options.minutes,
@@ -183,7 +193,10 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         directory=shlex.quote(str(directory)),
         salloc=shlex.join(salloc),
         launcher=shlex.join(launcher),
-        folder=shlex.quote(launch.folder or f"outputs/{name}"),
+        folder=folder,
+        autosave=f'--fault_tolerance.autosave {folder}/autosave-"$TORCHFT_PLUS_CHAIN" ' * needs_autosave,
+        python=shlex.quote(python),
+        no_progress=NO_PROGRESS,
         out_of_time=OUT_OF_TIME,
         links=options.links,
         max_waits=MAX_WAITS,

@@ -81,6 +81,7 @@ class OuterLoop:
         syncs: number of the run's last sync. A group that is still catching up then stops waiting for its state.
         on_commit: called with each committed sync before the next window begins, also while this group is catching up.
         before_step: like ``on_commit``, but called before the outer optimizer steps.
+        before_leaving: called by ``exit_if_left`` with the exception that it is about to raise.
         clock: returns monotonic seconds.
 
     Raises:
@@ -101,6 +102,7 @@ class OuterLoop:
         syncs: int | None = None,
         on_commit: Callable[[StepOutcome], None] | None = None,
         before_step: Callable[[StepOutcome], None] | None = None,
+        before_leaving: Callable[[Left], object] = lambda _: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         if schedule.fragments != len(fragments):
@@ -114,6 +116,7 @@ class OuterLoop:
         self._syncs = syncs
         self._on_commit = on_commit
         self._before_step = before_step
+        self._before_leaving = before_leaving
         self._clock = clock
         self._opened = False
         self._left: Left | None = None
@@ -192,7 +195,7 @@ class OuterLoop:
         The sync itself returns normally, because the script may have to write that sync's checkpoint.
         """
         if self._left is not None:
-            self._manager._leave(self._left)  # pyright: ignore[reportPrivateUsage]
+            self._before_leaving(self._left)
             raise self._left
 
     def inner_step_done(

@@ -19,6 +19,7 @@ from lighthouse.common.security import Security
 from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.config import FaultTolerance, RunFile, apply_overrides, check_lighthouse
 from torchft_plus.config.paths import Expander
+from torchft_plus.config.run_file import AUTOSAVE_UNDER_TITAN
 from torchft_plus.config.strict_table import ConfigError, load_table, parse_overrides
 from torchft_plus.device.environment import watchdog_floor_s
 from torchft_plus.titan.command_line import split
@@ -291,6 +292,8 @@ def _check_enabled(config: TitanConfig) -> None:
     check_lighthouse("TORCHFT_LIGHTHOUSE", config.lighthouse)
     if config.fault_tolerance.checkpoint_on_sigterm and not config.tables.get("checkpoint", {}).get("enable"):
         raise ConfigError("fault_tolerance.checkpoint_on_sigterm needs checkpoint.enable = true.")
+    if config.fault_tolerance.names_autosave:
+        raise ConfigError(AUTOSAVE_UNDER_TITAN)
     if config.tables.get("optimizer", {}).get("early_step_in_backward"):
         raise ConfigError(
             "optimizer.early_step_in_backward steps before the groups' gradients are averaged: remove it, "

@@ -147,6 +147,7 @@ class DiLoCo:
             error_feedback=error_feedback,
             on_commit=self._committed,
             before_step=self._outer_schedule.before_outer_step,
+            before_leaving=manager._leave,  # pyright: ignore[reportPrivateUsage]
         )
         register_rest(manager.state, model_fragments)
         for module, fragment in zip(model_fragments, self._fragments, strict=True):

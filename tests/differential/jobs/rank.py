@@ -1,4 +1,4 @@
-"""One rank of a job: ``rank.py PLAN.json``. It reports each batch to the test, and knows nothing of torchft_plus."""
+"""One rank of a job: ``PLAN=FILE.json rank.py``. It reports each batch to the test, and knows nothing of torchft_plus."""
 
 import ctypes
 import importlib
@@ -58,7 +58,7 @@ def _hold_gil_on_order(orders):
 
 
 def main():
-    job = Job(json.loads(Path(sys.argv[1]).read_text()))
+    job = Job(json.loads(Path(os.environ["PLAN"]).read_text()))
     torch.backends.cudnn.enabled = False  # The fake CUDA has none.
     script = importlib.import_module(f"differential.jobs.with_{job.case.stock_job().front_end}")
     if job.is_stock:

@@ -36,6 +36,7 @@ from torchft_plus.launch.policy.interface import (
     HostUp,
     Kill,
     KillStandby,
+    LastHolder,
     Limits,
     PolicyEffect,
     Progressed,
@@ -208,6 +209,25 @@ def test_a_stop_sends_sigterm_and_then_sigkill() -> None:
     assert policy.at(20, exited(A, 0, 0), exited(A, 1, 0), gone(A), exited(B, 0, 0)) == []
     assert policy.next_at(10 + GRACE_MS) == [Kill(B), Kill(C)]
     assert policy.at(20_000, gone(B), gone(C)) == [End(False, STOP.reason)]
+
+
+def test_a_stop_waits_for_a_long_step_and_its_save_but_not_for_a_hung_group() -> None:
+    policy = Policy(trained="abc")
+    assert policy.at(10, STOP) == [Say(STOP.reason), *terminated(*IDS)]
+    policy.at(20, exited(A, 0, 0), gone(A))  # It has left the state to the others.
+    assert policy.deadline_ms() == 10 + LIMITS.busy_timeout_ms
+    policy.at(60_000, Progressed(B), LastHolder(B))
+    policy.at(300_000, exited(B, 0, 0), gone(B))
+    assert policy.next_at(300_000 + GRACE_MS) == [Kill(C)]
+
+
+def test_a_script_that_ignores_a_stop_gets_only_the_grace_period() -> None:
+    policy = Policy((A,), trained="a")
+    policy.at(10, STOP, Progressed(A), Progressed(A))
+    assert policy.deadline_ms() == 10 + LIMITS.busy_timeout_ms
+    policy.at(20, Progressed(A))
+    policy.at(30, Progressed(A))
+    assert policy.next_at(20 + GRACE_MS) == [Kill(A)]
 
 
 def test_only_a_second_stop_does_not_wait() -> None:

@@ -124,6 +124,8 @@ CHOSEN = Options(
     gradient_codec="bf16",
     exact_sums=True,
     reduce_after_backward="always",
+    autosave="s3://bucket/job 7",
+    autosave_every_s=90.5,
 )
 
 

@@ -18,6 +18,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.spool import Spool
 from lighthouse.history.stacks import RankName
 from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config.options import DEFAULT_AUTOSAVE_VARIABLE
 from torchft_plus.launch import versions
 from torchft_plus.launch.errands import errand
 from torchft_plus.launch.host import prctl
@@ -63,6 +64,9 @@ class HostAgent:
         self.calm = True
         """Whether no group is recovering, so that starting a new zygote would slow none down."""
         self._run, self._folder, self._environment, self._events = run, folder, dict(environment), events
+        # Other backends' hosts do not share the run folder.
+        if run.launch.patch_trainers and (run.launch.is_local or run.launch.cluster.backend == "slurm"):
+            self._environment[DEFAULT_AUTOSAVE_VARIABLE] = str((run_folder or folder).absolute() / "autosave")
         self._waiting_log = folder / "logs" / "waiting.log"
         self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()

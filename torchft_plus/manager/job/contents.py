@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
 
 from lighthouse.common.messages import Head
 from torchft_plus.manager.job.files import Contents
+from torchft_plus.manager.job.omissions import Omissions
 from torchft_plus.state.donor.version import Pin, Version
-from torchft_plus.state.model.manifest import Manifest
+from torchft_plus.state.model.manifest import Manifest, TensorSpec
 from torchft_plus.state.model.memory import contiguous_local, memory_of
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.snapshot import Snapshot
@@ -18,20 +20,51 @@ from torchft_plus.state.model.staging import SendStaging
 _PART_BYTES = 16 << 20
 
 
-def live_contents(state: StateRegistry, head: Head, earlier: Snapshot | None = None) -> Contents:
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """A state, and what its file leaves out."""
+
+    snapshot: Snapshot
+    omissions: Omissions = field(default_factory=Omissions)
+
+    @property
+    def stored(self) -> Snapshot:
+        """The state without the omitted tensors."""
+        entries = tuple(pair for pair in self.snapshot.entries if pair[0] not in self.omissions)
+        return replace(self.snapshot, entries=entries)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the stored tensors."""
+        return sum(entry.local.nbytes for _, entry in self.stored.entries)
+
+    def specs(self, stored: tuple[TensorSpec, ...]) -> tuple[TensorSpec, ...]:
+        """Return all tensors for a manifest: the ``stored`` ones in their order, and then the omitted ones."""
+        if not self.omissions:
+            return stored
+        whole = {spec.name: spec for spec in self.snapshot.specs()}  # A view's base may be omitted.
+        specs: list[TensorSpec] = []
+        for name in [*(spec.name for spec in stored), *filter(self.omissions.__contains__, whole)]:
+            specs.append(replace(whole[name], offset=specs[-1].end if specs else 0))
+        return tuple(specs)
+
+
+def live_contents(state: StateRegistry, head: Head, selection: Selection | None = None) -> Contents:
     """Return contents that refer to the training tensors, which must not change until they are written."""
-    snapshot = earlier or state.snapshot()
+    selection = selection or Selection(state.snapshot())
+    snapshot = selection.stored
 
     def data() -> Iterator[memoryview]:
         for name, entry in snapshot.entries:
             memory = memory_of(contiguous_local(entry.local, name).cpu())
             yield from (memory[start : start + _PART_BYTES] for start in range(0, len(memory), _PART_BYTES))
 
-    manifest = Manifest(head, state.signature(), snapshot.specs(), 0, snapshot.values, snapshot.trees)
-    return Contents(manifest, data)
+    specs = selection.specs(snapshot.specs())
+    manifest = Manifest(head, state.signature(), specs, 0, snapshot.values, snapshot.trees)
+    return Contents(manifest, data, selection.omissions)
 
 
-def copied_contents(state: StateRegistry, head: Head) -> Contents:
+def copied_contents(state: StateRegistry, head: Head, selection: Selection | None = None) -> Contents:
     """Return contents that any thread may write later. They hold one copy of the state, made as for a joiner.
 
     A donor copies just before the next update, and drops its version if the script changes a tensor earlier. A
@@ -40,7 +73,8 @@ def copied_contents(state: StateRegistry, head: Head) -> Contents:
     Raises:
         MemoryError, RuntimeError: there is no memory for the copy.
     """
-    snapshot, lock = state.snapshot(), threading.Condition()
+    selection = selection or Selection(state.snapshot())
+    snapshot, lock = selection.stored, threading.Condition()
     version = Version(head, snapshot, state.signature(), lock)
     version.pin = Pin(expected=1, deadline=math.inf)
     version.memory.recurs = True
@@ -54,5 +88,6 @@ def copied_contents(state: StateRegistry, head: Head) -> Contents:
                 piece = memory.read(start, min(start + _PART_BYTES, size_bytes), copy=False)
             yield from staging.begin(piece.spans, piece.written).wait()
 
-    manifest = Manifest(head, state.signature(), version.specs, 0, snapshot.values, snapshot.trees)
-    return Contents(manifest, data)
+    specs = selection.specs(version.specs)
+    manifest = Manifest(head, state.signature(), specs, 0, snapshot.values, snapshot.trees)
+    return Contents(manifest, data, selection.omissions)

@@ -3,6 +3,8 @@
 It is a safetensors file of the rank's registered tensors. Its metadata has the format's version, a description of the
 state, which includes all plain values, and a checksum of the description and the data.
 
+In version 2, the description also lists tensors that the file omits, after the others. A file that omits none has version 1.
+
 The version is independent of the manifest that donors send. The two share the encoding of tensor entries and of plain
 values, so a change to either must keep the files in tests/compat loading.
 """
@@ -11,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, BinaryIO
 
 import torch
@@ -19,12 +21,13 @@ import xxhash
 
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
+from torchft_plus.manager.job.omissions import Omissions
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.manifest import Manifest, parse_tensors, safetensors_header
 from torchft_plus.state.model.memory import memory_of
 from torchft_plus.state.model.values import parse_json
 
-FORMAT = 1
+FORMAT = 2
 _KEY = "torchft_plus"
 _NO_CHECKSUM = "0" * 32
 _CONSTANT_FIELDS = {"format": 5, "header_bytes": 1, "piece_bytes": 4 << 20, "moves": {}, "state_digest": ""}
@@ -33,20 +36,24 @@ _CONSTANT_FIELDS = {"format": 5, "header_bytes": 1, "piece_bytes": 4 << 20, "mov
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """What a file holds. ``data`` yields the bytes of the manifest's tensors, each part valid until the next."""
+    """What a file holds. ``data`` yields the bytes of the stored tensors, each part valid until the next."""
 
     manifest: Manifest
     data: Callable[[], Iterator[memoryview]]
+    omissions: Omissions = field(default_factory=Omissions)
 
 
 def write_file(contents: Contents, file: BinaryIO) -> None:
     """Write ``contents``. If the file cannot seek, the data is read twice, because the checksum precedes it."""
-    text = _describe(contents.manifest)
+    manifest, omissions = contents.manifest, contents.omissions
+    text = _describe(manifest, omissions)
     checksum = xxhash.xxh3_128(text)
-    document = json.loads(safetensors_header(contents.manifest.head, contents.manifest.tensors)[8:])
+    stored = [spec for spec in manifest.tensors if spec.name not in omissions]
+    document = json.loads(safetensors_header(manifest.head, stored)[8:])
+    version = FORMAT if omissions else 1
 
     def header(digest: str) -> bytes:
-        document["__metadata__"] |= {_KEY: str(FORMAT), "manifest": text.decode(), "checksum": digest}
+        document["__metadata__"] |= {_KEY: str(version), "manifest": text.decode(), "checksum": digest}
         encoded = json.dumps(document, separators=(",", ":")).encode()
         encoded += b" " * (-len(encoded) % 8)
         return len(encoded).to_bytes(8, "little") + encoded
@@ -66,8 +73,8 @@ def write_file(contents: Contents, file: BinaryIO) -> None:
         file.write(part)
 
 
-def read_file(content: torch.Tensor, name: str) -> tuple[Manifest, torch.Tensor]:
-    """Verify the bytes of the file called ``name``, a uint8 tensor. Return its manifest and its data.
+def read_file(content: torch.Tensor, name: str) -> tuple[Manifest, Omissions, torch.Tensor]:
+    """Verify the bytes of the file called ``name``, a uint8 tensor. Return its manifest, omissions and data.
 
     Raises:
         StateError: the file is damaged.
@@ -86,11 +93,11 @@ def read_file(content: torch.Tensor, name: str) -> tuple[Manifest, torch.Tensor]
     checksum.update(memory_of(data))
     if checksum.hexdigest() != metadata.get("checksum"):
         raise StateError("its checksum does not match")
-    return _parse(text, data_start), data
+    return *_parse(text, data_start), data
 
 
-def _describe(manifest: Manifest) -> bytes:
-    document = {
+def _describe(manifest: Manifest, omissions: Omissions) -> bytes:
+    document: dict[str, Any] = {
         **_CONSTANT_FIELDS,
         "head": {"step": manifest.head.step, "quorum_id": manifest.head.quorum_id, "digest": ""},
         "signature": manifest.signature,
@@ -98,10 +105,12 @@ def _describe(manifest: Manifest) -> bytes:
         "values": manifest.values,
         "trees": manifest.trees,
     }
+    if omissions:
+        document |= {"frozen": dict(omissions.frozen), "replicated": sorted(omissions.replicated)}
     return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
 
 
-def _parse(text: bytes, header_bytes: int) -> Manifest:
+def _parse(text: bytes, header_bytes: int) -> tuple[Manifest, Omissions]:
     document: Any = parse_json(text, "the description of the state")
     match document:
         case {
@@ -111,8 +120,8 @@ def _parse(text: bytes, header_bytes: int) -> Manifest:
             "values": dict(values),
             "trees": dict(trees),
         }:
-            return Manifest(
-                Head(step, quorum_id), signature, parse_tensors(entries), header_bytes, values, trees
-            )
+            head, specs = Head(step, quorum_id), parse_tensors(entries)
+            omissions = Omissions(document.get("frozen", {}), frozenset(document.get("replicated", ())))
+            return Manifest(head, signature, specs, header_bytes, values, trees), omissions
         case _:
             raise StateError("its description of the state lacks a field")

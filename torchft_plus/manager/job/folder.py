@@ -82,6 +82,11 @@ class RankFolder:
         return f"{self.root}/step-{head.step}-{head.quorum_id}"
 
 
+def first_file_beside(path: str) -> str:
+    """Return the file of rank 0 in the checkpoint of another rank's file."""
+    return f"{path.rpartition('/')[0]}/rank-0.safetensors"
+
+
 def outdated(found: Iterable[Head], usable: Collection[Head], newest: Head, keep: int) -> list[Head]:
     """Return the checkpoints that are older than the last ``keep`` usable ones up to ``newest``."""
     kept = sorted(head.order for head in usable if head.order <= newest.order)[-keep:]

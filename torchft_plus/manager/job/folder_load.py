@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 
 import torch
@@ -11,13 +12,15 @@ import torch
 from lighthouse.common.messages import Head
 from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.files import read_file
-from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.folder import RankFolder, first_file_beside
 from torchft_plus.manager.job.folder_save import common_heads, on_all_ranks
 from torchft_plus.manager.job.loading import CheckpointMismatch, NoUsableCheckpoint
+from torchft_plus.manager.job.omissions import Joined, checksums
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.segments import gather
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,13 +30,13 @@ class Verified:
     path: str
     name: str
     plan: LoadPlan
-    data: torch.Tensor
+    data: Joined
 
     def apply(self, state: StateRegistry) -> None:
         """Load the file into the state for which it was verified."""
         try:
             state.begin_load(self.plan.manifest)
-            self.plan.copy_from(self.data)
+            self.plan.copy_from(self.data.between)
             self.plan.finish()
             state.apply_values(self.plan.manifest.values)
             state.apply_tensors(self.plan)
@@ -85,6 +88,31 @@ class Search:
                     f"{error}: restore one from a backup, or remove {folder.name} to train from the start"
                 ) from error
         return self._without_complete(listing)
+
+    def newer_than(self, step: int) -> Verified | None:
+        """Like ``run``, but consider only later steps. If those are damaged and ``step`` is not 0, warn and return None."""
+        folder, job = self._folder, self._job
+
+        def committed() -> list[tuple[int, int]]:
+            return [
+                (head.step, head.quorum_id) for head in folder.committed(folder.listing()) if head.step > step
+            ]
+
+        of_ranks = on_all_ranks(job.exchange, committed)
+        complete = common_heads(of_ranks)
+        try:
+            if complete:
+                return self._newest(complete)
+            if of_ranks[0]:  # This raises CheckpointMismatch if the files are those of a smaller group.
+                with contextlib.suppress(NoUsableCheckpoint):
+                    self._newest(common_heads(of_ranks[:1])[:1])
+            if len({pair[0] for pairs in of_ranks for pair in pairs}) > 1:
+                raise NoUsableCheckpoint(f"no checkpoint in {folder.name} has a file for every rank")
+        except NoUsableCheckpoint as error:
+            if not step:
+                raise NoUsableCheckpoint(f"{error}: remove {folder.name} to train from the start") from error
+            job.warn(f"{error}, so the job continues from step {step}")
+        return None
 
     def _named(self, path: str) -> Verified:
         try:
@@ -150,7 +178,7 @@ class Search:
     def _verify(self, path: str, head: Head | None) -> Verified:
         storage, own = self._folder.storage, self._state.signature()
         name = storage.describe(path)
-        manifest, data = read_file(storage.read(path), name)
+        manifest, omissions, data = read_file(storage.read(path), name)
         if head not in (None, manifest.head):
             raise StateError(f"it holds step {manifest.head.step} of quorum {manifest.head.quorum_id}")
         if (saved := manifest.signature.get("shard")) != own["shard"]:
@@ -161,9 +189,39 @@ class Search:
         # Groups must agree on the version of torch, but a job may resume with a newer one.
         manifest = replace(manifest, signature=manifest.signature | {"torch": own["torch"]})
         try:
-            return Verified(path, name, self._state.plan_load(manifest), data)
+            plan = self._state.plan_load(manifest)
         except StateError as error:
             raise _mismatch(name, error) from error
+        omitted = self._frozen(name, omissions.frozen) | self._replicated(
+            path, manifest.head, omissions.replicated
+        )
+        parts = [omitted[spec.name] for spec in manifest.tensors if spec.name in omissions]
+        return Verified(path, name, plan, Joined([data, *parts]))
+
+    def _frozen(self, name: str, expected: Mapping[str, str]) -> dict[str, torch.Tensor]:
+        """Return the bytes of this rank's own tensors, which must be those that the file ``name`` has omitted."""
+        if not expected:
+            return {}
+        own = {key: entry.local for key, entry in self._state.snapshot().entries if key in expected}
+        found = checksums(own)
+        for key, checksum in expected.items():
+            if found.get(key) != checksum:
+                raise CheckpointMismatch(
+                    f"{name} omits the frozen tensor {key!r}, and this script gives it other values: load the same"
+                    " pretrained weights, seed the model's initialization, or use another folder"
+                )
+        return {key: gather([tensor]) for key, tensor in own.items()}
+
+    def _replicated(self, path: str, head: Head, names: Collection[str]) -> dict[str, torch.Tensor]:
+        """Return the bytes of the tensors that ``path`` leaves to the file of rank 0."""
+        if not names:
+            return {}
+        storage, first = self._folder.storage, first_file_beside(path)
+        manifest, omissions, data = read_file(storage.read(first), storage.describe(first))
+        stored = {spec.name: spec for spec in manifest.tensors if spec.name not in omissions}
+        if manifest.head != head or not stored.keys() >= set(names):
+            raise StateError(f"{storage.describe(first)} is from another save")
+        return {name: data[stored[name].offset : stored[name].end] for name in names}
 
 
 def _mismatch(name: str, error: StateError) -> CheckpointMismatch:

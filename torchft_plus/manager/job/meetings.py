@@ -14,7 +14,16 @@ import xxhash
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from lighthouse.core.board import BARRIER, LEAVING, OVERDUE, SCRIPT_ENDED, START, WRITER_BARRIER, Answer, Verdict
+from lighthouse.core.board import (
+    BARRIER,
+    LEAVING,
+    OVERDUE,
+    SCRIPT_ENDED,
+    START,
+    WRITER_BARRIER,
+    Answer,
+    Verdict,
+)
 from torchft_plus.manager import process_end
 from torchft_plus.manager.job.board import BoardLink
 from torchft_plus.manager.job.role import Role

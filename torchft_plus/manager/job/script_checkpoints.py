@@ -7,25 +7,20 @@ import logging
 import os
 import re
 import sys
-import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.device.threads import become_helper
 from torchft_plus.manager.job import folder_save
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.contents import copied_contents, live_contents
-from torchft_plus.manager.job.exchange import GroupExchange
-from torchft_plus.manager.job.files import Contents
+from torchft_plus.manager.job.contents import Selection
 from torchft_plus.manager.job.folder import RankFolder
 from torchft_plus.manager.job.folder_load import Search
-from torchft_plus.manager.job.folder_save import Exchange
+from torchft_plus.manager.job.folder_writer import FolderWriter, Target
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.storage_errors import is_failure
@@ -56,6 +51,8 @@ class _Order:
     every_group: bool
     strict: bool
     background: bool
+    within_step: bool = False
+    """The group has abandoned a step, whose forward may have changed the state."""
     failure: OSError | None = None
     """The error of a write in the foreground. Its ``errno`` is the same on all ranks."""
 
@@ -78,17 +75,16 @@ class ScriptCheckpoints(StepObserver):
         """By folder, the orders of a resumed group before its first commit. They are due only if none follows."""
         self._resumed: tuple[Head, str] | None = None
         """The head that was loaded, and this rank's file of it."""
-        self._spared: set[str] = set()
-        """The file of a named checkpoint, which a restart of all groups loads again."""
-        self._damaged: set[str] = set()
+        self._writer = FolderWriter(job, runtime, "save")
+        self._searched: RankFolder | None = None
+        """The folder in which the script looks for its newest checkpoint."""
+        self._orders: dict[str, _Order] = {}
+        """The last order for each of the first two folders, and for ``_searched``."""
         self._is_first = True
         """This process has neither found a checkpoint nor been asked for one."""
         self._asked_at: dict[str, int] = {}
         """The step of the last order for each series of folders, whose names differ only in numbers."""
         self._closed = False
-        self._uploads = 0
-        self._upload: Future[None] | None = None
-        """The last write in the background. Invariant: all earlier ones have ended."""
 
     # --- saving ---
 
@@ -112,6 +108,9 @@ class ScriptCheckpoints(StepObserver):
         order = _Order(
             RankFolder(folder, self._job.settings.group_rank), keep, every_group, strict, background
         )
+        root = order.folder.root
+        if len(self._orders) < 2 or root in self._orders or (self._searched and self._searched.root == root):
+            self._orders[root] = order
         last = self._last_outcome()
         if last is None:
             self._without_step[order.folder.root] = order
@@ -122,6 +121,17 @@ class ScriptCheckpoints(StepObserver):
         """Run the requested saves. Call when the state has received the whole update of the last step."""
         while self._postponed:
             self._save(self._postponed.pop(0), last=False)
+
+    def save_last_state(self, within_step: bool) -> None:
+        """Save where the script resumes from, or else where it always saves. Only its own calls remove checkpoints."""
+        folder = self._searched or (
+            next(iter(self._orders.values())).folder if len(self._orders) == 1 else None
+        )
+        if folder is None:
+            return
+        every_group = folder.root in self._orders and self._orders[folder.root].every_group
+        order = _Order(folder, None, every_group, strict=False, background=False, within_step=within_step)
+        self._job.run_save(folder.name, lambda save: self._write(order, save), every_group=every_group)
 
     def before_shutdown(self) -> None:
         """A run that has resumed from its last step commits nothing, but may still lack its copy in another folder."""
@@ -162,74 +172,18 @@ class ScriptCheckpoints(StepObserver):
 
     def _write(self, order: _Order, save: RunningSave) -> None:
         order.failure = None
-        self._await_upload()
-        state, head = self._runtime.state, self._runtime.loop.core.head
+        self._writer.await_upload()
+        target = Target(order.folder, order.keep)
         if save.moment is not None:
-            contents = live_contents(state, save.moment.head, save.moment.snapshot)
-            self._store(order, save, contents, self._job.exchange)
+            self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
             return
         with contextlib.nullcontext() if self.windows is None else self.windows.as_of_last_sync():
-            if not order.background:
-                try:
-                    self._store(order, save, live_contents(state, head), self._job.exchange)
-                except OSError as error:
-                    order.failure = error
-                    raise
-                return
             try:
-                contents, is_copy = copied_contents(state, head), True
-            except (MemoryError, RuntimeError) as error:  # torch's allocator raises RuntimeError.
-                logger.warning("training waits for this save, because the state cannot be copied: %s", error)
-                contents, is_copy = live_contents(state, head), False
-            save.background = self._upload = self._start_upload(order, save, contents, is_copy)
-
-    def _await_upload(self) -> None:
-        """Wait for the last write in the background, so that there is at most one copy of the state."""
-        if self._upload is not None:
-            self._job.checkpoints.await_background()
-            # A save that has failed on another rank may still run on this one.
-            with contextlib.suppress(TimeoutError):
-                self._upload.exception(self._runtime.timeouts.current.timeout_ms / 1000)
-            if not all(self._job.exchange(self._upload.done())):
-                raise OSError("an earlier save in the background has not ended within busy_timeout_ms")
-            self._upload = None
-
-    def _store(self, order: _Order, save: RunningSave, contents: Contents, exchange: Exchange) -> None:
-        folder_save.save(order.folder, contents, exchange)
-        if order.keep is not None:
-            save.committed()
-            head = contents.manifest.head
-            folder_save.prune(order.folder, head, exchange, order.keep, self._spared, self._damaged)
-
-    def _start_upload(
-        self, order: _Order, save: RunningSave, contents: Contents, is_copy: bool
-    ) -> Future[None]:
-        """Write a copy on a new thread, and live tensors on this one. The ranks may differ in which they have."""
-        self._uploads += 1
-        exchange, future = GroupExchange(self._runtime, f"save {self._uploads}"), Future[None]()
-        held = [contents]  # The thread takes it out, so that the copy is freed before the future ends.
-
-        def run() -> None:
-            failure = None
-            try:
-                if is_copy:
-                    become_helper("state")
-                self._store(order, save, held.pop(), exchange)
-            except Exception as error:  # noqa: BLE001 - the future reports it
-                failure = _without_frames(error)
-            # Rank 0 may serve the store, so it must not exit before the others have read the results.
-            with contextlib.suppress(ManagerError, RuntimeError):
-                exchange(None)
-            if failure is None:
-                future.set_result(None)
-            else:
-                future.set_exception(failure)
-
-        if is_copy:
-            threading.Thread(target=run, name="checkpoint-writer", daemon=True).start()
-        else:
-            run()
-        return future
+                selection = Selection(self._writer.snapshot(order.within_step))
+                self._writer.write(save, target, selection, order.background)
+            except OSError as error:
+                order.failure = error
+                raise
 
     # --- loading ---
 
@@ -251,6 +205,7 @@ class ScriptCheckpoints(StepObserver):
         if not (job.from_leader(is_silent) and job.rely_on_peers(problem)):
             return False
         self._is_first = False
+        self._searched = place
         return True
 
     def load(self, folder: str | os.PathLike[str], register: Callable[[], object]) -> Head | None:
@@ -266,7 +221,9 @@ class ScriptCheckpoints(StepObserver):
             if isinstance(error, ManagerError) or not (is_failure(error) and job.rely_on_peers(str(error))):
                 raise
             self._is_first = False
+            self._searched = None if search.is_named else place
             return None
+        self._searched = None if search.is_named else place
         self._report_unfinished(search.unfinished, 0 if found is None else found.plan.manifest.head.step)
         if found is None:
             return None
@@ -274,9 +231,9 @@ class ScriptCheckpoints(StepObserver):
         if self.windows is not None:
             self.windows.resume()
         self._resumed, self._is_first = (found.plan.manifest.head, found.path), False
-        self._damaged.update(search.damaged)
-        if search.is_named:
-            self._spared.add(found.path)
+        self._writer.damaged.update(search.damaged)
+        if search.is_named:  # A restart of all groups loads it again.
+            self._writer.spared.add(found.path)
         logger.info("resuming from step %d of the checkpoint %s", self._resumed[0].step, found.name)
         return self._resumed[0]
 
@@ -287,14 +244,6 @@ class ScriptCheckpoints(StepObserver):
             text = f"{own.replica_id} starts from step {step}, because the checkpoint {name} is incomplete"
             logger.warning("%s", text)
             self._job.warn(text)
-
-
-def _without_frames(error: BaseException) -> BaseException:
-    """Return ``error`` without the tracebacks of its chain, whose frames would keep the copy of the state."""
-    link: BaseException | None = error
-    while link is not None and link.__traceback__ is not None:
-        link.__traceback__, link = None, link.__cause__ or link.__context__
-    return error
 
 
 def checkpoints_of(manager: Any) -> ScriptCheckpoints:

@@ -6,7 +6,7 @@ import contextlib
 import logging
 import math
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
@@ -77,6 +77,10 @@ class JobServices:
         self.on_event: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None
         """Called before an event is logged."""
         self._is_in_step = False
+        self.step_on_disk = 0
+        """The step of the last checkpoint that this process has written, and from which training can resume."""
+        self.expected_positions: Mapping[str, int] = {}
+        """The data positions of an autosave that is loaded only when the first step begins."""
         self._left = False
         """The Manager has left the quorum, and its event log is closed."""
 
@@ -198,6 +202,11 @@ class JobServices:
         else:
             self._runtime.events.emit(kind, **fields)
 
+    @property
+    def is_ordered_to_stop(self) -> bool:
+        """Whether the Lighthouse has ordered all groups to leave, for an operator or a preemption notice."""
+        return self._runtime.mailbox.save_is_wanted
+
     # --- for Checkpoints ---
 
     @property
@@ -241,6 +250,7 @@ class JobServices:
 
     def disk_saved(self, head: Head) -> None:
         """Like ``Manager.disk_saved``, at any time."""
+        self.step_on_disk = head.step
         if not self._left:
             self._manager.disk_saved(head)
 

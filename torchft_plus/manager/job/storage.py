@@ -52,8 +52,8 @@ class Storage(Protocol):
         """Return the bytes of a file as a uint8 tensor on the host."""
         ...
 
-    def remove(self, folder: str, names: list[str]) -> None:
-        """Remove these files in order, and then the folder if it is empty."""
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False) -> None:
+        """Remove these files in order, and then the folder if it is empty, unless it is kept."""
         ...
 
 
@@ -133,11 +133,12 @@ class LocalStorage:
     def read(self, path: str) -> torch.Tensor:
         return torch.from_file(path, size=os.stat(path).st_size, dtype=torch.uint8, device="cpu")
 
-    def remove(self, folder: str, names: list[str]) -> None:
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False) -> None:
         for name in names:
             Path(folder, name).unlink(missing_ok=True)
-        with contextlib.suppress(OSError):  # Other ranks still have files there, or have removed it.
-            os.rmdir(folder)
+        if not keeps_folder:
+            with contextlib.suppress(OSError):  # Other ranks still have files there, or have removed it.
+                os.rmdir(folder)
 
 
 class RemoteStorage:
@@ -209,12 +210,12 @@ class RemoteStorage:
                 memory[start:end] = self._files.cat_file(path, start=start, end=end)
         return content
 
-    def remove(self, folder: str, names: list[str]) -> None:
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False) -> None:
         with _as_os_error():
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
                     self._files.rm_file(f"{folder}/{name}")
-        if self._has_folders:
+        if self._has_folders and not keeps_folder:
             with contextlib.suppress(Exception):
                 self._files.rmdir(folder)
 

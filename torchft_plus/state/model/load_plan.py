@@ -89,10 +89,10 @@ class LoadPlan:
         parts = parts_between(self._lengths, self._starts, start, end)
         return [(self._memory[index], first, last) for index, first, last in parts]
 
-    def copy_from(self, data: torch.Tensor) -> None:
-        """Fill all tensors from the version's data, a 1-D uint8 tensor, instead of receiving them."""
+    def copy_from(self, between: Callable[[int, int], torch.Tensor]) -> None:
+        """Fill all tensors instead of receiving them. ``between`` returns a range of the version's data as a uint8 tensor."""
         for memory, segment in zip(self._memory, self._segments, strict=True):
-            memory.tensor.copy_(data[segment.offset : segment.end])
+            memory.tensor.copy_(between(segment.offset, segment.end))
 
     def reuse(
         self, kept: Mapping[str, torch.Tensor], on_bytes: Callable[[int], None]

@@ -1,0 +1,42 @@
+"""Decides whether a chain of SLURM jobs continues: ``python -m torchft_plus.launch.chain RUN_FOLDER EARLIER_START``.
+
+It prints the step from which this job began, which the next job passes as ``EARLIER_START``.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+NO_PROGRESS = 3
+"""The exit status if the chain should end."""
+
+
+def why_stuck(first_step: int | None, earlier_first_step: int | None) -> str:
+    """Return why another job would get no further than one that began at ``first_step``, or an empty string."""
+    if first_step is None:
+        return "this job has committed no step before its time limit: raise --minutes"
+    if earlier_first_step is not None and first_step <= earlier_first_step:
+        return (
+            f"this job began at step {first_step}, and the one before it at step {earlier_first_step}: make the script save"
+            " and resume, or set fault_tolerance.autosave, and give the save enough time with --warning-s"
+        )
+    return ""
+
+
+def main(folder: str, earlier: str) -> int:
+    """Return the exit status. Without a summary nothing is known, and the chain continues."""
+    try:
+        first_step = json.loads(Path(folder, "summary.json").read_bytes())["first_step"]
+    except (OSError, ValueError, KeyError):
+        return 0
+    if reason := why_stuck(first_step, int(earlier) if earlier else None):
+        print(f"torchft-plus: the chain of jobs ends, because {reason}.", file=sys.stderr)
+        return NO_PROGRESS
+    print(first_step)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,371 @@
+"""Saves the registered state now and then and on leaving, and loads it before the first step (docs/autosave.md).
+
+Every front end follows a state that arrives from a peer at its first step. Here that state comes from a file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from enum import Enum, auto
+from typing import Any
+
+from lighthouse.common import exit_status
+from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.formats import FormatError
+from lighthouse.common.messages import Head
+from torchft_plus.manager import exit_report, fixed_settings, process_end
+from torchft_plus.manager.job import autosave_guards as guards
+from torchft_plus.manager.job import autosave_record as records
+from torchft_plus.manager.job.autosave_record import Identity, Record
+from torchft_plus.manager.job.backlog import ends_within, start_reading
+from torchft_plus.manager.job.contents import Selection
+from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.folder_load import Search
+from torchft_plus.manager.job.folder_save import on_all_ranks
+from torchft_plus.manager.job.folder_writer import FolderWriter, Target
+from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.omissions import checksums, find_omissions, untrained
+from torchft_plus.manager.job.services import JobServices
+from torchft_plus.manager.job.storage import MARKER, LocalStorage
+from torchft_plus.manager.runtime import Runtime
+from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.manager.training.outcome import Ended, StepOutcome, StepPlan
+from torchft_plus.process.loaded_program import fingerprint
+from torchft_plus.state.errors import StateError
+from torchft_plus.state.joiner.fsdp import reshard_all
+
+logger = logging.getLogger(__name__)
+
+_NAME = "autosave"
+_KEEP = 2
+_LEAST_EVERY_S = 600.0
+_DELAYS_BETWEEN_SAVES = 300
+"""Autosaves then take a third of a percent of the training time."""
+_KEPT_CHECKPOINTS = 3
+
+
+class _Stage(Enum):
+    SAVES = auto()
+    NOTES_ONLY = auto()
+    """It writes no states, but still notes the framework's checkpoints."""
+    OFF = auto()
+    FINISHED = auto()
+    """The script has shut its Manager down without an error, and was not told to leave."""
+
+
+def make_autosave(job: JobServices, runtime: Runtime) -> Autosave | None:
+    """Return a rank's autosave, or None if its settings turn that off. Raises SettingsError."""
+    settings = runtime.settings
+    location = settings.autosave if settings.names_autosave else settings.default_autosave
+    if not location or settings.autosave == "off":
+        return None
+    folder = RankFolder(location, settings.group_rank)
+    if folder.looks_named():
+        raise SettingsError(
+            f"autosave is {folder.name!r}, which is one checkpoint: name the folder that holds it"
+        )
+    return Autosave(job, runtime, folder)
+
+
+class Autosave(StepObserver):
+    """The autosaves of one rank. All ranks of a group make the same calls, on the training thread.
+
+    A folder that the user has named carries the job across launches, and its problems are errors. The launcher's default
+    folder serves one run, which its problems must not end.
+    """
+
+    def __init__(self, job: JobServices, runtime: Runtime, folder: RankFolder) -> None:
+        self._job, self._runtime, self._folder = job, runtime, folder
+        self.is_named = runtime.settings.names_autosave
+        self._writer = FolderWriter(job, runtime, _NAME)
+        self._stage = _Stage.SAVES
+        self._record = self._read_record()
+        """What the folder held when this process started."""
+        self._identity = Identity([], {}, {})
+        self._frozen_at_start: dict[str, str] = {}
+        self._free_bytes: Future[int] | None = None
+        self._views: list[Callable[[], AbstractContextManager[object]]] = []
+        self._record_lock = threading.Lock()
+        self._saved_at_s = time.monotonic()
+        self._every_s = runtime.settings.autosave_every_s or _LEAST_EVERY_S
+        self._covered_step = 0
+        """The job would resume from this step or a later one, as far as this process knows."""
+        self._is_due = False
+        self._took_own_checkpoint = False
+        job.expected_positions = {} if self._record is None else self._record.positions
+        fixed_settings.watch_loads()
+        process_end.end_with_process(self)
+        if self.is_named:
+            exit_report.watch_exit_code()
+
+    @property
+    def _settings(self) -> Settings:
+        return self._runtime.settings
+
+    # --- for the frameworks ---
+
+    def save_within(self, view: Callable[[], AbstractContextManager[object]]) -> None:
+        """Read the state within ``view()``, which adds what this group has decided since the last commit."""
+        self._views.append(view)
+
+    def write_no_states(self, reason: str) -> None:
+        """Resume only from the framework's checkpoints, unless the user has named the folder. Call before the first step."""
+        if not self.is_named:
+            self._stage = _Stage.NOTES_ONLY
+            logger.warning("this run writes no autosaves, because %s", reason)
+
+    def own_checkpoints(self) -> list[tuple[int, str]]:
+        """Return the step and the path of the framework's checkpoints from which the job can resume, newest first.
+
+        There are none while other groups hold the state. Call on all ranks, before the first step.
+        """
+
+        def find() -> list[tuple[int, str]]:
+            if self._record is None or not self._record.checkpoints or self._job.peers_hold_state():
+                return []
+            return [(step, path) for step, _, path in self._record.checkpoints if os.path.exists(path)]
+
+        return [(step, path) for step, path in self._job.from_leader(find)]
+
+    def require_own(self, progress: Mapping[str, Any]) -> None:
+        """Call with the progress of one of ``own_checkpoints``. Raise StateError if another job has used its path since."""
+        noted = [] if self._record is None else self._record.checkpoints
+        if (progress.get("step"), progress.get("quorum_id")) not in [entry[:2] for entry in noted]:
+            raise StateError("another job has replaced it")
+        self._took_own_checkpoint = True
+
+    def note_checkpoint(self, path: str | os.PathLike[str], progress: Mapping[str, Any]) -> None:
+        """Record a complete checkpoint that the framework can resume from. Call on rank 0, before any pruning."""
+        head = Head(progress["step"], progress["quorum_id"])
+        if self._stage is _Stage.OFF or not head.step:
+            return
+        try:
+            self._update_record(progress["positions"], (head.step, head.quorum_id, os.path.abspath(path)))
+        except OSError as error:
+            self._job.warn(f"the checkpoint {path} could not be noted in {self._folder.name} ({error})")
+        else:
+            self._covered_step = head.step
+
+    # --- loading ---
+
+    def _read_record(self) -> Record | None:
+        reading = start_reading(lambda: records.read_record(self._folder))
+        while not ends_within(reading, deadlines.LISTING.s):
+            logger.warning("%s does not answer", self._folder.name)
+            if self._job.peers_hold_state():
+                return None
+        try:
+            return reading.result()
+        except (OSError, FormatError) as error:
+            if self.is_named and not self._job.peers_hold_state():
+                raise SettingsError(f"the autosave folder cannot be read: {error}") from error
+            logger.warning("the autosave folder cannot be read: %s", error)
+            return None
+
+    def restore(self, windowed: bool) -> Head | None:
+        """Load the newest autosave if it is newer than what the script has loaded, and return its head.
+
+        Call on all ranks before the first step, when all state is registered.
+
+        Raises:
+            SettingsError: a named folder cannot be used, or belongs to another job.
+        """
+        job, state = self._job, self._runtime.state
+        if windowed and self.is_named:
+            raise SettingsError(
+                "autosave does not support DiLoCo and LocalSGD: use save_checkpoint and load_checkpoint"
+            )
+        if windowed:
+            self._stage = _Stage.OFF
+            return None
+        reshard_all()
+        self._identity = Identity(
+            records.digests_of(records.command_of(sys.argv)),
+            fingerprint(),
+            fixed_settings.built_values(state),
+        )
+        self._frozen_at_start = checksums(untrained(state.snapshot()))
+        if isinstance(self._folder.storage, LocalStorage) and not self.is_named:
+            self._free_bytes = start_reading(
+                lambda: shutil.disk_usage(os.path.dirname(self._folder.root)).free
+            )
+        has_saved = any(job.exchange(self._record is not None))
+        if job.from_leader(job.peers_hold_state):
+            if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
+                self._runtime.rely_on_peers()
+            return None
+        try:
+            if problem := self._obstacle():
+                raise SettingsError(problem)
+            return self._load() if has_saved else None
+        except (OSError, StateError, FormatError, SettingsError) as error:
+            if self.is_named:
+                raise SettingsError(str(error)) from error
+            self._stage = _Stage.OFF
+            job.warn(f"autosave is off: {error}")
+            return None
+
+    def _obstacle(self) -> str:
+        job, folder, settings = self._job, self._folder, self._settings
+
+        def check() -> str:
+            if not self.is_named or settings.group_rank:
+                return ""
+            problem = (
+                guards.other_owner(folder, settings) or self._other_job() or guards.suspect_state(folder)
+            )
+            if not problem:
+                guards.claim(folder, settings)
+            return problem
+
+        if problem := on_all_ranks(job.exchange, check)[0]:
+            return problem
+        return guards.unshared(folder, job) if settings.group_world_size > 1 else ""
+
+    def _other_job(self) -> str:
+        if self._record is None or self._settings.version > 1:  # An update may change the command.
+            return ""
+        old, new = self._record.identity, self._identity
+        refuses_code = self._settings.on_program_change == "refuse"
+        problem = guards.other_job(self._folder, old, new, records.command_of(sys.argv), refuses_code)
+        if not problem and (changed := records.changed_code(old, new)):
+            self._job.warn(
+                f"the program differs in {changed} from the one that has saved in {self._folder.name}"
+            )
+        return problem
+
+    def _load(self) -> Head | None:
+        job, loaded = self._job, self._runtime.loop.core.head.step
+        search = Search(job, self._runtime.state, self._folder, lambda: None)
+        found = search.newer_than(loaded)
+        self._writer.damaged.update(search.damaged)
+        if found is None:
+            if self._took_own_checkpoint:
+                self._report_resumed(loaded)
+            return None
+        found.apply(self._runtime.state)
+        head = found.plan.manifest.head
+        logger.info("resuming from step %d of the autosave %s", head.step, found.name)
+        self._report_resumed(head.step)
+        return head
+
+    def _report_resumed(self, step: int) -> None:
+        """Log that the job continues from ``step`` although its script has not asked for that."""
+        if self._settings.group_rank == 0:
+            self._job.emit("autoresumed", step=step, exact=self._runtime.loop.core.batch.shards > 0)
+
+    # --- saving ---
+
+    def notes(self) -> Mapping[str, float]:
+        job = self._job
+        if self._stage is _Stage.SAVES and self._settings.group_rank == 0 and job.is_writer_group:
+            is_time = time.monotonic() >= self._saved_at_s + self._every_s
+            # The script may not load its own checkpoints, so the autosave must not stay behind them.
+            if (is_time or job.step_on_disk > self._covered_step) and self._writer.is_idle:
+                job.notes.offer(_NAME, True)
+        return {}
+
+    def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
+        if self._job.notes.chosen(_NAME):
+            self._is_due = True
+            self._saved_at_s = time.monotonic()
+            self._covered_step = outcome.head.step
+
+    def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
+        is_due, self._is_due = self._is_due, False
+        if is_due and at_boundary and not plan.catching_up:
+            self._save(within_step=False, background=True)
+
+    def save_last_state(self, within_step: bool) -> None:
+        if self._stage is _Stage.SAVES:
+            self._save(within_step, background=False)
+
+    def _save(self, within_step: bool, background: bool) -> None:
+        job, began_s = self._job, time.monotonic()
+        with job.saving(_NAME, periodic=background) as save, ExitStack() as views:
+            if not save.is_writer_group:
+                return
+            self._writer.await_upload()
+            for view in self._views:
+                views.enter_context(view())
+            reshard_all()
+            snapshot = self._writer.snapshot(within_step)
+            exchange = job.exchange if self._settings.group_world_size > 1 else None
+            omissions = find_omissions(snapshot, self._frozen_at_start, self._settings.group_rank, exchange)
+            selection = Selection(snapshot, omissions)
+            self._require_room(sum(job.exchange(selection.size_bytes)))
+            positions = job.progress()["positions"]
+            target = Target(self._folder, _KEEP, lambda: self._update_record(positions))
+            self._writer.write(save, target, selection, background)
+            if save.background is not None and self._settings.autosave_every_s is None:
+                delay_s = time.monotonic() - began_s
+                save.background.add_done_callback(lambda _: self._learn_interval(delay_s, began_s))
+
+    def _learn_interval(self, delay_s: float, began_s: float) -> None:
+        self._every_s = max(_LEAST_EVERY_S, _DELAYS_BETWEEN_SAVES * delay_s, 2 * (time.monotonic() - began_s))
+
+    def _require_room(self, size_bytes: int) -> None:
+        """The default must leave room for the user's own output."""
+        free = self._free_bytes
+        is_known = free is not None and free.done() and free.exception() is None
+        is_tight = free is not None and is_known and 2 * (_KEEP + 1) * size_bytes > free.result()
+        if any(self._job.exchange(is_tight)):
+            self._stage = _Stage.NOTES_ONLY
+            raise OSError(
+                f"three autosaves would take over half of the free space in {self._folder.name}, so no more are written:"
+                " set fault_tolerance.autosave to a larger place"
+            )
+
+    def _update_record(self, positions: Mapping[str, int], *checkpoints: tuple[int, int, str]) -> None:
+        if self._settings.group_rank:
+            return
+        with self._record_lock:
+            old = records.read_record(self._folder) or Record(self._identity, dict(positions))
+            earlier = [entry for entry in old.checkpoints if all(entry[2] != new[2] for new in checkpoints)]
+            kept = [*checkpoints, *earlier][:_KEPT_CHECKPOINTS]
+            records.write_record(self._folder, replace(old, identity=self._identity, checkpoints=kept))
+
+    # --- the end ---
+
+    def run_has_ended(self, ended: Ended) -> None:
+        """Keep later launches from resuming by themselves, if the state itself may be the cause of ``ended``."""
+        doubts_state = ended.code in (exit_status.REPLICAS_DIFFER, exit_status.NOT_FINITE)
+        if doubts_state and self.is_named and self._settings.group_rank == 0:
+            with contextlib.suppress(OSError):
+                if records.read_record(self._folder) is not None:
+                    guards.mark_suspect(self._folder, ended.reason)
+
+    def before_shutdown(self) -> None:
+        if self._stage is not _Stage.OFF and not self._runtime.loop.core.ended and sys.exception() is None:
+            self._stage = _Stage.FINISHED
+
+    def end(self, reason: str | None) -> None:
+        """Remove the autosaves when the writer's script has succeeded. See ``process_end.Ending``."""
+        has_succeeded = self._stage is _Stage.FINISHED and reason is None and not exit_report.exit_code()
+        if not (has_succeeded and self._job.role.head is not None and self._job.role.is_writer_group):
+            return
+        self._stage, folder = _Stage.OFF, self._folder
+        try:
+            if self._settings.group_rank == 0:  # Without the record, no state counts.
+                names = [name + suffix for name in (records.RECORD, guards.OWNER) for suffix in ("", MARKER)]
+                folder.storage.remove(folder.root, names)
+            for head, names in folder.listing().items():
+                folder.remove(head, names)
+            folder.storage.remove(folder.root, [])
+        except OSError as error:
+            logger.warning("the autosaves in %s could not be removed: %s", folder.name, error)
+
+
+def autosave_of(manager: Any) -> Autosave | None:
+    """Return the autosave of ``manager``, or None if it has none."""
+    return manager._autosave

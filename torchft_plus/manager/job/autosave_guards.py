@@ -1,0 +1,109 @@
+"""Why a run must not use an autosave folder. Each function returns the reason with its remedy, or an empty string."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import uuid
+from collections.abc import Sequence
+
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
+from torchft_plus.manager.job.autosave_record import (
+    Identity,
+    changed_code,
+    changed_settings,
+    read_text,
+    write_json,
+)
+from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.folder_save import on_all_ranks
+from torchft_plus.manager.job.services import JobServices
+from torchft_plus.manager.job.storage import MARKER
+from torchft_plus.manager.settings import Settings
+
+OWNER = "owner.json"
+SUSPECT = "suspect.json"
+
+
+def other_job(
+    folder: RankFolder, old: Identity, new: Identity, words: Sequence[str], refuses_code: bool
+) -> str:
+    """Compare the job that has saved with this one, whose command is ``words``."""
+    change = changed_settings(old, new, words) or (changed_code(old, new) if refuses_code else "")
+    return change and (
+        f"the autosave in {folder.name} is of another job, which differs in {change}: restore that to resume, or"
+        " name another folder to start a new job"
+    )
+
+
+def suspect_state(folder: RankFolder) -> str:
+    """Look for the note of ``mark_suspect``. Raises OSError."""
+    if (text := read_text(folder, SUSPECT)) is None:
+        return ""
+    reason = "an error"
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        reason = json.loads(text)["reason"]
+    return (
+        f"the states in {folder.name} may be bad, because the last run ended with this: {reason}. Remove the steps"
+        f" that you do not trust, and then {SUSPECT}"
+    )
+
+
+def mark_suspect(folder: RankFolder, reason: str) -> None:
+    """Keep later runs from resuming unasked. Raises OSError."""
+    write_json(folder, SUSPECT, {"reason": reason})
+
+
+def other_owner(folder: RankFolder, settings: Settings) -> str:
+    """Ask the Lighthouse of the run that has last claimed the folder whether that run lives. Raises OSError."""
+    try:
+        owner = json.loads(read_text(folder, OWNER) or "")
+        address, job_id = str(owner["lighthouse"]), str(owner["job_id"])
+        # One Lighthouse has several addresses, so the runs are told apart by their processes.
+        theirs = _processes(address, job_id, settings)
+    except LighthouseRefused:
+        return _in_use(folder)
+    except (LighthouseUnreachable, ValueError, LookupError, TypeError):
+        return ""
+    with contextlib.suppress(LighthouseUnreachable, LighthouseRefused):
+        if theirs and theirs.isdisjoint(_processes(settings.lighthouse_address, settings.job_id, settings)):
+            return _in_use(folder)
+    return ""
+
+
+def claim(folder: RankFolder, settings: Settings) -> None:
+    """Record that this run uses the folder. Raises OSError."""
+    write_json(folder, OWNER, {"lighthouse": settings.lighthouse_address, "job_id": settings.job_id})
+
+
+def _processes(address: str, job_id: str, settings: Settings) -> set[str]:
+    reply = fetch_status(address, job_id, security=settings.security, wait=False)
+    return {peer.process.incarnation for job in reply.jobs for peer in job.peers if peer.connected}
+
+
+def _in_use(folder: RankFolder) -> str:
+    return f"another run is using the autosave folder {folder.name}: stop it, or name another folder"
+
+
+def unshared(folder: RankFolder, job: JobServices) -> str:
+    """Check that all ranks of the group see a file that rank 0 writes. A collective, which raises OSError on all ranks."""
+    is_first = job.settings.group_rank == 0
+
+    def write_probe() -> str:
+        name = f"probe-{uuid.uuid4().hex}"
+        if is_first:
+            write_json(folder, name, {})
+        return name
+
+    name = on_all_ranks(job.exchange, write_probe)[0]
+    seen = on_all_ranks(job.exchange, lambda: folder.storage.is_file(f"{folder.root}/{name}"))
+    if is_first:
+        with contextlib.suppress(OSError):
+            # Another group may be about to write into the folder.
+            folder.storage.remove(folder.root, [name, name + MARKER], keeps_folder=True)
+    if all(seen):
+        return ""
+    return (
+        f"rank {seen.index(False)} does not see what rank 0 writes to the autosave folder {folder.name}: name a folder"
+        " that all hosts share"
+    )
