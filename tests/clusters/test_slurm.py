@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cluster_run import PROGRAM, ClusterRun, kill, read_events
+from cluster_run import PROGRAM, ROOT, ClusterRun, kill, read_events
 from slurm_cluster import CONTROLLER, SlurmCluster, why_no_slurm
 
 from torchft_plus.config import RunFile
@@ -55,7 +55,7 @@ def submit(slurm: SlurmCluster, run: ClusterRun, *options: str, starts: bool = T
 def follow(run: ClusterRun, link: int) -> None:
     """Each allocation of hosts has a folder of its own."""
     run.until(lambda: len(list(run.directory.glob("run/*/events"))) >= link, "a launcher")
-    run.folder = max((run.directory / "run").iterdir(), key=lambda path: int(path.name))
+    run.folder = max(run.directory.glob("run/[0-9]*"), key=lambda path: int(path.name))
 
 
 def check(run: ClusterRun, what: str, since: float, back_s: float, limit_s: float, others: list[str]) -> None:
@@ -160,6 +160,46 @@ def test_the_end_of_the_allocation_leaves_a_checkpoint_and_the_next_job_resumes(
     )
     run.finish()
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
+
+
+@pytest.mark.long
+def test_an_unchanged_trainer_outlives_two_time_limits(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    from safetensors.torch import load_file
+
+    python, script = ROOT / ".venv-frameworks/bin/python", Path(__file__).with_name("unchanged_trainer.py")
+    run = make_run(2)
+    options = {"cwd": run.directory, "env": run.environment, "check": True, "timeout": 300}
+    subprocess.run(
+        [python, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", script, "stock"],
+        **options,
+    )
+    (run.directory / "run.toml").write_text(
+        f'[launch]\nreplicas = 2\nfolder = "run"\npatch_trainers = true\ncommand = ["python", "{script}", "ours"]\n{ENVIRONMENT}'
+    )
+    with (run.directory / "job.sh").open("w") as job_script:
+        flags = ["--for-launcher=--partition=batch", "--max-jobs=3"]
+        subprocess.run(
+            [python, "-m", "torchft_plus", "slurm", "run.toml", *flags], stdout=job_script, **options
+        )
+    slurm.ask("sbatch", "job.sh", cwd=run.directory, env=run.environment | slurm.environment)
+
+    def steps() -> list[int]:
+        trace = run.directory / "steps"
+        return [int(word) for word in trace.read_text().split()] if trace.exists() else []
+
+    for link, step in enumerate((7, 15), 1):
+        follow(run, link)
+        run.until(lambda step=step: step in steps(), f"step {step}")
+        slurm.ask("scancel", "--batch", "--signal=USR1", slurm.ask("squeue", "-ho%A", "-pbatch", "-tR"))
+        run.until(lambda: run.events("launcher", "stopping"), "the launcher to stop")
+        (run.directory / f"stopping {step}").touch()
+    follow(run, 3)
+    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
+    assert json.loads((run.folder / "summary.json").read_text())["exit_code"] == 0
+    assert steps() == sorted(set(steps())) and steps()[-1] == 20
+    ours, stock = (load_file(run.directory / name / "model.safetensors") for name in ("ours", "stock"))
+    assert max((ours[name] - stock[name]).abs().max() for name in stock) < 1e-5
+    assert not list(run.directory.glob("run/autosave-*"))
 
 
 @pytest.mark.long

@@ -8,6 +8,7 @@ from lighthouse.common.messages import Head, Member, Position, Process, Progress
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.board import (
     BARRIER,
+    LEAVING,
     OVERDUE,
     SCRIPT_ENDED,
     START,
@@ -52,6 +53,22 @@ class Groups:
         peer = PeerView(Process(name, incarnation), True, False, "member", position, "", 0)
         quorum = Quorum(HEAD.quorum_id, (Member(Process(name, "1"), "", True),), Head())
         self.view = JobView(1, quorum, "", "", (peer,), ())
+
+
+def test_a_group_that_has_left_waits_until_the_writer_leaves_or_takes_a_step():
+    groups = Groups(replace(HEAD, digest=LEAVING))
+    groups.training("a")
+    assert "a" in groups.barrier("b").awaited
+    groups.training("a", HEAD.step + 1)
+    assert groups.barrier("b").verdict is Verdict.RELIEVED
+
+
+def test_groups_that_have_left_replace_a_hung_writer_only_among_themselves():
+    groups = Groups(replace(HEAD, digest=LEAVING))
+    groups.training("a")
+    assert [groups.ask(name, writer=name, term=1).writer for name in "cb"] == ["c", "c"]
+    assert groups.save("c").verdict is Verdict.WRITE
+    assert groups.ask("a", head=HEAD).writer == "a"
 
 
 def test_the_others_wait_until_the_writer_has_written():

@@ -325,8 +325,8 @@ class Supervisor:
         """Log the end of the run and return its summary. ``number`` is the signal that ended it, or 0."""
         assert self._end is not None
         end = self._job_end.judge(self._end)
-        if self._leaves_ranks:
-            return self._history.summary(end, number)
+        if self._leaves_ranks:  # The groups keep their state, so it does not matter what is on disk.
+            return replace(self._history.summary(end, number), saved_step=None)
         self._backlog.work(math.inf)
         self._poll(self._clock.now_s())
         summary = self._history.summary(end, number)

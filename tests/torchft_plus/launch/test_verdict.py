@@ -21,6 +21,39 @@ def test_a_healed_kill_keeps_all_promises_if_replicas_were_compared() -> None:
     assert "the replicas were not compared" in summary_lines(judge(KILLED))[-1]
 
 
+@pytest.mark.parametrize(
+    ("saves", "line"),
+    [
+        ([(13, True)], "The checkpoint of step 13 is on disk, so no step is lost."),
+        ([(12, True), (13, False)], "is of step 12, so step 13 is lost"),
+        ([], "is of step 10, so steps 11 to 13 are lost"),
+    ],
+)
+def test_a_stopped_run_names_the_step_on_disk_or_the_lost_ones(saves, line) -> None:
+    events = [commit("replica_0.0", step, step) for step in (11, 12, 13)]
+    events += [
+        event("replica_0.0", 14, "saved", step=step, commit=step, resumable=fit) for step, fit in saves
+    ]
+    assert line in summary_lines(judge(events, finished=False))[-2]
+
+
+@pytest.mark.parametrize(("base", "exact", "status"), [(2, True, 0), (2, False, 4), (0, True, 4)])
+def test_only_an_exact_resume_repairs_a_total_loss(base, exact, status) -> None:
+    events = [
+        *(commit("replica_0.0", step, step) for step in (1, 2, 3)),
+        event("replica_0.0", 2.5, "saved", step=2, commit=2, name="checkpoint-2"),
+        event("replica_0.0", 4, "autoresumed", step=2, exact=exact),
+        event("lighthouse", 5, "announce", cause="total_loss", text="total loss", lost_steps=3 - base),
+        event("lighthouse", 6, "formed", base_step=base),
+        *(commit("replica_0.0", 7 + step, step, 2) for step in range(base + 1, 11)),
+    ]
+    summary = judge(events)
+    assert summary.exit_code == status and "all promises kept" not in summary_lines(summary)[-1]
+    assert any("beside its checkpoint of step 2 (checkpoint-2)" in one for one in summary_lines(summary)) == (
+        not base
+    )
+
+
 def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
     summary = judge([replace(one, time=21.2) if one.time == 8.3 else one for one in GOOD])
     assert summary.failures[0].gap_s == pytest.approx(14.0)
