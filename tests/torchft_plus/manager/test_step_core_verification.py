@@ -176,3 +176,16 @@ def test_only_a_stalled_replay_ends_its_group_and_it_does_so_before_the_others_t
             a.rank_recovery(1, pb.RankRecovery(activity="REPLAYING"))
         did |= a.heartbeat(Progress(3, "start", 1), now_ms).of
     assert did == {} if moves else "Exit" in did and did["fenced"].exact_recovery
+
+
+@pytest.mark.parametrize(("version", "advice"), [(1, "register other counters"), (2, "gradient clipping")])
+def test_the_advice_after_a_failed_trial_depends_on_whether_the_code_is_new(
+    version: int, advice: str
+) -> None:
+    a = Driver("bA", version=version)
+    a.boundary(fetched=True)
+    assert a.step({"version": 1}, evidence={"options": 5}).of["commit"].trial
+    assert a.reduce({"version": 1}, evidence={"options": 5}) == ["check"]
+    a.block(a.peers[0], version=1, **state(GOOD))
+    effects = a.post(state={"digests": BAD}, state_names=["w", "m"], evidence={"options": 5})
+    assert advice in str(effects.of["fatal"])
