@@ -24,7 +24,7 @@ from importlib.machinery import (
     SourcelessFileLoader,
 )
 from importlib.util import spec_from_file_location
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import Any
 
 CONFIGURATION = (".yaml", ".yml", ".toml", ".json", ".json5", ".jsonnet", ".ini", ".cfg", ".conf", ".gin")
@@ -240,5 +240,20 @@ def _start() -> None:
         sys.modules.setdefault(__name__, this)
 
 
+def _start_script() -> None:
+    """Run ``python -I sitecustomize.py SCRIPT ...``, because such an option keeps Python from importing this file."""
+    del sys.argv[0]
+    _install(_Version(os.path.dirname(os.path.dirname(__file__))))
+    path = sys.argv[0]
+    if not getattr(sys.flags, "safe_path", False):
+        sys.path[0] = os.path.dirname(os.path.realpath(path))
+    loader, main = SourceFileLoader("__main__", path), ModuleType("__main__")
+    vars(main).update(__file__=path, __loader__=loader)
+    sys.modules["__main__"] = main
+    exec(compile(loader.get_data(path), path, "exec", dont_inherit=True), vars(main))
+
+
 if __name__ == "sitecustomize":
     _start()
+elif __name__ == "__main__":
+    _start_script()

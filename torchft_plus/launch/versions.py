@@ -68,6 +68,8 @@ def create(versions: Path, number: int, run: RunFile) -> None:
         own_folders = {(versions.parent / name).resolve() for name in (versions.name, "events", "hosts")}
         found = project_files.below(roots, own_folders)
         _copy([*scripts, *project_files.named_by(command[place + 1 :]), *found], folder)
+        if option_without_path(command[1:place]):
+            command.insert(place, str(folder / "startup" / "sitecustomize.py"))
         (folder / RUN_FILE).write_bytes(run.path.read_bytes())
         origin = {"directory": os.getcwd(), "file": str(run.path), "arguments": run.trainer_arguments}
         write(folder / PROGRAM, {"command": command, "env": env, "preload": preload_of(run), **origin})
@@ -87,8 +89,8 @@ def check_command(command: Sequence[str], env: Mapping[str, str]) -> None:
             "launch.copy_code needs a command of the form python SCRIPT.py or python -m MODULE, or a Python console"
             " script that is installed on this machine."
         )
-    if option := option_without_path(command[1:place]):
-        raise ConfigError(f"launch.copy_code needs PYTHONPATH, which {option} turns off: remove it.")
+    if kind == "module" and (option := option_without_path(command[1:place])):
+        raise ConfigError(f"launch.copy_code needs PYTHONPATH for -m, which {option} turns off: remove it.")
 
 
 def _is_python_script(path: str | None) -> bool:

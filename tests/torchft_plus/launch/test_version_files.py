@@ -175,12 +175,21 @@ def test_a_script_outside_the_working_directory_brings_its_project(project: Path
     assert output_of(run) == "old\n"
 
 
+@pytest.mark.parametrize("option", ["-I", "-E", "-S"])
+def test_a_script_that_ignores_the_environment_reads_the_copy_too(project: Path, option: str) -> None:
+    write({"alone.py": "import sys; print(__name__, sys.argv[1:], open('conf/train.yaml').read())"})
+    write({"conf/train.yaml": "old"})
+    run = make(1, run_with(["python", option, "alone.py", "word"]))
+    write({"alone.py": "print('new')", "conf/train.yaml": "new"})
+    assert output_of(run) == "__main__ ['word'] old\n"
+
+
 @pytest.mark.parametrize(
     ("command", "message"),
     [
         (["bash", "train.sh"], "needs a command of the form"),
         (["python", "-c", "pass"], "needs a command of the form"),
-        (["python", "-I", "train.py"], "which -I turns off"),
+        (["python", "-I", "-m", "train"], "which -I turns off"),
     ],
 )
 def test_a_command_that_would_not_read_the_copy_is_refused(
