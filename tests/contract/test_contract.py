@@ -275,7 +275,7 @@ def test_a_checkpoint_of_other_shapes_is_refused_at_once(job, lost_run):
 @pytest.mark.front_ends("plain")
 def test_a_checkpoint_of_other_ranks_in_a_group_is_refused_at_once(job, lost_run):
     job.ranks = 3 - job.ranks
-    assert_refused_at_once(job.launch(), "the same number of ranks per group")
+    assert_refused_at_once(job.launch(), "was saved by")
 
 
 @pytest.mark.policy

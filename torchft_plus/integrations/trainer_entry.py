@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from accelerate.data_loader import prepare_data_loader, skip_first_batches
 from torch.utils.data import DataLoader, DistributedSampler
@@ -25,7 +25,8 @@ def stock_entry(trainer: Any, loader: StepLoader, folder: Path, steps_per_epoch:
     state, args = trainer.state, trainer.args
     epoch, steps = divmod(state.global_step, steps_per_epoch)
     batches = steps * loader.accumulate
-    if has_length(loader):
+    is_sized = has_length(cast("Any", loader))
+    if is_sized:
         reached = epoch + batches / len(loader)
         if not math.isclose(reached, state.epoch or 0, rel_tol=0, abs_tol=1e-9):
             raise CheckpointMismatch(
@@ -39,7 +40,7 @@ def stock_entry(trainer: Any, loader: StepLoader, folder: Path, steps_per_epoch:
                 f"{folder} was saved by {ranks} ranks with batches of {state.train_batch_size}, but this run has "
                 f"{loader.world_size} with batches of {args.train_batch_size}: {SAME_LAYOUT}"
             )
-    if not batches or not has_length(loader):
+    if not batches or not is_sized:
         return Entry(epoch, batches, batches)
     batch_sampler = getattr(trainer._loaders.unsplit(), "batch_sampler", None)
     keeps_order = (
