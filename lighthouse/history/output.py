@@ -43,7 +43,7 @@ class Output:
         self._has_begun: dict[str, bool] = {}
         """For each group that has ever begun a step, whether its newest process has."""
         self._views: dict[str, tuple[Claim, str]] = {}
-        """Whom the newest process of each group took for the writer when it ended."""
+        """Whom the newest process of each group has taken for the writer since its last commit, by its greatest claim."""
         self._gaps: dict[str, int] = {}
         """A caveat for each takeover that skipped some of the script's own code, with its step."""
 
@@ -100,6 +100,7 @@ class Output:
 
     def _committed(self, event: Event) -> None:
         self._has_begun[event.replica_id] = True
+        self._views.pop(event.replica_id, None)
         if event.integer("step") > self._step:
             self._step = event.integer("step")
             self.claim = Claim.NONE
@@ -125,7 +126,8 @@ class Output:
 
     def _take(self, claim: Claim, named: str, event: Event) -> None:
         if event.group_rank == 0:  # The other ranks may not have learned of a takeover.
-            self._views[event.replica_id] = (claim, named)
+            view = (claim, named)
+            self._views[event.replica_id] = max(view, self._views.get(event.replica_id, view))
         if (event.integer("step"), claim) >= (self._step, self.claim):
             self._step = event.integer("step")
             self.claim = claim
