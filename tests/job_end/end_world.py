@@ -36,6 +36,7 @@ from torchft_plus.manager import exit_report, process_end
 from torchft_plus.manager.job import checkpoints, meetings
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.pb import peer_pb2
+from torchft_plus.state.model.registry import StateRegistry
 
 STEPS = 2
 GRACE_S = 6
@@ -137,6 +138,7 @@ class Process:
     """One incarnation of a group. It runs its script on a greenlet, and stands in for the Manager of its ``JobServices``."""
 
     attached = ()
+    windowed = False
 
     def __init__(self, world: World, name: str, life: int) -> None:
         self.world, self.name = world, name
@@ -167,6 +169,7 @@ class Process:
             timeouts=SimpleNamespace(current=TIMEOUTS),
             loop=SimpleNamespace(core=self.core),
             events=self,
+            state=StateRegistry(),
         )
         self.job = JobServices(self, runtime)
 

@@ -11,13 +11,14 @@ from typing import cast
 
 from torchft_plus.config import RunFile
 from torchft_plus.config.strict_table import parse_overrides
-from torchft_plus.launch.chain import NO_PROGRESS
 
 OUT_OF_TIME = 128 + 10
 """The launcher's exit status after SIGUSR1."""
 MAX_WAITS = 5
 """The script gives up when this many jobs in a row have reached their time limit while they waited for nodes."""
 
+NO_PROGRESS = 3
+"""The exit status of ``commands.chain`` if the chain should end."""
 _SCRIPT = """\
 #!/bin/bash
 #SBATCH --job-name={name}
@@ -103,7 +104,7 @@ status=$?
 if [ $status -eq 137 ] && scontrol requeue "$job"; then exit $status; fi  # Only the launcher was killed.
 release
 if [ $status -eq {out_of_time} ] && [ "$link" -lt {links} ]; then
-    began=$({python} -m torchft_plus.launch.chain {folder}/"$hosts" "${{TORCHFT_PLUS_BEGAN:-}}")
+    began=$({python} -m torchft_plus.commands.chain {folder}/"$hosts" "${{TORCHFT_PLUS_BEGAN:-}}")
     if [ $? -ne {no_progress} ]; then
         export TORCHFT_PLUS_BEGAN=$began
         resubmit $((link + 1)) 0 && exit 0

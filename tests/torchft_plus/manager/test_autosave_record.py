@@ -5,7 +5,7 @@ import json
 import pytest
 
 from lighthouse.common.formats import FormatError
-from torchft_plus.launch import chain
+from torchft_plus.commands import chain
 from torchft_plus.manager.job import autosave_record as records
 from torchft_plus.manager.job.folder import RankFolder
 

@@ -1,4 +1,4 @@
-"""Decides whether a chain of SLURM jobs continues: ``python -m torchft_plus.launch.chain RUN_FOLDER EARLIER_START``.
+"""Decides whether a chain of SLURM jobs continues: ``python -m torchft_plus.commands.chain RUN_FOLDER EARLIER_START``.
 
 It prints the step from which this job began, which the next job passes as ``EARLIER_START``.
 """
@@ -9,8 +9,7 @@ import json
 import sys
 from pathlib import Path
 
-NO_PROGRESS = 3
-"""The exit status if the chain should end."""
+from torchft_plus.render.slurm import NO_PROGRESS
 
 
 def why_stuck(first_step: int | None, earlier_first_step: int | None) -> str:
