@@ -107,6 +107,7 @@ class _Replica(StepObserver):
         job.wrap_model(nn.ModuleDict({"partitions": nn.ParameterList(self._stand_ins), "model": buffers}))
         job.plateaus.optimizers.append(engine.optimizer.optimizer)
         job.after_vote = self._update
+        job.storage.saves_within_steps = False
         self._step, engine.step = engine.step, self._collect
         engine.save_checkpoint = partial(self._save, engine.save_checkpoint)
         manager._observe(self)  # pyright: ignore[reportPrivateUsage]

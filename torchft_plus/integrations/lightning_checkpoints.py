@@ -80,9 +80,8 @@ class Checkpointing(_Base):
         step = self._job.manager.current_step()
         monitored = self._monitors.for_checkpoint() if self._monitors else {}
         replaced: list[Any] = []
-        if (
-            not self._job.manager.is_writer_group()
-        ):  # It may take the save over when the next step has changed these.
+        # It may take the save over when the next step has changed these.
+        if not self._job.manager.is_writer_group():
             checkpoint = _with_own_containers(checkpoint)
 
         def write(save: RunningSave) -> None:
@@ -174,7 +173,7 @@ class Checkpointing(_Base):
             known |= {path: float(score) for path, score in saver.best_k_models.items()}
             if not (found := [path for path in known if _exists(path)]):
                 continue
-            best = (max if saver.mode == "max" else min)(found, key=known.__getitem__)
+            best = sorted(found, key=known.__getitem__, reverse=saver.mode == "max")[0]
             if self._job.manager.is_writer_group():
                 self._job.storage.warn(
                     f"the best checkpoint {saver.best_model_path} is missing, so best_model_path is {best}"

@@ -515,7 +515,8 @@ class FaultTolerantMixin(HubUploads):
             return str(folders[step])
         folders = {number: path for number, path in folders.items() if number <= self.state.global_step}
         # Trainer also takes a step for the best at which it only evaluates, and then keeps the earlier checkpoint.
-        is_lost = self.args.save_strategy != "steps" or step % self.state.save_steps == 0
+        was_due = self.args.save_strategy != "steps" or step % self.state.save_steps == 0
+        is_lost = was_due and self.args.load_best_model_at_end
         candidates = folders | ({self.state.global_step: saving} if saving else {})
         best = (self._best_by_log(candidates) if is_lost else None) or _noted_as_best(folders)
         if self.args.load_best_model_at_end and self._job.finished:
@@ -528,10 +529,13 @@ class FaultTolerantMixin(HubUploads):
     def _best_by_log(self, folders: dict[int, Path]) -> str | None:
         """Return the folder whose step has the best logged metric. Of equal ones, Trainer keeps the first."""
         key = "eval_" + (self.args.metric_for_best_model or "").removeprefix("eval_")
-        rows = [row for row in self.state.log_history if key in row and row["step"] in folders]
-        rows = [row for row in rows if not math.isnan(row[key])]
-        choose = max if self.args.greater_is_better else min
-        return str(folders[choose(rows, key=lambda row: row[key])["step"]]) if rows else None
+        sign = -1 if self.args.greater_is_better else 1
+        ranked: list[tuple[float, int]] = [
+            (sign * row[key], row["step"])
+            for row in self.state.log_history
+            if key in row and row["step"] in folders and not math.isnan(row[key])
+        ]
+        return str(folders[min(ranked)[1]]) if ranked else None
 
     def _get_decisions(self) -> list[Any]:
         counters = [stopper.early_stopping_patience_counter for stopper in self._early_stoppers()]
@@ -589,10 +593,10 @@ class FaultTolerantMixin(HubUploads):
         target = Path(self._get_output_dir(trial), f"{_PREFIX}{state.global_step}")
         staging, write_files = storage.staging(target), partial(super()._save_checkpoint, model, trial)
         is_best = state.best_global_step == state.global_step
-        control, best = self.control, None
-        if (
-            not self.manager.is_writer_group()
-        ):  # It may take the save over when the next step has changed these.
+        control = self.control
+        best: str | None = None
+        # It may take the save over when the next step has changed these.
+        if not self.manager.is_writer_group():
             state, control = copy.deepcopy((state, control))
 
         def write(save: RunningSave) -> None:
