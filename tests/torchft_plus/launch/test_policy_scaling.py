@@ -183,7 +183,8 @@ def test_a_stop_does_not_wait_for_a_removed_group_longer_than_for_the_others():
     run = Run()
     run.do(Scale("", 1), STOP)
     assert emitted("answer", run.do(Scale("", 2)))[0]["refused"]
-    assert only(Kill, run.do(after_ms=GRACE_MS)) == [Kill("a"), Kill("b")]
+    assert not only(Kill, run.do(after_ms=LIMITS.busy_timeout_ms - 1))
+    assert only(Kill, run.do(after_ms=1)) == [Kill("a"), Kill("b")]
 
 
 def test_an_added_group_that_cannot_start_does_not_end_the_run():

@@ -399,7 +399,7 @@ class RestartPolicy:
             if self._stop_reason and group.phase is Phase.STOPPING:
                 self._kill(group)
             elif group.trains and not (self._status or group.incarnation.finishing):
-                self._ask_to_leave(group)  # It may have to finish a long step, and then save.
+                self._ask_to_leave(group, keeps_standby=True)  # It may have to finish a long step and save.
             elif self._status or group.phase is not Phase.STOPPING:
                 self._ask_to_end(group)
         self._ending, self._stop_reason = True, reason
