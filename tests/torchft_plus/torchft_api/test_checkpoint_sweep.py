@@ -106,7 +106,9 @@ class Group:
 
             assert turns[rank].acquire(timeout=60)
             try:
-                with mock.patch.object(job_of(job.manager), "exchange", exchange):
+                with mock.patch.multiple(
+                    job_of(job.manager), exchange=exchange, check_all_ranks=lambda advice: exchange(None)
+                ):
                     return function(job)
             finally:
                 turns[rank - 1].release()
