@@ -5,12 +5,14 @@ import os
 import socket
 import subprocess
 import sys
+from dataclasses import replace
 from datetime import timedelta
 
 import forks
 import manager_first
 import pytest
 
+from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
 
@@ -66,7 +68,9 @@ def test_a_manager_created_first_trains_under_torchrun(tmp_path, flags):
     manager_first.assert_trained(tmp_path, 2)
 
 
-def test_a_rank_whose_store_never_starts_names_the_fix():
+def test_a_rank_whose_store_never_starts_names_the_fix(monkeypatch):
+    # No signal interrupts the store's call, so pytest's timeout would not end the real wait of 30 minutes.
+    monkeypatch.setattr(deadlines, "RANKS_MEET", replace(deadlines.RANKS_MEET, s=1))
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = {"store_addr": "127.0.0.1", "store_port": unused.getsockname()[1]}
