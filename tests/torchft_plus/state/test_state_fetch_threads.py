@@ -304,7 +304,12 @@ def test_a_worker_that_pauses_is_woken_when_another_has_fetched_the_rest(rig: Ri
 def test_a_slow_donor_is_replaced_only_when_a_faster_one_is_idle(rig: Rig) -> None:
     slow, fast = rig.donor(), rig.donor()
     rig.patch.setattr("torchft_plus.state.joiner.fetch_worker._GRACE_SECONDS", 0)
-    rig.before(DonorConnection, "ask", lambda one, *_: until(lambda: one._stream._aborted), slow)
+
+    def stall_until_aborted(connection: DonorConnection, *_: object) -> None:
+        until(lambda: connection._stream._aborted)
+        connection._stream.abort()  # The other thread sets the flag before it shuts the socket down.
+
+    rig.before(DonorConnection, "ask", stall_until_aborted, slow)
     asked, replaced = rig.calls(DonorConnection, "ask"), rig.calls(FetchWorker, "replace")
     looks = rig.calls(module._Fetch, "_replace_slow")
 
