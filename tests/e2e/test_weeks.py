@@ -115,7 +115,9 @@ def test_a_group_that_is_busy_when_the_run_ends_does_not_repeat_the_last_steps(
     assert (cluster.step(A), cluster.step(B)) == (10, 14)
 
 
-def test_a_hung_sole_holder_ends_at_the_long_limit_when_another_waits_for_it(make_cluster: MakeCluster) -> None:
+def test_a_hung_sole_holder_ends_at_the_long_limit_when_another_waits_for_it(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = started(make_cluster, [A], timeout_ms=6_000, busy_timeout_ms=6_000, hang_at=4)
     cluster.start(B)
     assert cluster.wait(A) == 75
