@@ -8,11 +8,13 @@ import os
 import signal
 from pathlib import Path
 
-from differential.jobs import GROUPS, SAVE_EVERY
+from differential.jobs import GROUPS, SAVE_EVERY, STEPS
 from lighthouse import cli
 
 _FIRST_STEP = 5
 """The script's hook has run by then, and the product has seen enough steps to learn their time."""
+_LAST_STEPS = 12
+"""A recovery needs five steps even if they are slow. With only this many left, none may be spent quickly."""
 
 
 def none(launch, case):
@@ -257,6 +259,8 @@ def _slow_down(launch, condition, pause_s=0.3, longest_s=5.0):
     """Take ever slower steps until ``condition()``. A group needs steps to join or to leave, and the run has few."""
     while not condition():
         step = launch.step
+        if step >= STEPS - _LAST_STEPS:
+            pause_s = longest_s
         launch.until(lambda step=step: condition() or launch.step > step)
         launch.run_for(pause_s, hold=lambda one, step=step: one.step > step, unless=condition)
         pause_s = min(1.7 * pause_s, longest_s)
