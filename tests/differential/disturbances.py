@@ -241,14 +241,17 @@ def _starts(launch, group):
 
 
 def _until_whole(launch):
-    """Wait until all groups have contributed to a new step."""
+    """Wait until each group has contributed to a new step.
+
+    It need not be the same step: a group that the test has held up looks slow, and may lose its shards for a while.
+    """
     first = launch.step
 
-    def is_whole():
-        commits = launch.events("replica_0.0", "commit")[-1:]
-        return any(one["step"] >= first and one["contributors"] == GROUPS for one in commits)
+    def has_contributed(group):
+        commits = launch.events(f"replica_{group}.0", "commit")
+        return any(one["step"] >= first and one["contributed"] for one in commits)
 
-    _slow_down(launch, is_whole)
+    _slow_down(launch, lambda: all(map(has_contributed, range(GROUPS))))
 
 
 def _until_end(launch):
@@ -261,6 +264,6 @@ def _slow_down(launch, condition, pause_s=0.3, longest_s=5.0):
         step = launch.step
         if step >= STEPS - _LAST_STEPS:
             pause_s = longest_s
+        launch.run_for(pause_s, hold=lambda one, step=step: one.step >= step, unless=condition)
         launch.until(lambda step=step: condition() or launch.step > step)
-        launch.run_for(pause_s, hold=lambda one, step=step: one.step > step, unless=condition)
         pause_s = min(1.7 * pause_s, longest_s)
