@@ -33,3 +33,19 @@ def test_a_diverged_group_may_die_before_the_verdict() -> None:
     run.run()
     (verdict,), (last_word,) = run.events("divergence", 1), run.events("divergence", 2)
     assert verdict.fields["condemned"] == ["replica_2"] and verdict.at_ms >= last_word.at_ms
+
+
+def test_a_group_whose_rank_dies_before_the_ranks_have_met_is_restarted() -> None:
+    run = Scripted(ranks=2, timeouts=SHORT, chaos_ms=1_000)
+    start = run.launcher.start
+
+    def start_and_kill(name: str) -> None:
+        is_first = name not in run.launcher.groups
+        start(name)
+        if is_first and name == "replica_1":
+            group = run.launcher.groups[name]
+            group.exit(group.lives[0], "killed", -9)
+
+    run.launcher.start = start_and_kill
+    run.run()
+    assert [one.process.replica_id for one in run.launcher.all].count("replica_1") == 2

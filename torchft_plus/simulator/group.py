@@ -20,6 +20,9 @@ from torchft_plus.simulator.system import System
 from torchft_plus.simulator.threads import Event, Thread, use_storage
 from torchft_plus.simulator.trainer import Trainer
 
+_LAUNCHER_REACTS_MS = 5_000
+"""Time until torchrun or the launcher ends the other ranks of a group."""
+
 
 class Processes:
     """The processes of one incarnation, on one host.
@@ -89,6 +92,17 @@ class Group(Processes):
         """Deliver the launcher's takeover command to each rank of this standby."""
         for life, order in zip(self.lives, self._orders, strict=True):
             life.after(self.world.between((0, 15)), order.set)
+
+    def exit(self, life: Life, reason: str, status: int, silently: bool = False) -> None:
+        """Terminate one process. Ranks that have not met it yet cannot detect that, so their launcher ends them."""
+        if life.alive and len(self.view.ranks) < len(self.lives):
+            self.world.scheduler.after(_LAUNCHER_REACTS_MS, self._end_unmet_ranks)
+        super().exit(life, reason, status, silently)
+
+    def _end_unmet_ranks(self) -> None:
+        for rank, life in enumerate(self.lives):
+            if rank not in self.view.ranks:
+                super().exit(life, "another rank ended before the ranks had met", -9)
 
     def _main(self, rank: int, life: Life) -> None:
         cluster, settings = self.cluster, self.world.settings
