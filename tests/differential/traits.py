@@ -67,7 +67,11 @@ class Case:
         )
 
     def names_autosave(self):
-        """Whether the manual asks for that: the script cannot resume, or cannot save when it is told to leave."""
+        """Return whether the run file sets ``fault_tolerance.autosave`` to a folder.
+
+        The manual recommends this for scripts that do not load a checkpoint, or cannot save one when the
+        job is stopped.
+        """
         if self.has(fault=LEAVES):
             return not self.asks_to_resume or self.has(front_end=("accelerate", "fabric"))
         return self.has(fault="total_loss", asks_to_resume=False) and not self.front_end.startswith(

@@ -59,7 +59,7 @@ def other_owner(folder: RankFolder, settings: Settings) -> str:
     try:
         owner = json.loads(read_text(folder, OWNER) or "")
         address, job_id = str(owner["lighthouse"]), str(owner["job_id"])
-        # One Lighthouse has several addresses, so the runs are told apart by their processes.
+        # Different addresses can reach the same Lighthouse, so compare the processes of the two runs instead.
         theirs = _processes(address, job_id, settings)
     except LighthouseRefused:
         return _in_use(folder)
