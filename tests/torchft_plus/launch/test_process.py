@@ -4,6 +4,7 @@ import contextlib
 import os
 import select
 import signal
+import socket
 import sys
 import time
 from pathlib import Path
@@ -85,6 +86,15 @@ def test_ports_are_below_the_ephemeral_range_and_never_the_same() -> None:
     ports = [picker.pick() for _ in range(50)]
     assert len(set(ports)) == 50
     assert max(ports) < ephemeral_start()
+
+
+def test_two_pickers_never_choose_one_port_whose_server_has_yet_to_start() -> None:
+    first, second = PortPicker(), PortPicker()
+    second._candidates = list(first._candidates)
+    port = first.pick()
+    assert second.pick() != port
+    with socket.create_server(("", port)):
+        assert not PortPicker.is_free(port)
 
 
 def test_a_python_without_pidfd_functions_follows_its_child(

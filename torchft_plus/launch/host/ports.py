@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 import socket
 from pathlib import Path
@@ -12,6 +13,25 @@ _LOWEST = 15_000
 def ephemeral_start() -> int:
     """Return the first port that the kernel assigns to outgoing connections and to ``bind(0)``."""
     return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+
+
+def _reserve(port: int) -> bool:
+    """Reserve a port until its server has started, and return False if it is in use or reserved.
+
+    The reservation is a closed connection in ``TIME_WAIT``. For a minute, the kernel then refuses the port to sockets
+    without ``SO_REUSEADDR``, such as the probe of another launcher on this host.
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
+        try:
+            probe.bind(("", port))
+        except OSError:
+            return False
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.settimeout(0)
+        # The socket connects to itself. Where that fails, the port is still free, although it is not reserved.
+        with contextlib.suppress(OSError):
+            probe.connect(("127.0.0.1", port))
+        return True
 
 
 class PortPicker:
@@ -34,12 +54,14 @@ class PortPicker:
             return True
 
     def pick(self) -> int:
-        """Return a port that is currently unused.
+        """Return a port that is currently unused, and that no other picker on this host returns within a minute.
+
+        The server must bind it with ``SO_REUSEADDR``, as torch's store and gRPC do.
 
         Raises:
             OSError: none is left.
         """
         while self._candidates:
-            if self.is_free(port := self._candidates.pop()):
+            if _reserve(port := self._candidates.pop()):
                 return port
         raise OSError("no free TCP port is left for a replica group's rendezvous")
