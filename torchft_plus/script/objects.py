@@ -211,10 +211,17 @@ class ScriptState(StepObserver):
 
 def enabled_scalers() -> list[torch.amp.GradScaler]:
     """Return the enabled ``GradScaler`` objects that this process still uses."""
-    if not any(scaler.is_enabled() for scaler in instances_of(torch.amp.GradScaler)):
+    if not any(map(_is_enabled, instances_of(torch.amp.GradScaler))):
         return []
     gc.collect()
-    return [scaler for scaler in instances_of(torch.amp.GradScaler) if scaler.is_enabled()]
+    return list(filter(_is_enabled, instances_of(torch.amp.GradScaler)))
+
+
+def _is_enabled(scaler: torch.amp.GradScaler) -> bool:
+    try:
+        return scaler.is_enabled()
+    except AttributeError:  # The heap also holds objects that another thread is building or destroying.
+        return False
 
 
 def _first_free(name: str, taken: Container[str]) -> str:

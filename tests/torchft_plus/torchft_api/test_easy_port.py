@@ -50,6 +50,12 @@ def test_an_unregistered_scaler_is_found(manager):
     assert manager.state.holds(scaler)
 
 
+def test_a_scaler_that_is_not_built_yet_is_ignored(manager):
+    unbuilt = torch.amp.GradScaler.__new__(torch.amp.GradScaler)
+    manager.ensure_step()
+    assert not manager.state.holds(unbuilt)
+
+
 def test_the_standard_spellings_reach_the_manager(manager):
     manager.restore_commit(Head(3, 1), {"data": 5})
     prepare(manager, net())
