@@ -173,9 +173,10 @@ class Watchdog:
         if is_at_end and (replica.done or incarnation.replica_id == self._job_end.writer):
             # Unless it is stopped, it has launch.finish_timeout_s.
             return replace(vitals, is_suspect=is_stopped, is_out=not is_needed)
-        is_out = pulse.is_out or (
-            pulse.is_stuck and bool(progress.members) and incarnation.replica_id not in progress.members
-        )
+        # The other groups continue without a busy one, although the Lighthouse does not evict it.
+        stands_still = pulse.is_stuck or (pulse.is_busy and not is_at_end)
+        is_left_out = bool(progress.members) and incarnation.replica_id not in progress.members
+        is_out = pulse.is_out or (stands_still and is_left_out)
         return replace(
             vitals,
             is_suspect=is_out or (pulse.is_stuck and not is_at_end),

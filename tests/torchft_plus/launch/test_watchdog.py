@@ -201,6 +201,15 @@ def test_an_evicted_group_is_restarted_unless_it_makes_progress(
 
 
 @pytest.mark.slow
+def test_a_save_that_hangs_while_the_others_continue_gets_the_short_limit(tmp_path: Path) -> None:
+    step = pausing("emit('busy', activity='saving'); time.sleep(50)") + GO_ON
+    limits = "timeout_ms = 4000\nbusy_timeout_ms = 4000"
+    run = scripted(tmp_path, "evicted_timeout_s = 1\nhang_timeout_s = 40", fault_tolerance=limits, STEP=step)
+    status, output = run.finish()
+    assert status == 0 and "(launch.evicted_timeout_s plus busy_timeout_ms)" in output, output
+
+
+@pytest.mark.slow
 def test_if_all_groups_hang_the_launcher_warns_and_restarts_them_at_the_longer_limit(tmp_path: Path) -> None:
     step = "if (LIFE, step) == (1, 2): emit('overdue', ranks=[0]); time.sleep(50)"
     run = scripted(tmp_path, "evicted_timeout_s = 0.1\nhang_timeout_s = 6", STEP=step)

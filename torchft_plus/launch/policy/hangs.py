@@ -1,8 +1,8 @@
 """Decides when a group that makes no progress is killed. Pure.
 
 Silence alone proves nothing: a DiLoCo window logs no event, and a healthy group may wait for hours. A group is a *suspect*
-only while its Manager reports it as stuck, the Lighthouse has evicted it or misses it, or it has left. Its time runs from
-then, and starts again with each sign of progress.
+only while its Manager reports it as stuck, the Lighthouse has evicted it or misses it, it has left, or it is busy outside
+the quorum. Its time runs from then, and starts again with each sign of progress.
 
 A suspect that the run does not need gets the short limit. Any other may hold the only state, and may only be evaluating, so
 it gets the long one. The run does not need a suspect while another group is known to run with a state that is at least as new.
