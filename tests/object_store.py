@@ -9,8 +9,9 @@ import pytest
 class Bucket:
     """An empty bucket, seen through boto3 rather than through our code."""
 
-    def __init__(self, client):
+    def __init__(self, client, stop_server):
         self.client, self.name = client, f"test-{uuid.uuid4().hex}"
+        self.stop_server = stop_server
         self.url = f"s3://{self.name}"
         client.create_bucket(Bucket=self.name)
 
@@ -51,7 +52,7 @@ def bucket(monkeypatch):
         endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
         monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
         s3fs.S3FileSystem.clear_instance_cache()
-        yield Bucket(boto3.Session().client("s3", endpoint_url=endpoint))
+        yield Bucket(boto3.Session().client("s3", endpoint_url=endpoint), server.stop)
     finally:
         s3fs.S3FileSystem.clear_instance_cache()
         server.stop()

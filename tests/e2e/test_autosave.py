@@ -67,13 +67,22 @@ def stopped(shared, tmp_path):
     return job
 
 
-def test_a_time_limit_costs_no_step_and_a_finished_job_starts_over(stopped):
+def test_a_time_limit_costs_no_step_and_a_finished_job_leaves_no_autosave(stopped):
     assert f"The checkpoint of step {stopped.saved} is on disk" in stopped.console
     status, console = stopped.launch()
     assert status == 0, console
     assert stopped.steps() == list(range(1, STEPS + 1))
     stopped.assert_stock_model()
     assert not stopped.autosave.exists()
+
+
+@pytest.mark.long
+def test_a_finished_job_that_is_started_again_trains_from_step_0(stopped):
+    for _ in range(2):
+        status, console = stopped.launch()
+        assert status == 0, console
+    assert stopped.steps() == 2 * list(range(1, STEPS + 1))
+    stopped.assert_stock_model()
 
 
 def test_only_trained_tensors_are_written_and_only_once(stopped):

@@ -434,6 +434,11 @@ class Manager:
             self._compare_last_state()
             raise Left(self._runtime.mailbox.save_is_wanted)
         is_restored = not self.started and self._first_start()
+        if is_restored and not self._data and any(source.opens_step_unasked() for source in self._observers):
+            self._job.warn(
+                "the autosave was loaded only when the first step began, so any batch, seed or learning rate that the script"
+                " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop"
+            )
         if self._loop.core.quorum is None:
             self._loop.wait_first_quorum(first_quorum_timeout_s)
             if self._phase:

@@ -10,6 +10,10 @@ from typing import Any
 
 VARIABLE = "TORCHFT_PLUS_VERIFY"
 """Names the folder of the ``Marks``. Only ``verify`` sets it."""
+ALL = "all groups"
+"""The victim of a kill that leaves no process. No group can have this name."""
+AUTOSAVE = "autosave"
+"""The name of an autosave in events, and the folder among the ``Marks`` that replaces the user's."""
 
 
 def remote_refusal(what: str) -> str:
@@ -22,6 +26,11 @@ def is_verifying() -> bool:
     return bool(os.environ.get(VARIABLE))
 
 
+def own_autosave() -> str:
+    """Return the autosave folder of this run of ``verify``, or an empty string outside one."""
+    return os.path.join(os.environ[VARIABLE], AUTOSAVE) if is_verifying() else ""
+
+
 @dataclass(frozen=True, slots=True)
 class Kill:
     """One planned kill."""
@@ -29,7 +38,7 @@ class Kill:
     step: int
     """The earliest committed step after which it happens. For a kill in a save, exactly the step of that save."""
     group: str = ""
-    """The victim. If empty, it is whichever group writes the save of ``step``."""
+    """The victim, or ``ALL``. If empty, it is whichever group writes the save of ``step``."""
     last: bool = False
     """The save is a final one, so the victim need not return."""
 
@@ -67,6 +76,10 @@ class Marks:
     def has(self, name: str) -> bool:
         """Return whether ``name`` has a value."""
         return (self.folder / name).exists()
+
+    def names(self, prefix: str) -> list[str]:
+        """Return the names with a value that begin with ``prefix``."""
+        return [name for name in os.listdir(self.folder) if name.startswith(prefix)]
 
     def get(self, name: str) -> Any:
         """Return the value of ``name``, or None."""

@@ -111,6 +111,9 @@ class TrainingLoop(StepObserver):
     def has_requested_step(self) -> bool:
         return self.votes.wanted
 
+    def opens_step_unasked(self) -> bool:
+        return self._opening is not OpenedBy.CALL
+
     @property
     def has_turns(self) -> bool:
         """Whether a loader's ``steps`` begins and ends the steps, so that nothing is inferred here."""

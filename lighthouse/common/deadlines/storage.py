@@ -90,6 +90,12 @@ LISTING = Deadline(
     "The group fetches their state.",
     Cost.NOTHING,
 )
+AUTOSAVE_MARKER = Deadline(
+    120.0,
+    "A file of the writer to appear in another group's view of the autosave folder",
+    "The group warns that the folder is not shared.",
+    Cost.REPORT,
+)
 BACKGROUND_WRITE = Configured(
     "`busy_timeout_ms`",
     1800,

@@ -6,7 +6,9 @@ Every front end follows a state that arrives from a peer at its first step. Here
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
+import math
 import os
 import shutil
 import sys
@@ -26,7 +28,9 @@ from lighthouse.common.messages import Head
 from torchft_plus.manager import exit_report, fixed_settings, process_end
 from torchft_plus.manager.job import autosave_guards as guards
 from torchft_plus.manager.job import autosave_record as records
+from torchft_plus.manager.job.autosave_claim import Claim, ClaimLost
 from torchft_plus.manager.job.autosave_record import Identity, Record
+from torchft_plus.manager.job.autosave_sharing import Sharing
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.contents import Selection
 from torchft_plus.manager.job.folder import RankFolder
@@ -41,12 +45,13 @@ from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.training.outcome import Ended, StepOutcome, StepPlan
 from torchft_plus.process.loaded_program import fingerprint
+from torchft_plus.process.verify_orders import AUTOSAVE, own_autosave
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 
 logger = logging.getLogger(__name__)
 
-_NAME = "autosave"
+_NAME = AUTOSAVE
 _KEEP = 2
 _LEAST_EVERY_S = 600.0
 _DELAYS_BETWEEN_SAVES = 300
@@ -69,7 +74,7 @@ def make_autosave(job: JobServices, runtime: Runtime) -> Autosave | None:
     location = settings.autosave if settings.names_autosave else settings.default_autosave
     if not location or settings.autosave == "off":
         return None
-    folder = RankFolder(location, settings.group_rank)
+    folder = RankFolder(own_autosave() or location, settings.group_rank)
     if folder.looks_named():
         raise SettingsError(
             f"autosave is {folder.name!r}, which is one checkpoint: name the folder that holds it"
@@ -92,6 +97,10 @@ class Autosave(StepObserver):
         self._record = self._read_record()
         """What the folder held when this process started."""
         self._identity = Identity([], {}, {})
+        self._claim = Claim(folder, runtime.settings, self._holds_other_job)
+        self._claimed_epoch: int | None = None
+        """The last epoch in which this process has tried to claim the folder."""
+        self._sharing = Sharing(job, folder)
         self._frozen_at_start: dict[str, str] = {}
         self._free_bytes: Future[int] | None = None
         self._views: list[Callable[[], AbstractContextManager[object]]] = []
@@ -111,6 +120,22 @@ class Autosave(StepObserver):
     @property
     def _settings(self) -> Settings:
         return self._runtime.settings
+
+    # --- for verify ---
+
+    @property
+    def writes_states(self) -> bool:
+        """Whether further autosaves follow."""
+        return self._stage is _Stage.SAVES
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no write continues in the background."""
+        return self._writer.is_idle
+
+    def hasten(self) -> None:
+        """End the running interval. Call on the writer's rank 0."""
+        self._saved_at_s = -math.inf
 
     # --- for the frameworks ---
 
@@ -149,6 +174,7 @@ class Autosave(StepObserver):
         head = Head(progress["step"], progress["quorum_id"])
         if self._stage is _Stage.OFF or not head.step:
             return
+        self._claim.follow(head.quorum_id)
         try:
             self._update_record(progress["positions"], (head.step, head.quorum_id, os.path.abspath(path)))
         except OSError as error:
@@ -205,7 +231,7 @@ class Autosave(StepObserver):
                 self._runtime.rely_on_peers()
             return None
         try:
-            if problem := self._obstacle():
+            if problem := self._obstacle(has_saved):
                 raise SettingsError(problem)
             return self._load() if has_saved else None
         except (OSError, StateError, FormatError, SettingsError) as error:
@@ -215,7 +241,7 @@ class Autosave(StepObserver):
             job.warn(f"autosave is off: {error}")
             return None
 
-    def _obstacle(self) -> str:
+    def _obstacle(self, has_saved: bool) -> str:
         job, folder, settings = self._job, self._folder, self._settings
 
         def check() -> str:
@@ -228,9 +254,16 @@ class Autosave(StepObserver):
                 guards.claim(folder, settings)
             return problem
 
-        if problem := on_all_ranks(job.exchange, check)[0]:
-            return problem
-        return guards.unshared(folder, job) if settings.group_world_size > 1 else ""
+        try:
+            if problem := on_all_ranks(job.exchange, check)[0]:
+                return problem
+            return guards.unshared(folder, job) if settings.group_world_size > 1 else ""
+        except OSError as error:
+            if not has_saved or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            # Only the writes fail like this, and they follow all comparisons.
+            job.warn(f"the autosave folder {folder.name} is full ({error})")
+            return ""
 
     def _other_job(self) -> str:
         if self._record is None or self._settings.version > 1:  # An update may change the command.
@@ -243,6 +276,15 @@ class Autosave(StepObserver):
                 f"the program differs in {changed} from the one that has saved in {self._folder.name}"
             )
         return problem
+
+    def _holds_other_job(self) -> bool:
+        try:
+            record = records.read_record(self._folder)
+        except FormatError:
+            return True
+        if record is None or self._settings.version > 1:
+            return False
+        return bool(records.changed_settings(record.identity, self._identity, records.command_of(sys.argv)))
 
     def _load(self) -> Head | None:
         job, loaded = self._job, self._runtime.loop.core.head.step
@@ -273,6 +315,8 @@ class Autosave(StepObserver):
             # The script may not load its own checkpoints, so the autosave must not stay behind them.
             if (is_time or job.step_on_disk > self._covered_step) and self._writer.is_idle:
                 job.notes.offer(_NAME, True)
+        if self._stage is not _Stage.OFF and self._settings.group_rank == 0:
+            self._sharing.offer()
         return {}
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
@@ -280,6 +324,24 @@ class Autosave(StepObserver):
             self._is_due = True
             self._saved_at_s = time.monotonic()
             self._covered_step = outcome.head.step
+        epoch = self._claim.follow(outcome.head.quorum_id)
+        if self._stage is _Stage.OFF or self._settings.group_rank:
+            return
+        self._sharing.step_committed(outcome.head)
+        if self.is_named and self._job.role.is_writer_group and epoch != self._claimed_epoch:
+            self._claimed_epoch = epoch
+            start_reading(self._claim_early)
+
+    def _claim_early(self) -> None:
+        """Stop an earlier run now instead of at the first save, which tries again if the storage fails."""
+        try:
+            self._claim.hold()
+        except ClaimLost as error:
+            self._job.warn(str(error))
+
+    def _hold_claim(self) -> None:
+        if self.is_named and self._settings.group_rank == 0:
+            self._claim.hold()
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         is_due, self._is_due = self._is_due, False
@@ -295,6 +357,7 @@ class Autosave(StepObserver):
         with job.saving(_NAME, periodic=background) as save, ExitStack() as views:
             if not save.is_writer_group:
                 return
+            self._claim.follow(self._runtime.loop.core.head.quorum_id)
             self._writer.await_upload()
             for view in self._views:
                 views.enter_context(view())
@@ -305,7 +368,7 @@ class Autosave(StepObserver):
             selection = Selection(snapshot, omissions)
             self._require_room(sum(job.exchange(selection.size_bytes)))
             positions = job.progress()["positions"]
-            target = Target(self._folder, _KEEP, lambda: self._update_record(positions))
+            target = Target(self._folder, _KEEP, lambda: self._update_record(positions), self._hold_claim)
             self._writer.write(save, target, selection, background)
             if save.background is not None and self._settings.autosave_every_s is None:
                 delay_s = time.monotonic() - began_s
@@ -330,10 +393,12 @@ class Autosave(StepObserver):
         if self._settings.group_rank:
             return
         with self._record_lock:
+            self._hold_claim()
             old = records.read_record(self._folder) or Record(self._identity, dict(positions))
             earlier = [entry for entry in old.checkpoints if all(entry[2] != new[2] for new in checkpoints)]
             kept = [*checkpoints, *earlier][:_KEPT_CHECKPOINTS]
             records.write_record(self._folder, replace(old, identity=self._identity, checkpoints=kept))
+            self._hold_claim()  # A run that has claimed the folder meanwhile may not have seen the record.
 
     # --- the end ---
 
@@ -342,10 +407,12 @@ class Autosave(StepObserver):
         doubts_state = ended.code in (exit_status.REPLICAS_DIFFER, exit_status.NOT_FINITE)
         if doubts_state and self.is_named and self._settings.group_rank == 0:
             with contextlib.suppress(OSError):
+                self._claim.require()
                 if records.read_record(self._folder) is not None:
                     guards.mark_suspect(self._folder, ended.reason)
 
     def before_shutdown(self) -> None:
+        self._sharing.stop()
         if self._stage is not _Stage.OFF and not self._runtime.loop.core.ended and sys.exception() is None:
             self._stage = _Stage.FINISHED
 
@@ -355,10 +422,12 @@ class Autosave(StepObserver):
         if not (has_succeeded and self._job.role.head is not None and self._job.role.is_writer_group):
             return
         self._stage, folder = _Stage.OFF, self._folder
+        self._claim.give_up()
         try:
+            self._claim.require()
             if self._settings.group_rank == 0:  # Without the record, no state counts.
                 names = [name + suffix for name in (records.RECORD, guards.OWNER) for suffix in ("", MARKER)]
-                folder.storage.remove(folder.root, names)
+                folder.storage.remove(folder.root, names + self._sharing.markers())
             for head, names in folder.listing().items():
                 folder.remove(head, names)
             folder.storage.remove(folder.root, [])

@@ -71,9 +71,10 @@ def other_owner(folder: RankFolder, settings: Settings) -> str:
     return ""
 
 
-def claim(folder: RankFolder, settings: Settings) -> None:
-    """Record that this run uses the folder. Raises OSError."""
-    write_json(folder, OWNER, {"lighthouse": settings.lighthouse_address, "job_id": settings.job_id})
+def claim(folder: RankFolder, settings: Settings, epoch: int | None = None) -> None:
+    """Record that this run uses the folder. See ``autosave_claim`` for ``epoch``. Raises OSError."""
+    owner = {"lighthouse": settings.lighthouse_address, "job_id": settings.job_id, "epoch": epoch}
+    write_json(folder, OWNER, owner)
 
 
 def _processes(address: str, job_id: str, settings: Settings) -> set[str]:

@@ -7,12 +7,14 @@ import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from typing import Any
 
 from lighthouse.common.formats import check_format
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.manager.fixed_settings import differences
 from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.storage import LocalStorage
 
 FORMAT = 1
 RECORD = "job.json"
@@ -119,7 +121,14 @@ def read_text(folder: RankFolder, name: str) -> str | None:
     path = f"{folder.root}/{name}"
     if not folder.storage.is_file(path):
         return None
-    return folder.storage.read(path).numpy().tobytes().decode(errors="replace")
+    try:
+        if isinstance(
+            folder.storage, LocalStorage
+        ):  # Unlike a mapping, this survives a replacement meanwhile.
+            return Path(path).read_text(encoding="utf-8", errors="replace")
+        return folder.storage.read(path).numpy().tobytes().decode(errors="replace")
+    except FileNotFoundError:
+        return None
 
 
 def write_json(folder: RankFolder, name: str, document: Mapping[str, object]) -> None:

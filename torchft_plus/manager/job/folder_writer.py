@@ -37,6 +37,8 @@ class Target:
     """How many checkpoints remain in the folder, or None for all."""
     prepare: Callable[[], object] | None = None
     """Runs on each rank before its file is written, on the thread that writes. It may raise ``OSError``."""
+    confirm: Callable[[], object] | None = None
+    """Like ``prepare``, but runs before older checkpoints are removed."""
 
 
 class FolderWriter:
@@ -107,6 +109,8 @@ class FolderWriter:
         if target.prepare is not None:
             folder_save.on_all_ranks(exchange, target.prepare)
         folder_save.save(target.folder, contents, exchange)
+        if target.confirm is not None:
+            folder_save.on_all_ranks(exchange, target.confirm)
         if target.keep is not None:
             save.committed()
             head = contents.manifest.head

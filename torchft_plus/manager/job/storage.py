@@ -168,6 +168,7 @@ class RemoteStorage:
 
     def is_file(self, path: str) -> bool:
         with _as_os_error():
+            self._files.invalidate_cache()
             try:  # fsspec's isfile would hide an outage.
                 return self._files.info(path)["type"] == "file"
             except FileNotFoundError:

@@ -1,0 +1,231 @@
+"""An autosave folder that another run takes, that the groups do not share, or whose storage fails."""
+
+import errno
+import json
+import subprocess
+import threading
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
+
+from lighthouse.calls import LighthouseUnreachable
+from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus import SettingsError
+from torchft_plus.manager.job import autosave, autosave_guards, folder_save
+from torchft_plus.manager.job.autosave import autosave_of
+from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.services import job_of
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+TAKEN = "another run has taken the autosave folder"
+
+
+@pytest.fixture(autouse=True)
+def no_removal_at_exit(monkeypatch):
+    monkeypatch.setattr(autosave, "process_end", SimpleNamespace(end_with_process=lambda _: None))
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", str(tmp_path / "autosave"))
+    return tmp_path / "autosave"
+
+
+@pytest.fixture
+def apart(monkeypatch):
+    """No run reaches the Lighthouse of the folder's owner."""
+
+    def fetch_status(*_, **__):
+        raise LighthouseUnreachable("it is on another host's loopback")
+
+    monkeypatch.setattr(autosave_guards, "fetch_status", fetch_status)
+
+
+def reports_of(job):
+    """Return a list that receives the texts for the verdict."""
+    texts = []
+
+    def on_event(kind, fields):
+        if kind in ("not_saved", "warning"):
+            texts.append(fields["text"])
+
+    job_of(job.manager).on_event = on_event
+    return texts
+
+
+def settle():
+    for thread in threading.enumerate():
+        if thread.name in ("storage-reader", "checkpoint-writer"):
+            thread.join(100)
+
+
+def autosave_step(job, step):
+    """Train one step beyond ``step``, and wait for the autosave of ``step``."""
+    job.train(step - 1)
+    autosave_of(job.manager).hasten()
+    job.train(step + 1)
+    settle()
+
+
+def finish(job):
+    job.manager.shutdown()
+    autosave_of(job.manager).end(None)
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_a_folder_whose_owner_answers_is_refused(folder):
+    with lone_job() as first, lone_job() as second:
+        autosave_step(first, 2)
+        with pytest.raises(SettingsError, match="another run is using"):
+            second.train(1)
+        autosave_step(first, 4)
+    assert steps_in(folder) == [2, 4]
+
+
+def test_a_run_that_has_lost_its_claim_changes_nothing_and_says_so(folder, apart):
+    with lone_job() as first, lone_job() as second:
+        reports = reports_of(first)
+        autosave_step(first, 2)
+        assert second.train(3) == plain_weights(3)
+        settle()
+        files = contents(folder)
+        autosave_step(first, 6)
+        assert first.train(8) == plain_weights(8)
+        finish(first)
+        assert len(reports) == 1 and TAKEN in reports[0]
+        assert contents(folder) == files
+        autosave_step(second, 4)
+        assert steps_in(folder) == [2, 4]
+        finish(second)
+    assert not folder.exists()
+
+
+def test_a_run_that_loses_its_claim_within_a_write_does_not_prune(folder, monkeypatch):
+    def save(*arguments, write=folder_save.save):
+        write(*arguments)
+        owner = json.loads((folder / "owner.json").read_text())
+        (folder / "owner.json").write_text(json.dumps(owner | {"epoch": owner["epoch"] + 1}))
+
+    with lone_job() as job:
+        reports = reports_of(job)
+        autosave_step(job, 2)
+        autosave_step(job, 4)
+        monkeypatch.setattr(folder_save, "save", save)
+        autosave_step(job, 6)
+    assert steps_in(folder) == [2, 4, 6] and TAKEN in reports[0]
+
+
+def test_the_states_of_two_jobs_are_never_mixed(folder, apart, monkeypatch):
+    with lone_job() as first, lone_job() as second:
+        reports = reports_of(second)
+        first.train(1)
+        settle()
+        with monkeypatch.context() as patch:  # The first job saves before the second has committed a step.
+            patch.setattr("sys.argv", ["another.py"])
+            second.manager.start_step()
+        autosave_step(first, 2)
+        files = contents(folder)
+        second.manager.finish_step()
+        autosave_step(second, 4)
+        finish(second)
+        assert contents(folder) == files and steps_in(folder) == [2]
+        assert reports and all(TAKEN in text for text in reports)
+
+
+def test_a_dead_owner_whose_clock_was_ahead_does_not_block_the_folder(folder, apart):
+    with lone_job() as job:
+        autosave_step(job, 2)
+    owner = json.loads((folder / "owner.json").read_text())
+    (folder / "owner.json").write_text(json.dumps(owner | {"epoch": 2 * owner["epoch"]}))
+    with lone_job() as job:
+        autosave_step(job, 4)
+    assert steps_in(folder) == [2, 4]
+
+
+@pytest.mark.parametrize("starts_first", [True, False])
+def test_a_loop_that_may_have_chosen_its_batch_before_the_load_is_told_so(folder, apart, starts_first):
+    with lone_job() as job:
+        autosave_step(job, 2)
+    with lone_job() as job:
+        reports = reports_of(job)
+        if starts_first:
+            job.manager.start_quorum()
+        assert (job.train(4) == plain_weights(4)) == starts_first
+    assert ["call manager.start_quorum()" in text for text in reports] == [True] * (not starts_first)
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_group_that_does_not_see_the_writers_folder_warns(folder, monkeypatch, is_shared):
+    def own_disk(location, rank):
+        return RankFolder(f"{location} {threading.current_thread().name}", rank)
+
+    def script(job):
+        reports = reports_of(job)
+        for step in range(1, 7):
+            job.train(step)
+            settle()
+        return reports
+
+    monkeypatch.setattr(deadlines, "AUTOSAVE_MARKER", replace(deadlines.AUTOSAVE_MARKER, s=0.1))
+    if not is_shared:
+        monkeypatch.setattr(autosave, "RankFolder", own_disk)
+    reports = [text for texts in run_all(script, groups=2) for text in texts]
+    assert len(reports) == (not is_shared) and all("does not see what replica_" in text for text in reports)
+    assert len(list(folder.parent.glob("autosave*/marker-*"))) == 1
+
+
+@pytest.fixture
+def small_disk(folder):
+    folder.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "autosave", folder], check=False).returncode:
+        pytest.skip("no file system can be mounted here")
+    yield folder
+    subprocess.run(["umount", "-l", folder], check=True)
+
+
+@pytest.mark.slow
+def test_a_full_disk_costs_only_the_autosaves_that_do_not_fit(small_disk):
+    with lone_job() as job:
+        reports = reports_of(job)
+        autosave_step(job, 2)
+        with pytest.raises(OSError, match=str(errno.ENOSPC)):
+            (small_disk / "filler").write_bytes(bytes(1 << 20))
+        files = contents(small_disk)
+        autosave_step(job, 4)
+        assert job.train(6) == plain_weights(6)
+    assert len(reports) == 1 and "No space left on device" in reports[0]
+    assert contents(small_disk) == files
+    with lone_job() as job:
+        job.manager.start_quorum()
+        assert job.manager.current_step() == 2
+        job.train(3)
+        settle()
+        (small_disk / "filler").unlink()
+        autosave_step(job, 4)
+        assert job.train(6) == plain_weights(6)
+    assert steps_in(small_disk) == [2, 4]
+
+
+@pytest.mark.long
+def test_training_outlives_its_object_store_but_does_not_start_without_it(bucket, monkeypatch):
+    monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", f"{bucket.url}/run")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    with lone_job() as job:
+        autosave_step(job, 2)
+    with lone_job() as job:
+        reports = reports_of(job)
+        job.manager.start_quorum()
+        assert job.manager.current_step() == 2
+        job.train(3)
+        settle()
+        bucket.stop_server()
+        autosave_step(job, 4)
+        assert job.train(6) == plain_weights(6)
+    assert len(reports) == 1 and "a checkpoint could not be written" in reports[0]
+    with pytest.raises(SettingsError, match="the autosave folder cannot be read"), lone_job():
+        pass
