@@ -11,8 +11,9 @@ from torchft_plus.commands.running import file_parser
 from torchft_plus.launch.run import load_for_launch
 
 _VERIFY = """\
-Run the command twice on this machine: undisturbed, and with each group killed in turn. Compare the files that the
-two runs write, and say whether the command is safe. The runs read your files, but cannot change them.
+Run the command twice on this machine: undisturbed, and with each group killed in turn. With an autosave, all groups
+are also killed at once. Compare the files that the two runs write, and say whether the command is safe. The runs
+read your files, but cannot change them.
 The file's [[chaos]] entries are ignored."""
 _STATUSES = """\
 exit status:

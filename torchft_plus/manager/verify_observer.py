@@ -3,30 +3,34 @@
 The launcher learns of a step too late for that if steps take a millisecond. The ranks coordinate through these marks:
 
 - ``killed-N``, ``ready-N``, ``returned-N``: kill N has happened, its victim has started again, and it has trained.
+- ``due-N``, ``doomed-N-GROUP-RANK``, ``resumed-N``: the step at which all groups die, a rank that waits for that, and the
+  step from which they continue. ``ready-N-GROUP`` and ``returned-N-GROUP`` then precede the marks for all groups.
 - ``give-up``: the victim will not return.
 - ``last-step``: the step at which training is cut off.
 - ``stopped-GROUP``: the group's loop did not end at that step, so the script is stopped there.
-- ``first-weights``, ``last-weights``, ``settings``: facts for the verdict.
+- ``first-weights``, ``last-weights``, ``settings``, ``autosaves``: facts for the verdict.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Protocol
 
 import torch
 
+from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
-from torchft_plus.process.verify_orders import VARIABLE, Marks
+from torchft_plus.process.verify_orders import ALL, AUTOSAVE, VARIABLE, Marks
 from torchft_plus.state.model.registry import StateRegistry
 
 _POLL_S = 0.02
@@ -71,12 +75,14 @@ class _Observer(StepObserver):
         self._mark_own("ready")
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
+        self._die_with_all()
         if plan.catching_up:
             return
         step = self._manager.current_step()
         if self._began is None:
             self._began = step, time.monotonic()
             self._put_weights("first-weights")
+            self._put_start(step)
         if self._is_cut_off():
             self._stop()
         if self._is_leader:
@@ -137,8 +143,13 @@ class _Observer(StepObserver):
         return None
 
     def _mark_own(self, what: str) -> None:
-        if self._is_leader and (absent := self._absent()) and absent[1]["group"] == self._name:
-            self._marks.put(f"{what}-{absent[0]}", self._manager.current_step())
+        if not self._is_leader or (absent := self._absent()) is None:
+            return
+        name, victim, step = f"{what}-{absent[0]}", absent[1]["group"], self._manager.current_step()
+        if victim == ALL:
+            self._marks.put(f"{name}-{self._name}")
+        if victim == self._name or len(self._marks.names(f"{name}-")) == self._orders.groups:
+            self._marks.put(name, step)
 
     def _holds_state(self) -> bool:
         last = self._manager.last_outcome
@@ -156,10 +167,42 @@ class _Observer(StepObserver):
             if kill.group and not self._marks.has(f"killed-{number}"):
                 if kill.group == self._name and step >= kill.step and self._may_die():
                     self._die(number)
+                if kill.group == ALL and step >= kill.step and self._may_die():
+                    self._announce(number, step)
                 return
+
+    def _announce(self, number: int, step: int) -> None:
+        """Ask for an autosave of the next step. All groups die one step later, so that they have to repeat a step."""
+        if self._job.role.is_writer_group and not self._marks.has(f"due-{number}"):
+            self._marks.put(f"due-{number}", step + _CUT_NOTICE_STEPS)
+            if (autosave := autosave_of(self._manager)) is not None:
+                autosave.hasten()
+
+    def _die_with_all(self) -> None:
+        """If that is due, wait for the writer to kill all ranks at once. Otherwise one might restart beside a survivor."""
+        marks, settings = self._marks, self._job.settings
+        pending = (
+            number
+            for number, kill in enumerate(self._orders.kills)
+            if kill.group == ALL and marks.has(f"due-{number}") and not marks.has(f"killed-{number}")
+        )
+        number = next(pending, None)
+        if number is None or self._manager.current_step() < marks.get(f"due-{number}"):
+            return
+        prefix, autosave = f"doomed-{number}-", autosave_of(self._manager)
+        marks.put(f"{prefix}{self._name}-{settings.group_rank}", os.getpgrp())
+        if not (self._is_leader and self._job.role.is_writer_group):
+            self._wait(lambda: False)
+            return
+        ranks = self._orders.groups * settings.group_world_size
+        self._wait(lambda: len(marks.names(prefix)) == ranks and (autosave is None or autosave.is_idle))
+        if not marks.has("give-up"):
+            self._die(number, ALL, {marks.get(name) for name in marks.names(prefix)} - {os.getpgrp()})
 
     def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
         """Die in a planned save: before its first rename, which would commit it, or else before it is reported."""
+        if fields.get("name") == AUTOSAVE and self._marks.has("autosaves"):
+            return
         if kind in ("saved", "not_saved"):
             self._die_in_save()
         if kind == "saving":
@@ -174,9 +217,12 @@ class _Observer(StepObserver):
         if number is not None:
             self._die(number)
 
-    def _die(self, number: int) -> None:
-        mark = {"group": self._name, "step": self._manager.current_step(), "time": time.time()}
+    def _die(self, number: int, victim: str = "", other_ranks: Iterable[int] = ()) -> None:
+        mark = {"group": victim or self._name, "step": self._manager.current_step(), "time": time.time()}
         self._marks.put(f"killed-{number}", mark)
+        for process_group in other_ranks:
+            with contextlib.suppress(ProcessLookupError):  # The launcher ends a group that has lost a rank.
+                os.killpg(process_group, signal.SIGKILL)
         os.killpg(0, signal.SIGKILL)  # The launcher gives each rank a session of its own.
 
     def _wait_for_victim(self, step: int) -> None:
@@ -184,7 +230,8 @@ class _Observer(StepObserver):
         if (absent := self._absent()) is None:
             return
         number, mark = absent
-        if mark["group"] != self._name and step > mark["step"]:
+        is_awaited = mark["group"] != self._name and step > mark["step"]
+        if self._orders.groups > 1 and (is_awaited or mark["group"] == ALL):
             self._wait(lambda: self._marks.has(f"ready-{number}"))
             pause_s = self._pauses.get(number, _FIRST_PAUSE_S)
             self._pauses[number], end_s = min(2 * pause_s, _LONGEST_PAUSE_S), time.monotonic() + pause_s
@@ -197,6 +244,14 @@ class _Observer(StepObserver):
                 if time.monotonic() >= end_s:
                     self._marks.put("give-up")
                 time.sleep(_POLL_S)
+
+    def _put_start(self, step: int) -> None:
+        if not self._is_leader:
+            return
+        if (autosave := autosave_of(self._manager)) is not None and autosave.writes_states:
+            self._marks.put("autosaves")
+        if (absent := self._absent()) and absent[1]["group"] == ALL:
+            self._marks.put(f"resumed-{absent[0]}", step)
 
     def _put_weights(self, name: str) -> None:
         if self._is_leader and not self._marks.has(name):

@@ -2,17 +2,21 @@
 
 Kills come as late as possible. State that a restart loses, such as a moving average, recovers with time, and rounding
 errors grow with time. But a restarted writer must also write a periodic checkpoint, or a wrong label would go unnoticed.
+
+A kill of all groups precedes the others, because a run that starts again from step 0 would undo their effects.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torchft_plus.process.verify_orders import Kill
+from torchft_plus.process.verify_orders import ALL, Kill
 from torchft_plus.verify.record import Record
 
 LEAST_GAP, GAP = 6, 12
 """Steps from one kill to the next. A group needs about five to return."""
+_LEAD_OF_ALL = 4
+"""Steps from the kill of all groups to the next. It waits two steps for an autosave, and the groups return together."""
 _LONG_TAIL = 100
 """With more steps than this after the last periodic checkpoint, the groups are killed again before the end."""
 
@@ -38,7 +42,11 @@ def plan_kills(groups: Sequence[str], record: Record, written_s: Sequence[float]
     if last - ends[0] > max(_LONG_TAIL, length):
         ends.append(last)
     starts = [max(first + 1, end - length) for end in ends]
+    if len(groups) == 1:
+        return tuple(Kill(start, ALL) for start in starts)
     kills = [Kill(start + gap * place, name) for start in starts for place, name in enumerate(groups)]
+    if record.autosaves:
+        kills.insert(0, Kill(max(first + 1, starts[0] - _LEAD_OF_ALL), ALL))
 
     if final := [save for save in record.saves if save.last and save.in_all_groups]:
         return (*kills, Kill(final[0].step, last=True))

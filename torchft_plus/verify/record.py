@@ -39,6 +39,8 @@ class Landed:
     step: int
     time_s: float
     returned: bool
+    resumed_step: int | None = None
+    """After a kill of all groups, the step from which they continued."""
 
 
 @dataclass(slots=True)
@@ -61,6 +63,8 @@ class Record:
     """The script's loop did not end then, so the code after it did not run."""
     exact: bool = False
     windowed: bool = False
+    autosaves: bool = False
+    """The run writes autosaves. They are not among ``saves``."""
     identifiers: set[str] = field(default_factory=set[str])
     """Quorum ids, which differ between any two runs."""
     pids: set[str] = field(default_factory=set[str])

@@ -92,10 +92,6 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
 def _on_this_machine(run: RunFile) -> RunFile:
     """Return a run that shares nothing with a real one of the same file: no Lighthouse, store, port or host."""
     launch = run.launch
-    if launch.replicas < 2:
-        raise ConfigError(
-            "verify needs at least 2 replica groups, so that one survives a kill: raise launch.replicas."
-        )
     if not launch.is_local:
         _say(f'launch.backend is "{launch.cluster.backend}", but verify runs all groups on this machine.')
     restarts = replace(launch.restarts, standbys=0, spare_hosts=0, max_run_failures=0, on_slow="report")

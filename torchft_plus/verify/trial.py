@@ -21,7 +21,7 @@ from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.run import supervise
-from torchft_plus.process.verify_orders import VARIABLE, Marks, Orders
+from torchft_plus.process.verify_orders import AUTOSAVE, VARIABLE, Marks, Orders
 from torchft_plus.verify import isolation
 from torchft_plus.verify.record import Landed, Record, record_of
 from torchft_plus.verify.watch import Watch
@@ -77,6 +77,7 @@ class Trials:
             if error := _in_child(lambda: self._supervise(place, marks)):
                 raise ConfigError(error)
         finally:
+            shutil.rmtree(marks.folder / AUTOSAVE, ignore_errors=True)
             files = self._collect(place)
         return _record(place / "run", marks, orders), files
 
@@ -180,12 +181,18 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
         for line in log.read_bytes().splitlines()
         if (event := parse_event(*source_of(log.name.partition(".jsonl")[0]), line)) is not None
     ]
+    if autosaves := marks.has("autosaves"):
+        events = [event for event in events if event.fields.get("name") != AUTOSAVE]
     record = record_of(sorted(events, key=lambda event: event.time))
+    record.autosaves = autosaves
     record.planned = orders.kills
     for number, kill in enumerate(orders.kills):
         if mark := marks.get(f"killed-{number}"):
             returned = marks.has(f"returned-{number}")
-            record.landed.append(Landed(kill, mark["group"], mark["step"], mark["time"], returned))
+            resumed_step = marks.get(f"resumed-{number}")
+            record.landed.append(
+                Landed(kill, mark["group"], mark["step"], mark["time"], returned, resumed_step)
+            )
     record.stopped = any(marks.folder.glob("stopped-*"))
     record.cut_off = 0 < (orders.last_step or marks.get("last-step") or 0) <= record.last_step
     settings = marks.get("settings") or {}

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from torchft_plus.process.verify_orders import ALL
 from torchft_plus.verify.compare import Difference, distance
 from torchft_plus.verify.plan import steps_wanted
 from torchft_plus.verify.record import Record
@@ -194,12 +195,18 @@ def judge(evidence: Evidence) -> Verdict:
 def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> Verdict:
     comparison, killed = evidence.comparison, evidence.killed
     returned = {landed.group for landed in killed.landed if landed.returned}
+    if len(evidence.groups) == 1 and ALL in returned:
+        returned.update(evidence.groups)
     if spared := [name for name in evidence.groups if name not in returned]:
         steps = killed.last_step - killed.first_step
         advice = f"Let it train for at least {max(2 * steps, steps_wanted(len(evidence.groups)))} steps."
         headline = (
             f"the run ended after {steps} steps, before {_some(spared)} had been killed and had trained again"
         )
+        return Verdict(Outcome.INCONCLUSIVE, headline, advice=[advice], not_covered=notes)
+    if killed.autosaves and _started_over(killed):
+        headline = "all groups started again from their first step, although the run has an autosave"
+        advice = "The logs of the second run say why no autosave was written or loaded."
         return Verdict(Outcome.INCONCLUSIVE, headline, advice=[advice], not_covered=notes)
     if not comparison.has_late_tensors:
         headline = "no tensors that a restarted group has saved could be compared"
@@ -226,6 +233,11 @@ def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Differen
     )
     headline += ". See above for what was not covered" * bool(notes)
     return Verdict(Outcome.SAFE, headline, not_covered=notes)
+
+
+def _started_over(killed: Record) -> bool:
+    """Return whether a kill of all groups has cost all steps. The result is then right, but nothing was resumed."""
+    return any(landed.resumed_step == killed.first_step for landed in killed.landed)
 
 
 def _judge_control(evidence: Evidence, notes: list[str]) -> Verdict | None:
@@ -377,7 +389,15 @@ def _not_covered(evidence: Evidence) -> list[str]:
         notes.append(
             f"steps after {undisturbed.last_step}, and how the script ends its loop: training was cut off there"
         )
-    if not any(not kill.group for kill in killed.planned):
+    if not any(kill.group == ALL for kill in killed.planned):
+        notes.append("a kill of all groups: the run has no autosave")
+    elif _started_over(killed):
+        notes.append(
+            f"resuming: after the kill of all groups, the run started again from step {killed.first_step}"
+        )
+    if len(evidence.groups) == 1:
+        notes.append("a kill during a save, and recovery from another group: they need two groups")
+    elif not any(not kill.group for kill in killed.planned):
         why = (
             "no save came early enough, so save earlier or train longer"
             if undisturbed.saves

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from lighthouse.common.exit_status import NOT_REPRODUCIBLE
 from lighthouse.history.event import Event
 from torchft_plus.launch.chaos import Injection
-from torchft_plus.process.verify_orders import Marks
+from torchft_plus.process.verify_orders import ALL, Marks
 
 _LOOK_EVERY_S, _PROGRESS_EVERY_S = 0.1, 30.0
 
@@ -40,7 +40,7 @@ class Watch:
             return
         self._report_marks()
         marks = {number: self._marks.get(f"killed-{number}") for number in range(len(self._kills))}
-        kills = [number for number, mark in marks.items() if mark and mark["group"] == group]
+        kills = [number for number, mark in marks.items() if mark and mark["group"] in (group, ALL)]
         self._failures[group] += bool(event.fields.get("first"))
         self._exits[group] += event.integer("rank") == 0
         is_awaited = any(
@@ -75,7 +75,8 @@ class Watch:
             when = f"after step {mark['step']}" if kill.group else f"in the save of step {kill.step}"
             self._say_once(f"killed {mark['group']} {when}")
             if step := self._marks.get(f"returned-{number}"):
-                self._say_once(f"{mark['group']} has trained step {step}")
+                verb = "have" if kill.group == ALL else "has"
+                self._say_once(f"{mark['group']} {verb} trained step {step}")
         if not self.finished and all(self._marks.has(f"stopped-{name}") for name in self._groups):
             self.finished = "All groups have reached the last step that verify wants."
 

@@ -99,6 +99,28 @@ def test_the_verdict(options, flaws, status, text):
 
 @e2e
 @long
+@pytest.mark.parametrize(
+    ("options", "flaws", "status", "text"),
+    [
+        ("--replicas 1", "ema", 1, "such as an EMA"),
+        ("--replicas 1 --in-place --output out", "", 0, "after 1 kill in 80 steps"),
+        ("--replicas 2 --ranks-per-replica 2", "", 0, "killed all groups after step"),
+        ("--replicas 1 --autosave off", "ema", 0, "started again from step 0"),
+    ],
+    ids=["ema", "in-place", "two-groups", "off"],
+)
+def test_all_groups_are_killed_beside_the_real_autosave(options, flaws, status, text, tmp_path):
+    is_untouched = earlier_run(tmp_path / "real")
+    (tmp_path / "real" / "job.json").touch()
+    found, output = verify(f"--autosave {tmp_path / 'real'} {options}", f"forgetful {flaws}")
+    assert (found, text in output) == (status, True)
+    assert ("started again from step" in output) == options.endswith("off")
+    (tmp_path / "real" / "job.json").unlink()
+    assert is_untouched() and os.listdir() == ["outputs"]
+
+
+@e2e
+@long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interruption_leaves_no_process_and_no_change(number, monkeypatch):
     is_untouched = earlier_run(Path("out"))
@@ -120,7 +142,6 @@ def test_an_interruption_leaves_no_process_and_no_change(number, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ("--replicas 1", "at least 2 replica groups"),
         ("--replicas 2 --output .", "contains the working directory"),
         ("--replicas 2 --in-place", "--in-place needs --output"),
         ("--replicas 2 --in-place --output out", "--in-place would overwrite it"),

@@ -27,7 +27,8 @@ batch = "elastic" if "elastic" in flaws else "constant"
 model, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch=batch)
 if "ema" not in flaws:
     manager.state.register_module("ema", ema)
-manager.load_checkpoint(folder / "checkpoints")
+if "forgetful" not in flaws:
+    manager.load_checkpoint(folder / "checkpoints")
 if "crash" in flaws and (folder / "log.jsonl").exists():
     raise RuntimeError("the output folder is not empty")
 

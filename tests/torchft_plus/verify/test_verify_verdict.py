@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from lighthouse.history.event import Event
-from torchft_plus.process.verify_orders import Kill
+from torchft_plus.process.verify_orders import ALL, Kill
 from torchft_plus.verify.compare import Difference
 from torchft_plus.verify.plan import plan_kills
 from torchft_plus.verify.record import Landed, Record, Save, record_of
@@ -68,6 +68,31 @@ def save(step, last=False, in_all_groups=True):
 )
 def test_the_plan(record, written_s, kills):
     assert plan_kills(GROUPS, record, written_s) == kills
+
+
+def test_all_groups_are_killed_first_if_the_run_has_an_autosave_or_one_group():
+    assert plan_kills(GROUPS, run(autosaves=True), [100.5]) == (Kill(72, ALL), *KILLS)
+    assert plan_kills(["a"], run(saves=[save(10)]), [100.5]) == (Kill(88, ALL),)
+
+
+@pytest.mark.parametrize(
+    ("groups", "autosaves", "resumed_step", "outcome"),
+    [
+        (["a"], True, 89, Outcome.SAFE),
+        (["a"], False, 0, Outcome.SAFE),
+        (["a"], True, 0, Outcome.INCONCLUSIVE),
+        (GROUPS, True, 89, Outcome.INCONCLUSIVE),
+    ],
+    ids=["resumed", "nothing-to-resume", "autosave-untested", "no-recovery-from-peers"],
+)
+def test_what_a_kill_of_all_groups_shows(groups, autosaves, resumed_step, outcome):
+    kill = Kill(88, ALL)
+    second = run(
+        planned=(kill,), landed=[Landed(kill, ALL, 90, 0.0, True, resumed_step)], autosaves=autosaves
+    )
+    result = judge(Evidence(groups, run(), second, Comparison([], 1, 1, has_late_tensors=True)))
+    assert result.outcome is outcome
+    assert ("started again from step 0" in "".join(result.not_covered)) == (resumed_step == 0)
 
 
 def test_steps_without_a_groups_batches_are_counted():
