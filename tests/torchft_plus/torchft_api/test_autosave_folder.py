@@ -57,7 +57,8 @@ def reports_of(job):
 
 def settle():
     for thread in threading.enumerate():
-        if thread.name in ("storage-reader", "checkpoint-writer"):
+        # Another group's thread may still be starting, and cannot be joined then.
+        if thread.name in ("storage-reader", "checkpoint-writer") and thread.is_alive():
             thread.join(100)
 
 
@@ -174,7 +175,9 @@ def test_a_group_that_does_not_see_the_writers_folder_warns(folder, monkeypatch,
     monkeypatch.setattr(deadlines, "AUTOSAVE_MARKER", replace(deadlines.AUTOSAVE_MARKER, s=0.1))
     if not is_shared:
         monkeypatch.setattr(autosave, "RankFolder", own_disk)
-    reports = [text for texts in run_all(script, groups=2) for text in texts]
+    results = run_all(script, groups=2)
+    assert all(isinstance(texts, list) for texts in results), results
+    reports = [text for texts in results for text in texts]
     assert len(reports) == (not is_shared) and all("does not see what replica_" in text for text in reports)
     assert len(list(folder.parent.glob("autosave*/marker-*"))) == 1
 
