@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from differential.traits import RESTARTS_ALL, RESTARTS_ONE
+from differential.traits import RESTARTS_ONE
 
 
 @dataclass(frozen=True)
@@ -28,16 +28,6 @@ class Known:
 
 
 KNOWN = [
-    Known(
-        "a restarted group misses a hook",
-        {"hook": ("unfreeze", "attribute"), "fault": RESTARTS_ONE},
-        "weights",
-    ),
-    Known(
-        "a resumed job misses a hook",
-        {"hook": ("unfreeze", "attribute"), "fault": RESTARTS_ALL},
-        "weights",
-    ),
     Known(
         "TorchTitan with accumulation reads other data",
         {"front_end": "titan", "accumulate": 2, "batch": "constant"},

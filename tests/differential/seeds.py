@@ -31,14 +31,18 @@ def waits_for_minutes(case):
 
 
 def _essentials(case):
-    """Each value, and in each front end a recovery on each device and with each number of ranks, and a resume."""
+    """Each value, and in each front end a recovery on each device and with each number of ranks, and a resume.
+
+    Each hook is also followed by a recovery and by a resume.
+    """
     found = set(vars(case).items())
     if case.has(condition=(*PAUSES, "slow_close"), ranks=2):
         found.add((case.condition, "several ranks"))
     if case.has(fault=("kill", "kills")):
         found |= {(case.front_end, case.device), (case.front_end, case.ranks), (case.parallel, "recovers")}
+        found.add(("hook", case.hook, "recovers"))
     elif not case.has(fault=("none", *RESTARTS_ONE)):
-        found.add((case.stock_job().front_end, "resumes"))
+        found |= {(case.stock_job().front_end, "resumes"), ("hook", case.hook, "resumes")}
     return found
 
 

@@ -145,10 +145,10 @@ _NEEDS = [
     # All processes share the storage.
     ({"paused": ("each_group", "one_rank")}, {"condition": ("gil_pause", "sigstop")}),
     ({"moment": ("start", "save", "recovery")}, {"condition": PAUSES}),
-    # The run has too few steps for more recoveries, and a hook would meet a known defect.
-    ({"moment": "recovery"}, {"fault": "none", "hook": "none"}),
+    # The run has too few steps for more recoveries.
+    ({"moment": "recovery"}, {"fault": "none"}),
     ({"moment": "save"}, {"fault": ("none", "kill", *RESTARTS_ALL)}),
-    ({"pause_s": (45, 150)}, {"condition": PAUSES, "ranks": 2, "fault": "none", "hook": "none"}),
+    ({"pause_s": (45, 150)}, {"condition": PAUSES, "ranks": 2, "fault": "none"}),
 ]
 
 

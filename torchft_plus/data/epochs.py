@@ -12,6 +12,7 @@ from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.manager.training.step_data import LoopPhase
+from torchft_plus.state.model.registry import attributes_of
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class EpochLoop(ABC):
         self._is_cut_off, self._was_cut_off = job_of(manager).is_cut_off, False
         manager.follow(self)
         self._held = job_of(manager).held_values.register(manager.state)
+        self._attributes = attributes_of(manager.state)
 
     @property
     @abstractmethod
@@ -91,6 +93,7 @@ class EpochLoop(ABC):
             stop: the number of epochs of the whole run.
             start: the first epoch, if the script has loaded a checkpoint of its own that has no data position.
         """
+        self._attributes.training_begins(after_set_up=True)
         self.set_epoch(start)
         if (unclosed := self._unclosed_epoch()) is not None and start <= unclosed < stop:
             yield from self._close(unclosed, last=unclosed + 1 == stop)
@@ -99,7 +102,7 @@ class EpochLoop(ABC):
             self._locate()
             if (epoch := self.epoch) >= stop:
                 return
-            self._held.restore(self._manager.state)
+            self._restore_held()
             self.set_epoch(epoch)
             yield epoch
             self._held.begun[self._inside] = -1
@@ -133,8 +136,8 @@ class EpochLoop(ABC):
             ValueError: the committed position belongs to other data.
         """
         if self._yields_nothing:
-            self._held.restore(self._manager.state)  # The checkpoint includes the epoch's opening code.
-            self._held.release()
+            self._restore_held()  # The checkpoint includes the epoch's opening code.
+            self._release_held()
             return
         self._settle()
         if self._draw is not None and any(part.has_inputs() for part in self._manager.attached):
@@ -190,6 +193,14 @@ class EpochLoop(ABC):
     def _committed(self) -> int:
         return self._source.committed(self._manager.positions)
 
+    def _restore_held(self) -> None:
+        self._held.restore(self._manager.state)
+        self._attributes.restore()
+
+    def _release_held(self) -> None:
+        self._held.release()
+        self._attributes.release()
+
     def _unclosed_epoch(self) -> int | None:
         """Return the epoch of a loaded checkpoint that has all its batches, but not its closing code. Otherwise None."""
         epoch = self._held.begun.get(self._inside, -1)
@@ -211,7 +222,7 @@ class EpochLoop(ABC):
             yield epoch
         finally:
             self._yields_nothing = self._held.repeats_epoch_end = False
-            self._held.release()
+            self._release_held()
 
     def _begin_step(self) -> None:
         """Begin a step, which tells a restarted group the run's position. The script may still be setting up."""
@@ -252,10 +263,11 @@ class EpochLoop(ABC):
             return None
         start = self._position()
         if self._source.batches_before(start) or held.begun.get(name, -1) >= epoch:
-            held.restore(self._manager.state)
-        held.release()
+            self._restore_held()
+        self._release_held()
         held.begun[name] = epoch
         if was_open:
+            self._attributes.keep_boundary()
             for renew in held.renewals:
                 renew()
         self._draw = Draw(self._committed(), start, start)

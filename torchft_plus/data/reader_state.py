@@ -59,9 +59,18 @@ def from_json(text: str) -> tuple[int, Any]:
     return version, decode(document["state"], _NAME, tensor)
 
 
-def to_stored(layout: object, states: object) -> str:
-    """Return a checkpoint's entry for the ``reader_states`` of one rank, which apply only under ``layout``."""
-    return json.dumps({"format": FORMAT, "layout": layout, "states": states})
+def to_stored(layout: object, states: object, attributes: str = "") -> str:
+    """Return a checkpoint's entry for the ``reader_states`` of one rank, which apply only under ``layout``.
+
+    It also holds the changed ``attributes`` of that rank's modules, because torch cannot load optional entries.
+    """
+    optional = {"attributes": attributes} if attributes else {}
+    return json.dumps({"format": FORMAT, "layout": layout, "states": states, **optional})
+
+
+def stored_attributes(text: str) -> str | None:
+    """Return the ``attributes`` that were passed to ``to_stored``, if any."""
+    return None if text.startswith("[") else json.loads(text).get("attributes")
 
 
 def from_stored(text: str) -> tuple[Any, dict[str, Any]]:

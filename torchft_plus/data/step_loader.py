@@ -215,6 +215,7 @@ class StepLoader(EpochLoop):
         if stop is None or self._yields_nothing:
             yield from self._steps(None)
             return
+        self._attributes.training_begins(after_set_up=True)
         while self._manager.current_step() < stop and not self._is_cut_off():
             self._held.begun[self._inside] = -1  # This loop has no code between two epochs.
             self._locate()

@@ -27,6 +27,7 @@ from torchft_plus.integrations.lightning_progress import TrainingLoader
 from torchft_plus.integrations.lightning_turns import Turns, obstacle_in, takes_iterator
 from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.integrations.turns import FrameworkLoader
+from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
 _AVERAGE = "Keep the average in a callback of your own that has a state_dict"
@@ -269,6 +270,7 @@ class FaultTolerant(Checkpointing):
         job.share_decisions(self._get_decisions, self._set_decisions)
         job.save_on_stop = self._save_last
         self._send_checkpointed_state()
+        attributes_of(job.manager.state).training_begins(after_set_up=True)
         self._min_steps = trainer.min_steps or 0
         # The loader knows the position, so Lightning need not work it out from a checkpoint's counters.
         fit_loop = trainer.fit_loop
@@ -427,9 +429,15 @@ class FaultTolerant(Checkpointing):
         if self._fitting and self.manager.started:
             self._validating = self.manager.busy("validating")
             self._validating.__enter__()
+            modes = self._trainer.fit_loop.epoch_loop.val_loop._module_mode.mode
+            modules = self.lightning_module.named_modules()
+            attributes_of(self.manager.state).set_modes_aside(
+                {module: modes[name] for name, module in modules if name in modes}
+            )
 
     def on_validation_end(self) -> None:
         if self._fitting and self.manager.started:
+            attributes_of(self.manager.state).set_modes_aside({})
             self._validating.__exit__(None, None, None)
 
     def on_train_end(self) -> None:

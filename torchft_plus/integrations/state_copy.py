@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.registry import StateRegistry, attributes_of
 
 
 @torch.no_grad()
@@ -19,6 +19,7 @@ def copy_state(state: StateRegistry, omitted: Container[str]) -> dict[str, Any]:
     tensors = {name: entry.tensor for capture in captured.values() for name, entry in capture.entries.items()}
     return {
         "plain": json.dumps({name: [capture.values, capture.tree] for name, capture in captured.items()}),
+        "attributes": attributes_of(state).capture(),
         "names": list(tensors),
         "tensors": [tensor.detach().clone() for tensor in tensors.values()],
     }
@@ -37,4 +38,5 @@ def restore_state(state: StateRegistry, copy: dict[str, Any]) -> None:
                 entry.tensor.copy_(tensors[name])
     for source, _, tree in parts:  # The code that loads a tree may read parameters and buffers.
         source.apply_tree(tree, own)
+    attributes_of(state).receive(copy.get("attributes"))
     state.watchlist.refresh()

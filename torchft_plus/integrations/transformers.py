@@ -43,6 +43,7 @@ from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
 logger = logging.getLogger(__name__)
@@ -843,6 +844,7 @@ class _Callbacks(CallbackHandler):
         with nullcontext() if is_set_up else _saving_in_writer(type(args), manager):
             control = self._call(others, event, args, state, control, **kwargs)
         if event == "on_train_begin":
+            attributes_of(manager.state).training_begins(after_set_up=True)
             self._training = True  # Loggers start at the writer's first event after the groups have met.
         elif event == "on_train_end":
             self._training = False

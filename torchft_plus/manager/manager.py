@@ -62,7 +62,7 @@ from torchft_plus.reduce.reducer import GradientReducer, WireOptions
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.formats import VERSION_KEY, check_version, versioned
 from torchft_plus.state.joiner.fetch import FetchReport
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.weights.publisher import Publisher
 from torchft_plus.weights.tensors import Tensors
 
@@ -115,6 +115,7 @@ class Manager:
             kept_at_boundary=lambda: [pair for part in self.attached for pair in part.buffers_at_boundary()],
         )
         """Registry of all state that a joining group must receive."""
+        self._attributes = attributes_of(self.state)
         self._runtime = Runtime(
             backend,
             settings,
@@ -470,6 +471,12 @@ class Manager:
             self._generators.step_begins(self._loop.core.head.step)
         if not self.windowed:
             self.state.movement.begin(catching_up=self._loop.core.catching_up, replayed=was_catching_up)
+        if not self.in_step:
+            self._attributes.step_begins(
+                self._loop.core.head.step,
+                in_sync=not self._loop.core.catching_up,
+                begins_iteration=not (self.windowed or in_backward or self._data.loop_phase()),
+            )
         self._unapplied = False
         self._publishing.step_begins(self.last_outcome is not None and self.last_outcome.skipped)
         self._step_weight = self._weight
@@ -517,6 +524,7 @@ class Manager:
         Raises:
             UnsupportedLoopError: an iteration did not finish its step, or the script uses DiLoCo or LocalSGD.
         """
+        self._attributes.training_begins(after_set_up=True)
         return iterate_steps(self, stop, start, reseed, self._data.iteration, self._job.is_cut_off)
 
     def average_scalars(self, scalars: Mapping[str, float | torch.Tensor]) -> None:
@@ -579,6 +587,7 @@ class Manager:
             raise
         if outcome.top_up:
             return outcome
+        self._attributes.step_finished(in_sync=not outcome.catching_up)
         sums, notes = self._job.notes.receive(outcome.scalars)
         self.scalar_averages = self._job.notes.averages()
         if notes:
@@ -595,6 +604,7 @@ class Manager:
         self._pace.compute_ends(time.monotonic())
         senders = DEFAULT_SHAPE.ranks_in_a_frame(self._runtime.settings.group_world_size, self.quorum_size())
         reader_states = [] if self._loop.core.catching_up else self._runtime.readers.unsent_states(senders)
+        self._attributes.step_computed()
         outcome = self._data.finish(self._loop, scalars, positions, reader_states)
         if outcome.top_up:
             return outcome
@@ -778,8 +788,10 @@ class Manager:
         return self._job.saving(name, last=last, misuse=misuse)
 
     def progress(self) -> dict[str, Any]:
-        """Return the committed step and data positions as JSON values, to be stored in a checkpoint of your own."""
+        """Return the committed step, data positions and changed module attributes as JSON, for a checkpoint of your own."""
         state = {**self.state_dict(), "positions": self.positions, "reader_states": self.reader_states}
+        if attributes := self._attributes.capture():
+            state["attributes"] = attributes
         epochs = self._job.held_values.begun.copy()
         return state | self._loop.norms.get_values() | {"epochs": epochs, VERSION_KEY: STATE_DICT_FORMAT}
 
@@ -789,6 +801,7 @@ class Manager:
         self.restore_head(self.head(), progress["positions"], progress["reader_states"])
         self._loop.norms.set_values(progress)
         self._job.held_values.begun.update(progress.get("epochs", {}))
+        self._attributes.receive(progress.get("attributes"))
 
     def state_dict(self) -> dict[str, int]:
         """Return this group's step, batch count and quorum id, for a checkpoint on disk."""
@@ -1038,6 +1051,7 @@ class Manager:
         """Report that this rank is ready. Return whether an autosave has replaced its state."""
         for observer in self._observers:
             observer.first_start()
+        self._attributes.training_begins(after_set_up=False)
         restored = None if self._autosave is None else self._autosave.restore(self.windowed)
         if restored is not None:
             self.restore_head(restored, self.positions, self.reader_states)

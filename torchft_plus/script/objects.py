@@ -26,6 +26,7 @@ from torchft_plus.script.stock_titan import require_checkpointer
 from torchft_plus.script.training_loop import WrappedModel
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.joiner.fsdp import reshard_all
+from torchft_plus.state.model.registry import attributes_of
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ class ScriptState(StepObserver):
     ) -> None:
         """Add a wrapped model. It is registered unless the script registers some of its parameters itself."""
         self._models.append((module, local_buffers, advanced_by_optimizer))
+        attributes_of(self._manager.state).watch(module)
 
     def adopt_optimizer(
         self, name: str, optimizer: torch.optim.Optimizer, *wrappers: torch.optim.Optimizer

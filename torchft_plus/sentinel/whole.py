@@ -14,9 +14,11 @@ from torchft_plus.sentinel.shared import SharedState
 from torchft_plus.sentinel.slices import Part
 from torchft_plus.sentinel.verdict import LAYOUT
 from torchft_plus.state.model.digest import chunk_sums, combine, digests_from_sums, host_digest
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.registry import StateRegistry, attributes_of
 
 logger = logging.getLogger(__name__)
+
+ATTRIBUTES = "attributes of the modules"
 
 Digest = int | torch.Tensor
 """A digest, or the ``chunk_sums`` of a part on an accelerator, which are read only when a check needs them."""
@@ -43,7 +45,9 @@ class WholeDigest:
     def step_begins(self, head: Head, at_once: bool = False) -> None:
         """Digest the boundary of ``head``, before the forward pass. A second call for the same head does nothing.
 
-        ``at_once`` digests everything now, so that no write within the step is mistaken for a difference.
+        ``at_once`` digests everything now, so that no write within the step is mistaken for a difference. That is for a
+        trial (M17), where a difference ends the group. So only other checks include the modules' changed attributes,
+        which show whether a joiner has missed a hook while it was catching up.
         """
         if head == self._head:
             return
@@ -91,6 +95,8 @@ class WholeDigest:
         optimizers = compared_optimizers(self._registry.sources)
         for name, text in sorted(option_values(optimizers).items()):
             self._digests.setdefault(name, []).append(_of_text(text))
+        if not at_once and (attributes := attributes_of(self._registry).compared()):
+            self._digests[ATTRIBUTES] = [_of_text(attributes)]
         self._digests[LAYOUT] = [layout.digest]
 
     def _digest(self, unit: tuple[Part, ...]) -> None:

@@ -60,7 +60,9 @@ def live_contents(state: StateRegistry, head: Head, selection: Selection | None 
             yield from (memory[start : start + _PART_BYTES] for start in range(0, len(memory), _PART_BYTES))
 
     specs = selection.specs(snapshot.specs())
-    manifest = Manifest(head, state.signature(), specs, 0, snapshot.values, snapshot.trees)
+    manifest = Manifest(
+        head, state.signature(), specs, 0, snapshot.values, snapshot.trees, attributes=snapshot.attributes
+    )
     return Contents(manifest, data, selection.omissions)
 
 
@@ -89,5 +91,7 @@ def copied_contents(state: StateRegistry, head: Head, selection: Selection | Non
             yield from staging.begin(piece.spans, piece.written).wait()
 
     specs = selection.specs(version.specs)
-    manifest = Manifest(head, state.signature(), specs, 0, snapshot.values, snapshot.trees)
+    manifest = Manifest(
+        head, state.signature(), specs, 0, snapshot.values, snapshot.trees, attributes=snapshot.attributes
+    )
     return Contents(manifest, data, selection.omissions)

@@ -4,6 +4,7 @@ It is a safetensors file of the rank's registered tensors. Its metadata has the 
 state, which includes all plain values, and a checksum of the description and the data.
 
 In version 2, the description also lists tensors that the file omits, after the others. A file that omits none has version 1.
+In both, the description may have the changed attributes of the modules, which release 0.3.0 and earlier ones ignore.
 
 The version is independent of the manifest that donors send. The two share the encoding of tensor entries and of plain
 values, so a change to either must keep the files in tests/compat loading.
@@ -23,7 +24,7 @@ from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from torchft_plus.manager.job.omissions import Omissions
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.manifest import Manifest, parse_tensors, safetensors_header
+from torchft_plus.state.model.manifest import Manifest, parse_attributes, parse_tensors, safetensors_header
 from torchft_plus.state.model.memory import memory_of
 from torchft_plus.state.model.values import parse_json
 
@@ -105,6 +106,8 @@ def _describe(manifest: Manifest, omissions: Omissions) -> bytes:
         "values": manifest.values,
         "trees": manifest.trees,
     }
+    if manifest.attributes:
+        document["attributes"] = manifest.attributes
     if omissions:
         document |= {"frozen": dict(omissions.frozen), "replicated": sorted(omissions.replicated)}
     return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
@@ -122,6 +125,9 @@ def _parse(text: bytes, header_bytes: int) -> tuple[Manifest, Omissions]:
         }:
             head, specs = Head(step, quorum_id), parse_tensors(entries)
             omissions = Omissions(document.get("frozen", {}), frozenset(document.get("replicated", ())))
-            return Manifest(head, signature, specs, header_bytes, values, trees), omissions
+            attributes = parse_attributes(document)
+            return Manifest(
+                head, signature, specs, header_bytes, values, trees, attributes=attributes
+            ), omissions
         case _:
             raise StateError("its description of the state lacks a field")

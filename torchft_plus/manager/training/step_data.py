@@ -89,10 +89,7 @@ class StepData:
         self._own = dict(positions)
         for data in self._all:
             self._own.update(data.positions())
-        phase = min(
-            (data_phase.steps for data_phase in self._phases if data_phase.steps is not None), default=0
-        )
-        outcome = loop.finish(scalars, self._own, reader_states, phase if phase < MAX_LOOP_PHASE else 0)
+        outcome = loop.finish(scalars, self._own, reader_states, self.loop_phase())
         for data_phase in self._phases:
             if data_phase.steps is not None and not outcome.top_up:
                 data_phase.steps += 1
@@ -100,6 +97,11 @@ class StepData:
             for data in self._all:
                 data.step_ended()
         return outcome
+
+    def loop_phase(self) -> int:
+        """Return how many steps the loop has finished since it drew its batch."""
+        phase = min((one.steps for one in self._phases if one.steps is not None), default=0)
+        return phase if phase < MAX_LOOP_PHASE else 0
 
     def commit(self, outcome: StepOutcome) -> None:
         """Advance the positions by a committed step. Log the samples whose gradients were not applied."""

@@ -103,6 +103,7 @@ class Version:
         self._holds: list[Hold] = []
         self._values, self._trees, self._signature = snapshot.values, snapshot.trees, signature
         self._moves = dict(moves or {})
+        self._attributes = snapshot.attributes
         self._header: bytes | None = None
         self._manifest: bytes | None = None
         self._manifest_lock = Lock()
@@ -143,6 +144,7 @@ class Version:
             state_digest(checksums),
             self._moves,
             tuple(checksums.get(index, "") for index in range(len(self._segments))),
+            self._attributes,
         ).to_bytes()
 
     def _checksums(self) -> dict[int, str]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from json.encoder import encode_basestring_ascii
@@ -122,6 +122,8 @@ class Manifest:
     steps does not update them. A donor that joined later may not have detected them yet."""
     checksums: tuple[str, ...] = ()
     """The checksum of each segment of ``tensors``, or "" for one that is not shared. Empty in a checkpoint."""
+    attributes: str | None = field(default=None, compare=False)
+    """The changed attributes of the modules, in which donors may differ. None if the sender has not listed them."""
 
     @property
     def size_bytes(self) -> int:
@@ -143,6 +145,8 @@ class Manifest:
             "state_digest": self.state_digest,
             "checksums": self.checksums,
         }
+        if self.attributes is not None:
+            document["attributes"] = self.attributes
         return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
 
 
@@ -249,7 +253,16 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         moves=moves,
         state_digest=state_digest,
         checksums=tuple(checksums),
+        attributes=parse_attributes(document),
     )
+
+
+def parse_attributes(document: Mapping[str, Any]) -> str | None:
+    """Return the optional entry for ``Manifest.attributes``. Checkpoints store it too."""
+    attributes = document.get("attributes")
+    if attributes is not None and not isinstance(attributes, str):
+        raise StateError("the changed attributes of the modules are not a string")
+    return attributes
 
 
 def parse_tensors(entries: list[Any]) -> tuple[TensorSpec, ...]:

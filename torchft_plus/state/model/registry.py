@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from lighthouse.common.messages import Head
 from torchft_plus.state.errors import DisplacedError, StateError, UnsupportedStateError
 from torchft_plus.state.model.allocate import allocate, arrange, fits
+from torchft_plus.state.model.attributes import ChangedAttributes
 from torchft_plus.state.model.boundary_source import BoundarySource
 from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.composite import leaves, local_of
@@ -104,6 +105,7 @@ class StateRegistry:
         self._at_start: dict[str, str] = {}
         """Dtype and shape, at the first check, of the tensors that a joiner must create itself."""
         self._torn: str | None = None
+        self._attributes = ChangedAttributes()
         self.steps_are_collective = False
         """Set to True if an optimizer step communicates within the group. A joiner's ranks then replay in lockstep."""
         self.watchlist = RegisteredTensors(self._sources, kept_buffers)
@@ -125,7 +127,8 @@ class StateRegistry:
     ) -> None:
         """Register the contents of ``module.state_dict()``: parameters, persistent buffers, extra state and hook entries.
 
-        For DTensors, the local shards are registered.
+        For DTensors, the local shards are registered. A joiner also receives the ``requires_grad`` flags, modes and scalar
+        attributes that have changed since training began.
 
         Args:
             name: Unique name, used as the prefix of the tensor names.
@@ -164,11 +167,13 @@ class StateRegistry:
                 ExtraStateSource(f"{name}.local state_dict", holders, local.__contains__, shared=False)
             )
         self._add(*sources)
+        self._attributes.watch(module)
 
     def register_extra_state(self, name: str, module: nn.Module, *, shared: bool = True) -> None:
         """Register only the entries of ``module.state_dict()`` that are neither parameters nor buffers.
 
-        Does nothing if no submodule defines extra state, overrides ``state_dict`` or has hooks for it.
+        There are none unless a submodule defines extra state, overrides ``state_dict`` or has hooks for it. Changed
+        attributes are received as with ``register_module``.
 
         Args:
             name: Unique name for this state.
@@ -181,6 +186,7 @@ class StateRegistry:
         holders: dict[str, ExtraState] = dict(find_extra_state(module))
         if holders:
             self._add(ExtraStateSource(name, holders, lambda _: True, shared=shared))
+        self._attributes.watch(module)
 
     def register_optimizer(self, name: str, optimizer: Optimizer) -> None:
         """Register the state and the parameter group options of an optimizer.
@@ -406,7 +412,7 @@ class StateRegistry:
         Raises:
             StateError: The registered state now holds something that cannot be sent.
         """
-        return self._snapshot(self._sources)
+        return replace(self._snapshot(self._sources), attributes=self._attributes.capture())
 
     def _own(self) -> Snapshot:
         """Return the state that a fetch may write to, without extra state, which is safe to read only between steps."""
@@ -441,6 +447,7 @@ class StateRegistry:
             StateError: See ``snapshot``.
         """
         snapshot = self._snapshot(self._sources, of_boundary=True)
+        snapshot = replace(snapshot, attributes=self._attributes.capture(of_boundary=True))
         moved = self.movement.moved_within_step()
         kept = {(tensor.data_ptr(), tensor.shape): (tensor, copy) for tensor, copy in self.kept_at_boundary()}
         if not (kept or moved or self.movement.within_step):
@@ -686,6 +693,11 @@ class StateRegistry:
         with self._changed:
             self._holds_state = True
             self._loading = self._plan = None
+
+
+def attributes_of(state: StateRegistry) -> ChangedAttributes:
+    """Return the part of ``state`` that follows the attributes of its modules."""
+    return state._attributes  # pyright: ignore[reportPrivateUsage]
 
 
 def _reusable(own: Snapshot, manifest: Manifest) -> set[str]:

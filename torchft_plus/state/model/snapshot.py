@@ -28,6 +28,8 @@ class Snapshot:
     """In the order of the manifest."""
     values: dict[str, Json]
     trees: dict[str, Json]
+    attributes: str | None = None
+    """See ``ChangedAttributes.capture``."""
 
     def specs(self) -> tuple[TensorSpec, ...]:
         """The tensors as the manifest lists them."""

@@ -19,13 +19,14 @@ from torch.distributed.fsdp import FSDPModule
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.reader_state import from_stored, to_stored
+from torchft_plus.data.reader_state import from_stored, stored_attributes, to_stored
 from torchft_plus.manager import survivor
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
 from torchft_plus.process import standby
 from torchft_plus.process.scaling import declare_own_share
+from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
@@ -76,6 +77,7 @@ class Session:
         self._stand_ins: Iterator[Batch] | None = None
         self._saved: SavedHead | None = None
         self._saved_readers: dict[str, Any] = {}
+        self._saved_attributes: str | None = None
         self._data_doubt = ""
         """Why the loaded checkpoint may not continue the data where it was, or an empty string."""
         self._warms_up = self._timeouts_lowered = False
@@ -188,6 +190,7 @@ class Session:
             if (saved := self._saved) is not None:
                 manager.restore_head(Head(saved.step, saved.quorum_id), saved.positions, self._saved_readers)
                 manager._loop.norms.set_values(saved.norms)  # pyright: ignore[reportPrivateUsage]
+                attributes_of(manager.state).receive(self._saved_attributes)
             self._mode.metrics.join({} if saved is None else saved.metrics)
 
     @property
@@ -329,7 +332,8 @@ class Session:
         state = {KEY: replace(saved, metrics=self._mode.metrics.to_save(), norms=norms).to_text()}
         if self._checkpoints.expects_readers:
             readers = {} if manager is None else manager.reader_states
-            state[f"{READERS}{dist.get_rank()}"] = to_stored(self._data_layout, readers)
+            attributes = "" if manager is None else attributes_of(manager.state).capture()
+            state[f"{READERS}{dist.get_rank()}"] = to_stored(self._data_layout, readers, attributes)
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -341,7 +345,9 @@ class Session:
             return
         saved = SavedHead.from_text(text).for_shares(self._shares, may_restart)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
-        layout, readers = from_stored(state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]"))
+        of_rank = state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]")
+        layout, readers = from_stored(of_rank)
+        self._saved_attributes = stored_attributes(of_rank)
         self._saved_readers = readers if layout == self._data_layout and self._saved.positions else {}
         self._data_doubt = ""
         if saved.step and not saved.positions:
@@ -368,6 +374,7 @@ class Session:
         saved = SavedHead(step, 0, self._shares, positions)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         self._saved_readers = {}
+        self._saved_attributes = None
         self._data_doubt = ""
         if step and not (is_same_split or restarts_data):
             effect = (
