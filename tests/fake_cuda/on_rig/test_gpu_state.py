@@ -152,7 +152,7 @@ def _verify(rank: Rank) -> None:
     whole.step_begins(HEAD)
     before = Fake()["host_syncs"]
     digests = whole.digests(HEAD, 100)
-    assert Fake()["host_syncs"] - before == 1 and len(digests) == 5
+    assert Fake()["host_syncs"] - before == 1 and len(digests) == 6
     model[3].data[-1] += MB
     whole.reset()
     whole.step_begins(HEAD)
