@@ -61,7 +61,7 @@ def live_contents(state: StateRegistry, head: Head, selection: Selection | None 
 
     specs = selection.specs(snapshot.specs())
     manifest = Manifest(
-        head, state.signature(), specs, 0, snapshot.values, snapshot.trees, attributes=snapshot.attributes
+        head, state.signature(), specs, 0, snapshot.values, snapshot.trees, _attributes=snapshot.attributes
     )
     return Contents(manifest, data, selection.omissions)
 
@@ -92,6 +92,6 @@ def copied_contents(state: StateRegistry, head: Head, selection: Selection | Non
 
     specs = selection.specs(version.specs)
     manifest = Manifest(
-        head, state.signature(), specs, 0, snapshot.values, snapshot.trees, attributes=snapshot.attributes
+        head, state.signature(), specs, 0, snapshot.values, snapshot.trees, _attributes=snapshot.attributes
     )
     return Contents(manifest, data, selection.omissions)

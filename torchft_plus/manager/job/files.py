@@ -24,7 +24,13 @@ from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from torchft_plus.manager.job.omissions import Omissions
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.manifest import Manifest, parse_attributes, parse_tensors, safetensors_header
+from torchft_plus.state.model.manifest import (
+    Manifest,
+    attributes_in,
+    parse_attributes,
+    parse_tensors,
+    safetensors_header,
+)
 from torchft_plus.state.model.memory import memory_of
 from torchft_plus.state.model.values import parse_json
 
@@ -106,8 +112,8 @@ def _describe(manifest: Manifest, omissions: Omissions) -> bytes:
         "values": manifest.values,
         "trees": manifest.trees,
     }
-    if manifest.attributes:
-        document["attributes"] = manifest.attributes
+    if attributes := attributes_in(manifest):
+        document["attributes"] = attributes
     if omissions:
         document |= {"frozen": dict(omissions.frozen), "replicated": sorted(omissions.replicated)}
     return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
@@ -127,7 +133,7 @@ def _parse(text: bytes, header_bytes: int) -> tuple[Manifest, Omissions]:
             omissions = Omissions(document.get("frozen", {}), frozenset(document.get("replicated", ())))
             attributes = parse_attributes(document)
             return Manifest(
-                head, signature, specs, header_bytes, values, trees, attributes=attributes
+                head, signature, specs, header_bytes, values, trees, _attributes=attributes
             ), omissions
         case _:
             raise StateError("its description of the state lacks a field")

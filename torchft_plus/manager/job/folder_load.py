@@ -19,6 +19,7 @@ from torchft_plus.manager.job.omissions import Joined, checksums
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.load_plan import LoadPlan
+from torchft_plus.state.model.manifest import attributes_in
 from torchft_plus.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.state.model.segments import gather
 
@@ -40,7 +41,7 @@ class Verified:
             self.plan.finish()
             state.apply_values(self.plan.manifest.values)
             state.apply_tensors(self.plan)
-            attributes_of(state).receive(self.plan.manifest.attributes)
+            attributes_of(state).receive(attributes_in(self.plan.manifest))
         except StateError as error:
             raise _mismatch(self.name, error) from error
 

@@ -24,7 +24,7 @@ from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.joiner.loaded import check_loaded
 from torchft_plus.state.model.copies import spare_bytes, written
 from torchft_plus.state.model.load_plan import LoadPlan
-from torchft_plus.state.model.manifest import head_name
+from torchft_plus.state.model.manifest import attributes_in, head_name
 from torchft_plus.state.model.memory import bytes_of, is_plain_memory, lies_on_host
 from torchft_plus.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.state.model.staging import copy_through_ring
@@ -318,7 +318,7 @@ class CatchUp:
             if manifest is None:
                 return False
             self._registry.apply_values(manifest.values)
-            attributes_of(self._registry).receive(manifest.attributes)
+            attributes_of(self._registry).receive(attributes_in(manifest))
             self._values_taken = True
         return True
 

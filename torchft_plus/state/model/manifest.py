@@ -122,7 +122,7 @@ class Manifest:
     steps does not update them. A donor that joined later may not have detected them yet."""
     checksums: tuple[str, ...] = ()
     """The checksum of each segment of ``tensors``, or "" for one that is not shared. Empty in a checkpoint."""
-    attributes: str | None = field(default=None, compare=False)
+    _attributes: str | None = field(default=None, compare=False)
     """The changed attributes of the modules, in which donors may differ. None if the sender has not listed them."""
 
     @property
@@ -145,9 +145,14 @@ class Manifest:
             "state_digest": self.state_digest,
             "checksums": self.checksums,
         }
-        if self.attributes is not None:
-            document["attributes"] = self.attributes
+        if self._attributes is not None:
+            document["attributes"] = self._attributes
         return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
+
+
+def attributes_in(manifest: Manifest) -> str | None:
+    """Return the argument for ``ChangedAttributes.receive``."""
+    return manifest._attributes  # pyright: ignore[reportPrivateUsage]
 
 
 def trailer(checksum: bytes) -> bytes:
@@ -253,12 +258,12 @@ def parse_manifest(data: bytes | bytearray, head: Head) -> Manifest:
         moves=moves,
         state_digest=state_digest,
         checksums=tuple(checksums),
-        attributes=parse_attributes(document),
+        _attributes=parse_attributes(document),
     )
 
 
 def parse_attributes(document: Mapping[str, Any]) -> str | None:
-    """Return the optional entry for ``Manifest.attributes``. Checkpoints store it too."""
+    """Return the optional entry with the changed attributes. Checkpoints store it too."""
     attributes = document.get("attributes")
     if attributes is not None and not isinstance(attributes, str):
         raise StateError("the changed attributes of the modules are not a string")
