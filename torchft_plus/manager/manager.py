@@ -789,7 +789,11 @@ class Manager:
 
     def progress(self) -> dict[str, Any]:
         """Return the committed step, data positions and changed module attributes as JSON, for a checkpoint of your own."""
-        state = {**self.state_dict(), "positions": self.positions, "reader_states": self.reader_states}
+        state: dict[str, Any] = {
+            **self.state_dict(),
+            "positions": self.positions,
+            "reader_states": self.reader_states,
+        }
         if attributes := self._attributes.capture():
             state["attributes"] = attributes
         epochs = self._job.held_values.begun.copy()
