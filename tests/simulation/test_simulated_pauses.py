@@ -67,6 +67,7 @@ def test_a_pause_loses_no_step_and_no_batch(cause, scope, moment, seconds):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("seconds", [8, 45, 150])
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("mode", [{"operations": 2}, {"window": 4}, WAIT], ids=["script", "diloco", "wait"])
