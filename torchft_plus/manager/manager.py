@@ -405,9 +405,8 @@ class Manager:
         try:
             return self._open_step(in_backward, first_quorum_timeout_s)
         except Left as left:
-            if (
-                self.windowed
-            ):  # The script finishes its inner step first, and then the outer loop calls ``_leave``.
+            if self.windowed:
+                # The script finishes its inner step first, and then the outer loop calls ``_leave``.
                 self._leaving.has_left(left)
             else:
                 self._leave(left)

@@ -263,9 +263,8 @@ class Runtime:
             self.events.close()
             self.events.share = self.unsent_events.put
             self._begin_events(self.events)
-            self._system.spawn(
-                "program", lambda: same_program.report(self.settings, self.events)
-            )  # It reads files.
+            # The report reads files, which the agent's thread must not do.
+            self._system.spawn("program", lambda: same_program.report(self.settings, self.events))
 
     def _begin_events(self, events: EventLog) -> None:
         settings = self.settings

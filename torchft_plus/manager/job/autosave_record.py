@@ -122,9 +122,8 @@ def read_text(folder: RankFolder, name: str) -> str | None:
     if not folder.storage.is_file(path):
         return None
     try:
-        if isinstance(
-            folder.storage, LocalStorage
-        ):  # Unlike a mapping, this survives a replacement meanwhile.
+        if isinstance(folder.storage, LocalStorage):
+            # The storage would map the file, which fails if another run replaces it meanwhile.
             return Path(path).read_text(encoding="utf-8", errors="replace")
         return folder.storage.read(path).numpy().tobytes().decode(errors="replace")
     except FileNotFoundError:
