@@ -32,6 +32,8 @@ def disturb(probe):
     prepare, backward, step = stock.prepare, stock.backward, AcceleratedOptimizer.step
 
     def watched_prepare(accelerator, *objects):
+        # The probe reads the step, which must not make the guards trust the script's counter.
+        vars(accelerator._job.manager).pop("current_step", None)
         probe.training_begins(lambda: accelerator._job.manager)
         return prepare(accelerator, *objects)
 

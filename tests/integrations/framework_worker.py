@@ -57,7 +57,8 @@ class Probe:
     def step_ended(self, manager, counter):
         if manager is None or (outcome := manager.last_outcome) is self.seen or outcome.refused:
             return
-        self.seen, step = outcome, manager.current_step()
+        # A call on the instance would count as the script's own, and make the guards trust its counter.
+        self.seen, step = outcome, type(manager).current_step(manager)
         rank, shards = manager.data_rank(), manager.ranks._shards is not None
         self.write(
             "steps", step=step, counter=counter, rank=rank, contributed=outcome.contributed, shards=shards

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import Head, SettingsError
+from torchft_plus import Head, SettingsError, UnsupportedLoopError
 from torchft_plus.data.epochs import DataLoopError
 from torchft_plus.integrations.accelerate import Accelerator
 
@@ -194,6 +194,74 @@ def test_a_writer_that_has_missed_steps_overwrites_no_other_step(start, asked, f
             steps[name] = json.load(file)["step"]
     assert written.name == folder and steps == {asked: 1} | {folder: 41}
     assert len(events("own_counter")) == (asked != folder)
+
+
+def warm_up(accelerator, model):
+    with accelerator.manager.warm_up(model):
+        model(POINTS).sum().backward()
+
+
+def register_values(accelerator, _):
+    accelerator.manager.state.register_values("counter", dict, print)
+
+
+def register_functions(accelerator, _):
+    accelerator.manager.register_state_dict_fn("counter", print, dict)
+
+
+@pytest.mark.parametrize(
+    ("use", "is_trusted"),
+    [
+        (warm_up, False),
+        (lambda accelerator, _: accelerator.manager.is_writer(), False),
+        (lambda accelerator, _: accelerator.manager.current_step(), True),
+        (lambda accelerator, _: accelerator.manager.last_commit(), True),
+        (register_values, True),
+        (register_functions, True),
+    ],
+    ids=["warm_up", "is_writer", "current_step", "last_commit", "register_values", "register_state_dict_fn"],
+)
+def test_the_end_of_a_loop_is_trusted_only_if_the_script_can_know_the_step(start, use, is_trusted):
+    accelerator = start()
+    model, optimizer, loader = prepare(accelerator)
+    use(accelerator, model)
+    accelerator.manager.restore_commit(Head(40))
+    train_on(accelerator, model, optimizer, next(iter(loader)))
+    if is_trusted:
+        accelerator.end_training()
+    else:
+        with pytest.raises(UnsupportedLoopError, match="counted 1 steps"):
+            accelerator.end_training()
+    assert len(events("own_counter")) == (not is_trusted)
+
+
+def test_a_script_that_resumes_through_the_manager_has_missed_no_steps(start):
+    accelerator = start()
+    model, optimizer, loader = prepare(accelerator)
+    accelerator.manager.load_state_dict({"step": 40, "batches_committed": 40})
+    train_on(accelerator, model, optimizer, next(iter(loader)))
+    accelerator.end_training()
+    assert not events("own_counter") and accelerator.completed_steps == 41
+
+
+@pytest.mark.parametrize(
+    ("use", "asked", "folder"),
+    [
+        (warm_up, "checkpoint-1", "checkpoint-41"),
+        (lambda accelerator, _: accelerator.completed_steps, "checkpoint-1", "checkpoint-41"),
+        (lambda accelerator, _: accelerator.completed_steps, "slot-0", "slot-0"),
+    ],
+    ids=["warm_up", "completed_steps", "rotating"],
+)
+def test_reading_a_property_does_not_let_a_counter_overwrite_a_checkpoint(start, use, asked, folder):
+    for missed in (0, 40):
+        accelerator = start()
+        model, optimizer, loader = prepare(accelerator)
+        use(accelerator, model)
+        accelerator.manager.restore_commit(Head(missed))
+        train_on(accelerator, model, optimizer, next(iter(loader)))
+        written = accelerator.save_state(asked)
+    assert written.name == folder and len(events("own_counter")) == (asked != folder)
 
 
 def test_tracker_arguments_that_cannot_be_sent_are_refused_in_a_group_that_lacks_them(start):

@@ -104,10 +104,10 @@ class Accelerator(_Accelerator):
             local_path(self.project_dir, "project_dir")
         self._job = Job(manager)
         self._shuffle_seed = ShuffleSeed(self._job)
-        self._guard = StepCounterGuard(self._job.manager)
+        self._guard = StepCounterGuard(self._job.manager, has_registered=self._job.was_given_state)
         self._writer = LateWriter(self._job, self._guard)
-        self._shares_manager = self._guard.reads_step = self._writer.has_registered = manager is not None
-        """The script has the Manager, so it may have registered state that this class does not know."""
+        self._shares_manager = manager is not None
+        """The script has the Manager, so its code for a batch may have effects that this class cannot undo."""
         self._tracker_arguments = TrackerArguments(self._job.manager)
         self._has_started_trackers = self._has_warned_of_trackers = False
         self._is_standing_in = self._has_loaded = False
@@ -117,7 +117,7 @@ class Accelerator(_Accelerator):
     @property
     def manager(self) -> Manager:
         """This rank's Manager."""
-        self._shares_manager = self._guard.reads_step = self._writer.has_registered = True
+        self._shares_manager = True
         return self._job.manager
 
     @property
@@ -283,8 +283,7 @@ class Accelerator(_Accelerator):
             source = self._job.register_object(type(item).__name__, item.state_dict, item.load_state_dict)
             held.snapshots.append(functools.partial(snapshot, item))
             held.renewals.append(source.step_begins)
-            # The object may hold the script's counter.
-            self._guard.knows_step = self._writer.has_registered = True
+            self._guard.note_registration()
 
     # --- the step ---
 

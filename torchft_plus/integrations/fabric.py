@@ -77,9 +77,7 @@ class _Replicated(Convertible, Checkpointing):
     @property
     def manager(self) -> Manager:
         """This rank's Manager. It exists once Fabric has been launched."""
-        manager = self._launched().manager
-        self._guard.reads_step = self._writer.has_registered = True
-        return manager
+        return self._launched().manager
 
     @property
     def completed_steps(self) -> int:
@@ -239,9 +237,10 @@ class _Replicated(Convertible, Checkpointing):
         super().setup_environment()
         if self._job is None:
             self._job = Job(self._given_manager)
-            self._guard = StepCounterGuard(self._job.manager, f"end the loop on {_STEPS}")
+            self._guard = StepCounterGuard(
+                self._job.manager, f"end the loop on {_STEPS}", self._job.was_given_state
+            )
             self._writer = LateWriter(self._job, self._guard, _STEPS, _REGISTER)
-            self._guard.reads_step = self._writer.has_registered = self._given_manager is not None
             self._job.manager._observe(_AtEachStep(self._follow_writer))
             for logger in self._loggers("CSVLogger") + self._loggers("TensorBoardLogger"):
                 if logger._version is None:

@@ -66,6 +66,8 @@ class Job:
 
     def __init__(self, manager: Manager | None) -> None:
         self.manager = manager or Manager()
+        self.was_given_state = manager is not None and len(manager.state.sources) > 1
+        """The script has registered state with its Manager already, in addition to the Manager's own values."""
         self.services, self.storage = job_of(self.manager), Storage(self.manager)
         self.services.attend()
         self._owns_manager, self._token = manager is None, object()

@@ -35,13 +35,11 @@ class LateWriter:
         register: str = "accelerator.register_for_checkpointing()",
     ) -> None:
         self._job, self._guard, self._steps, self._register = job, guard, steps, register
-        self.has_registered = False
-        """The script has registered objects of its own, or had the Manager with which to do so."""
         self._told: set[str] = set()
 
     def check(self) -> None:
         """Call when the script's code for the last step has run, so that it has had the chance to read the run's step."""
-        if self.has_registered or not (self._guard.has_missed_steps and self._job.manager.is_writer()):
+        if self._guard.has_registered or not (self._guard.has_missed_steps and self._job.manager.is_writer()):
             return
         self._tell(
             "warning",
@@ -60,9 +58,13 @@ class LateWriter:
     def folder_for(self, asked: Path) -> Path:
         """Return where to save the checkpoint that the script wants in ``asked``. The same on all ranks of the group."""
         step, label = self._job.manager.current_step(), _LAST_NUMBER.search(asked.name)
-        if label is None or not self._may_miscount():
+        if label is None or not self._guard.has_missed_steps:
             return asked
-        if int(label[0]) == self._guard.counted and "epoch" not in asked.name.lower():
+        is_counter = int(label[0]) == self._guard.counted and "epoch" not in asked.name.lower()
+        # A script that reads the run's step may still name folders by its counter. An earlier folder of that name shows it.
+        if self._guard.reads_step and not (is_counter and checkpoint_folder.step_in(asked) == int(label[0])):
+            return asked
+        if is_counter:
             number = str(step).zfill(len(label[0]))
             return asked.with_name(asked.name[: label.start()] + number + asked.name[label.end() :])
         if checkpoint_folder.step_in(asked) not in (None, step):

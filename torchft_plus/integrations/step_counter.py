@@ -7,8 +7,11 @@ script leaves the loop, that group ends the run with one more step, which no gro
 
 from __future__ import annotations
 
+import functools
 import logging
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
@@ -18,6 +21,8 @@ logger = logging.getLogger(__name__)
 
 _MISCOUNTS, _FINISHED = "miscounts", "finished"
 _FIX = "end the loop on accelerator.completed_steps, or with set_trigger() and check_trigger()"
+_TELL_THE_STEP = ("current_step", "last_commit", "head", "progress", "state_dict", "batches_committed")
+_RESUME = ("load_checkpoint", "load_progress", "load_state_dict")
 
 
 def only_stops(manager: Manager) -> bool:
@@ -31,18 +36,36 @@ class StepCounterGuard:
     Args:
         manager: this rank's Manager.
         fix: how a script of this framework should end its loop.
+        has_registered: the script has registered state with ``manager`` already.
     """
 
-    def __init__(self, manager: Manager, fix: str = _FIX) -> None:
+    def __init__(self, manager: Manager, fix: str = _FIX, has_registered: bool = False) -> None:
         self._manager, self._notes, self._fix = manager, job_of(manager).notes, fix
         self.reads_step = False
-        """The script has had access to the run's step."""
+        """The script has read the run's step."""
         self.knows_step = False
         """The script has another way to end its loop at the right step, so that is trusted too."""
-        self.counted = 0
+        self.counted = manager.current_step()
         """The value of a counter that the script increments in each step."""
         self.finished = False
         """The other groups have finished, and the last step must not be applied."""
+        self._has_registered = has_registered
+        for name in _TELL_THE_STEP:
+            _notice_script_calls(manager, name, self._note_read)
+        for name in _RESUME:
+            _notice_script_calls(manager, name, self._note_resume)
+        for name in dir(manager.state):
+            if name.startswith("register_"):
+                _notice_script_calls(manager.state, name, self.note_registration)
+
+    @property
+    def has_registered(self) -> bool:
+        """Whether the script has registered state of its own, which may hold its counter."""
+        return self._has_registered or bool(self._manager.script_state.callables)
+
+    def note_registration(self) -> None:
+        """Call when the script registers state of its own."""
+        self._has_registered = True
 
     @property
     def has_missed_steps(self) -> bool:
@@ -97,8 +120,15 @@ class StepCounterGuard:
                 f"process has counted {self.counted} steps, so the run did not take the intended number: {self._fix}"
             )
 
+    def _note_read(self) -> None:
+        self.reads_step = True
+
+    def _note_resume(self) -> None:
+        """The script restores its counter along with the checkpoint."""
+        self.counted = self._manager.current_step()
+
     def _miscounts(self) -> bool:
-        return not (self.reads_step or self.knows_step) and self.has_missed_steps
+        return not (self.reads_step or self.knows_step or self.has_registered) and self.has_missed_steps
 
     def _warn(self) -> None:
         step = self._manager.current_step()
@@ -108,3 +138,18 @@ class StepCounterGuard:
         )
         logger.warning("%s", text)
         self._manager.events.emit("warning", text=text)
+
+
+def _notice_script_calls(owner: object, name: str, notice: Callable[[], None]) -> None:
+    """Call ``notice`` whenever code outside this package has called the method ``name`` of ``owner``."""
+    method = getattr(owner, name)
+
+    @functools.wraps(method)
+    def noticing(*args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        caller = sys._getframe(1).f_globals.get("__name__", "")  # pyright: ignore[reportPrivateUsage]
+        if not caller.startswith("torchft_plus."):
+            notice()
+        return result
+
+    setattr(owner, name, noticing)
