@@ -68,6 +68,7 @@ class TrainerTurns:
             return [], None
         step_begins()
         self.step, step.advice = step, f"Under Trainer, that loop calls training_step(). {_FIX}"
+        step.let_fsdp_defer()
         next(step)
         return self._begin_turn(step)
 

@@ -79,6 +79,10 @@ class FrameworkStep(Step):
         """Say that the losses of this turn add up to a mean over ``tokens`` tokens. Call it before every backward."""
         self._weigh(float(tokens), whole_turn=True)
 
+    def let_fsdp_defer(self) -> None:
+        """Say that the framework makes FSDP2 reduce the gradients with the last batch of each turn, which is enough."""
+        self._turns.sums.fsdp.may_defer = True
+
     def seed(self, *purpose: str) -> None:
         """Seed the global generators for the running batch again, after code that does not run in every turn."""
         seed_all(

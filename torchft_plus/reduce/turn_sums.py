@@ -9,6 +9,7 @@ import torch
 
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.fingerprints import version
+from torchft_plus.reduce.fsdp_sync import FsdpSync
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reducer import GradientReducer
 
@@ -84,6 +85,7 @@ class TurnSums(TurnBuffers):
         self._parameters: list[Any] = [
             parameter for reducer in reducers for _, parameter in reducer.held_parameters()
         ]
+        self.fsdp = FsdpSync(self._parameters)
         self._watch = BackwardWatch(self._backward_ended)
         self.unit = 1.0
         """``.grad`` is the weighted sum divided by this, so a backward adds to the sum with this weight."""
@@ -106,6 +108,11 @@ class TurnSums(TurnBuffers):
         super().step_begins()
         self.take_over()
         self.clear()
+
+    def vote_begins(self) -> None:
+        """Put the buffers that this group sends in place, and free FSDP2's gathered parameters."""
+        super().vote_begins()
+        self.fsdp.reshard()
 
     def clear(self) -> None:
         """Drop the gradients."""
@@ -133,6 +140,7 @@ class TurnSums(TurnBuffers):
     def batch_begins(self) -> None:
         """Call before the script gets a batch."""
         self._watch.forget_failed()
+        self.fsdp.batch_begins()
         self.in_batch, self.has_backward, self._after = True, False, []
         if not self._has_batches:
             # Zero gradients show in the very first batch whether the script drops those of earlier batches.
@@ -152,6 +160,11 @@ class TurnSums(TurnBuffers):
         """
         self.in_batch, before, self._before = False, self._before, []
         is_first, self._has_batches = not self._has_batches, True
+        if not self.fsdp.batch_ended():
+            raise self._misuse(
+                "FSDP2's backward was not finalized inside `for batch in step`, where any batch may be the last of its "
+                "step: remove set_manual_backward_finalization(True)"
+            )
         if self._after and self._after != self._versions():
             raise self._misuse(
                 "a gradient was changed inside `for batch in step`, where it is not averaged yet: clip, scale or clear "
