@@ -166,7 +166,7 @@ def with_gradient_code(code):
 )
 def test_a_training_step_that_uses_the_gradients_is_refused_with_the_fix(manager, tmp_path, code):
     with pytest.raises(UnsupportedLoopError, match=r'on_pre_optimizer_step, or use batch="wait"'):
-        make_trainer(manager, tmp_path, Model(), with_gradient_code(code)).train()
+        make_trainer(manager, tmp_path, Model(), with_gradient_code(code), batch="constant").train()
     assert manager.current_step() == 0 and "grad" not in vars(torch.Tensor)
 
 

@@ -123,11 +123,12 @@ class Weighing(recipes.Module):
         return super().training_step(batch, batch_idx)
 
 
-def test_a_script_that_sets_its_groups_weight_is_told_to_wait(train, monkeypatch):
+def test_a_script_that_sets_its_groups_weight_waits_unless_it_has_chosen_a_mode(train, monkeypatch, caplog):
     monkeypatch.setitem(recipes.RECIPES, "weighing", (Weighing, recipes.shuffled, {}))
     with pytest.raises(UnsupportedLoopError, match=r'set_weight.*pass batch="wait" to the strategy'):
-        train("weighing")
-    assert train("weighing", groups=1, batch="wait", max_steps=2).global_step == 2
+        train("weighing", batch="constant")
+    assert train("weighing", groups=1, max_steps=2).global_step == 2
+    assert 'set_weight(), so this run uses batch="wait"' in caplog.text
 
 
 class Clearing(recipes.Module):

@@ -16,7 +16,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
-from torchft_plus.config.batch import BatchMode, resolve_batch
+from torchft_plus.config.batch import BatchMode, LoaderOptions, resolve_batch
 from torchft_plus.config.options import variable_of
 from torchft_plus.data.entry import Entry
 from torchft_plus.data.epoch_loader import EpochDataLoader
@@ -32,6 +32,7 @@ from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.scaling import starting_groups
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.boundary_source import BoundarySource
@@ -137,6 +138,7 @@ class Job:
         batch: BatchMode | None = None,
         default_batch: BatchMode = "elastic",
         obstacle: str = "",
+        likely_obstacle: str = "",
         sets_dataset_epoch: bool = True,
         kind: type[FrameworkLoader] = FrameworkLoader,
     ) -> StepLoader:
@@ -152,6 +154,7 @@ class Job:
             batch: the mode, if the script names one.
             default_batch: the mode if neither the script nor the run file names one.
             obstacle: what makes "constant" impossible in this script, if anything.
+            likely_obstacle: what seems to do so. It counts only if nothing asks for a constant batch.
             sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
             kind: the class of the loader, unless the mode is "elastic".
 
@@ -166,6 +169,8 @@ class Job:
             found = split_of(loader)[0]
             return found if seed is None else replace(found, seed=seed)
 
+        if likely_obstacle and not (obstacle or _is_chosen(batch) or _needs_constant()):
+            obstacle = likely_obstacle
         mode, self._obstacle = self._mode(batch, default_batch, obstacle), obstacle
         try:
             if mode == "elastic":
@@ -440,6 +445,12 @@ class Job:
 def _is_chosen(batch: BatchMode | None) -> bool:
     """Return whether the script or the run file names the mode."""
     return bool(batch or os.environ.get(variable_of("batch")))
+
+
+def _needs_constant() -> bool:
+    """Return whether the run file has keys that only a constant batch supports."""
+    keys = resolve_batch({"batch": "constant"}, os.environ, "constant").changed(LoaderOptions)
+    return keys != ["batch"] or starting_groups() is not None
 
 
 def can_be_split(loader: object) -> bool:

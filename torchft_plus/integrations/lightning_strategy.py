@@ -16,6 +16,7 @@ import torch
 from torchft_plus.config.batch import BatchMode
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.seeding import generators_kept
+from torchft_plus.integrations import one_turn_code
 from torchft_plus.integrations.job import Job, can_be_split
 from torchft_plus.integrations.lightning_checkpoints import Checkpointing, refuse_unsafe_path
 from torchft_plus.integrations.lightning_loaders import VirtualLoaders
@@ -225,6 +226,7 @@ class FaultTolerant(Checkpointing):
             batch=self._batch,
             default_batch="constant" if is_automatic else "wait",
             obstacle=obstacle_in(self.lightning_module),
+            likely_obstacle=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
             sets_dataset_epoch=False,
             kind=FrameworkLoader if is_automatic else BatchLoader,
         )

@@ -47,7 +47,7 @@ class TrainerTurns:
         """What ``get_batch_samples`` has returned for the running turn."""
         self._is_weighed = False
         self._watching = ExitStack()
-        """In the run's first step, lasts from the end of a backward to the next one, or to the end of ``training_step``."""
+        """In this process's first step, lasts from the end of a backward to the next one, or to the end of ``training_step``."""
         self._gradient_readers: list[str] = []
         state = trainer.state
         self._totals = ("total_flos", "num_input_tokens_seen")
@@ -94,7 +94,7 @@ class TrainerTurns:
             self._is_weighed = True
         self._watching.close()
         run()
-        if self.step is not None and self.step.number == 0:
+        if self.step is not None and self._job.manager.last_outcome is None:
             parameters = self._trainer.model.parameters()
             self._watching.enter_context(noting_gradient_reads(parameters, self._gradient_readers))
 

@@ -23,7 +23,7 @@ from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.data.step_loader import StepLoader
-from torchft_plus.integrations import checkpoint_folder, deepspeed
+from torchft_plus.integrations import checkpoint_folder, deepspeed, one_turn_code
 from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.sharding import failing_together, plain_optimizers
@@ -211,6 +211,7 @@ class FaultTolerantMixin(HubUploads):
             batch=cast("BatchMode | None", self._given_batch),
             default_batch="elastic" if self._own_split else "constant",
             obstacle=self._own_split,
+            likely_obstacle=one_turn_code.in_trainer(self),
         )
 
     def _shared_with_loaders(self) -> list[object]:

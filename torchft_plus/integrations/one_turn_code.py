@@ -1,0 +1,103 @@
+"""Finds code that needs its group to compute only its own batches, such as a ``training_step`` that clips the gradients.
+
+The mode is fixed before the first step, and running that code earlier could change the script's state, so this reads its
+bytecode. The result only chooses between two modes that train the same model. What it misses is refused in the first step.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Container, Iterable, Iterator
+from types import CodeType, FunctionType
+from typing import Any
+
+_LIBRARIES = {
+    "torchft_plus",
+    "torch",
+    "transformers",
+    "accelerate",
+    "lightning",
+    "lightning_fabric",
+    "pytorch_lightning",
+}
+_USE_GRADIENTS = {"grad", "clip_grad_norm_", "clip_grad_value_"}
+
+
+def in_trainer(trainer: object) -> str:
+    """Return a description of such code in a subclass of Hugging Face's Trainer, or an empty string."""
+    if _USE_GRADIENTS & _names(trainer, ["training_step"], after=("training_step", "backward")):
+        return "a training_step that uses the gradients"
+    return _manager_call(_names(trainer, ["training_step", "compute_loss"]), "allreduce")
+
+
+def in_lightning(module: object, callbacks: Iterable[object]) -> str:
+    """Return a description of such code in a ``LightningModule`` or its callbacks, or an empty string."""
+    if _USE_GRADIENTS & _names(module, ["backward"], after=("backward",)):
+        return "a backward that uses the gradients"
+    anywhere = {name for owner in (module, *callbacks) for name in _names(owner, dir(type(owner)))}
+    in_batch = _names(module, ["training_step", "on_before_backward", "backward"])
+    return _manager_call(anywhere, "set_weight") or _manager_call(in_batch, "allreduce")
+
+
+def _manager_call(names: set[str], method: str) -> str:
+    is_called = method in names and any("manager" in name.lower() for name in names)
+    return f"a call of manager.{method}()" if is_called else ""
+
+
+def _names(owner: object, methods: Iterable[str], after: Container[str] = ()) -> set[str]:
+    """Return the names in the script's own versions of ``methods``, and in its functions and methods that those name.
+
+    If a method has one of the names ``after``, only the code from there on counts.
+    """
+    found: set[str] = set()
+    pending = [function for method in methods for function in _versions(owner, method)]
+    roots, seen = set(pending), set(pending)
+    while pending:
+        function = pending.pop()
+        names = list(_names_in(function.__code__))
+        if function in roots:
+            names = names[next((at for at, name in enumerate(names) if name in after), 0) :]
+        found.update(names)
+        for name in set(names):
+            called = {*_versions(owner, name), *_own_functions(_variable(function, name))} - seen
+            seen |= called
+            pending += called
+    return found
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Yield the attributes and outer variables that ``code`` names, in their order."""
+    previous = ""
+    for instruction in dis.get_instructions(code):
+        value = instruction.argval
+        if isinstance(value, CodeType):
+            yield from _names_in(value)
+        elif isinstance(value, str) and instruction.opcode in (*dis.hasname, *dis.hasfree):
+            if (previous, value) not in (("autograd", "grad"), ("func", "grad")):
+                yield value
+            previous = value
+
+
+def _versions(owner: object, method: str) -> list[FunctionType]:
+    return [function for kind in type(owner).__mro__ for function in _own_functions(vars(kind).get(method))]
+
+
+def _variable(function: FunctionType, name: str) -> object:
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    try:
+        return cells[name].cell_contents if name in cells else function.__globals__.get(name)
+    except ValueError:  # The enclosing function has not assigned it yet.
+        return None
+
+
+def _own_functions(value: Any) -> list[FunctionType]:
+    """Return ``value`` without its decorators if it is a function outside the libraries, and otherwise nothing."""
+    if type(value) not in (FunctionType, staticmethod, classmethod):
+        return []
+    function = inspect.unwrap(value)
+    is_own = (
+        type(function) is FunctionType
+        and function.__globals__.get("__name__", "").partition(".")[0] not in _LIBRARIES
+    )
+    return [function] if is_own else []
