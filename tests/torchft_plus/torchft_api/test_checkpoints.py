@@ -112,6 +112,7 @@ def test_a_full_disk_is_reported_and_keeps_the_older_checkpoint(tmp_path, disk, 
         job.train(5, tmp_path, keep=1, background=background)
     assert [event["step"] for event in events("not_saved")] == [failing]
     assert "No space left" in events("not_saved")[0]["text"]
+    assert ("strict=True" in events("not_saved")[0]["text"]) == (not background)
     assert [path.name for path in tmp_path.glob("step-*/*")] == ["rank-0.safetensors"]
     assert resume(tmp_path) == (6 - failing, plain_weights(8))
 

@@ -89,6 +89,8 @@ class Request:
     """Every group that holds the state writes."""
     strict: bool = False
     """A failed write raises ``OSError`` at once."""
+    has_strict_option: bool = False
+    """The script could have asked for that, which the report of a failure then says."""
     periodic: bool = False
     """A write in the background that a later one replaces. It is skipped if the storage is behind. Equal on all ranks."""
     probe: Callable[[], object] | None = None
@@ -411,8 +413,11 @@ class Checkpoints:
     def _report(self, call: _Call, cause: str, resumable: bool = False, discard: bool = True) -> None:
         if cause:
             call.failure = f"a checkpoint could not be written ({cause})"
-            logger.error("step %d: %s", self._step(call), call.failure)
-            self._emit("not_saved", call, text=call.failure)
+            text = call.failure
+            if call.request.has_strict_option and not (call.request.strict or call.request.last):
+                text += ". To get an OSError instead, pass strict=True to save_checkpoint"
+            logger.error("step %d: %s", self._step(call), text)
+            self._emit("not_saved", call, text=text)
             if discard and call.request.discard is not None and self._host.settings.group_rank == 0:
                 with contextlib.suppress(OSError):
                     call.request.discard()

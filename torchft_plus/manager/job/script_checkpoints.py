@@ -53,6 +53,8 @@ class _Order:
     background: bool
     within_step: bool = False
     """The group has abandoned a step, whose forward may have changed the state."""
+    has_strict_option: bool = False
+    """See ``Request``. A save in the background, or one that the script has not asked for, cannot be strict."""
     failure: OSError | None = None
     """The error of a write in the foreground. Its ``errno`` is the same on all ranks."""
 
@@ -108,6 +110,7 @@ class ScriptCheckpoints(StepObserver):
         order = _Order(
             RankFolder(folder, self._job.settings.group_rank), keep, every_group, strict, background
         )
+        order.has_strict_option = not background
         root = order.folder.root
         if len(self._orders) < 2 or root in self._orders or (self._searched and self._searched.root == root):
             self._orders[root] = order
@@ -159,6 +162,7 @@ class ScriptCheckpoints(StepObserver):
             last=last,
             every_group=order.every_group,
             strict=order.strict,
+            has_strict_option=order.has_strict_option,
             periodic=order.background and is_periodic,
             misuse=_MISUSE,
         )
