@@ -1107,6 +1107,8 @@ class Manager:
         """Build the report of what all replicas must have in common. Call once everything is registered."""
         # The digest reads the whole state. Skip it if the group will fetch the state, because it is never compared.
         initial_digest, batch = self.state.digest() if self._runtime.has_state else "", self._loop.core.batch
+        if initial_digest:
+            initial_digest += "".join(observer.initial_digest() for observer in self._observers)
         parts = [f"{name}={value}" for name, value in sorted(self.state.signature().items())]
         parts += [
             *(reduction.digest() for reduction in self._loop.reductions),

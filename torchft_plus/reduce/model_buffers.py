@@ -40,7 +40,12 @@ class BufferPlace:
 
 def persistent_buffers(module: nn.Module) -> list[BufferPlace]:
     """All persistent buffers of ``module`` that hold a tensor, each under every name that it has."""
-    return [place for place in _persistent_places(module) if place.tensor() is not None]
+    return [place for place in _places(module, persistent=True) if place.tensor() is not None]
+
+
+def transient_buffers(module: nn.Module) -> list[BufferPlace]:
+    """All non-persistent buffers of ``module``, including those that hold no tensor yet."""
+    return _places(module, persistent=False)
 
 
 def split_shared(
@@ -218,12 +223,12 @@ def _bound_to(places: Sequence[BufferPlace]) -> list[torch.Tensor | None]:
     ]
 
 
-def _persistent_places(module: nn.Module) -> list[BufferPlace]:
+def _places(module: nn.Module, persistent: bool) -> list[BufferPlace]:
     places: list[BufferPlace] = []
     for prefix, owner in module.named_modules():
         transient = owner._non_persistent_buffers_set  # pyright: ignore[reportPrivateUsage]
         for key in owner._buffers:  # pyright: ignore[reportPrivateUsage]
-            if key not in transient:
+            if (key not in transient) == persistent:
                 places.append(BufferPlace(f"{prefix}.{key}" if prefix else key, owner, key))
     return places
 

@@ -47,6 +47,8 @@ class Declarations:
     """The model's parameter for each of DiLoCo's global copies, by the copy's id."""
     unaveraged: list[BufferPlace] = field(default_factory=list[BufferPlace])
     """The ``shared_buffers`` of the wrapped models."""
+    transient: list[BufferPlace] = field(default_factory=list[BufferPlace])
+    """The non-persistent buffers of the wrapped models that must be equal in all groups."""
     local: list[nn.Module | torch.Tensor] | None = None
     """The arguments of ``set_rank_local``, or None if it was not called."""
 

@@ -21,7 +21,7 @@ from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.fingerprints import version
 from torchft_plus.reduce.layout import FIRST_BUCKET_BYTES
 from torchft_plus.reduce.local_tensors import local_part
-from torchft_plus.reduce.model_buffers import persistent_buffers, split_shared
+from torchft_plus.reduce.model_buffers import persistent_buffers, split_shared, transient_buffers
 from torchft_plus.reduce.outputs import graph_tensors
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.torchft_api.manager import Manager
@@ -109,9 +109,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         module: a model that has not run a backward yet. It may have DTensor parameters (FSDP2) or be wrapped in torch's
             DDP.
         bucket_cap_mb: bucket size in MiB. Default: the Manager's setting of that name (25).
-        buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step. With "local", each
-            replica keeps its own, and they are only rolled back if a step is refused. Name those in
-            ``register_module(..., local_buffers=)``.
+        buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step, and non-persistent
+            ones start from one group's values. With "local", each replica keeps its own, and the persistent ones are only
+            rolled back if a step is refused. Name those in ``register_module(..., local_buffers=)``.
         shared_buffers: names or glob patterns of persistent buffers that are equal in all replicas without averaging,
             which would round them: constants, and target networks that an optimizer's hook updates. They are sent to
             joining groups and compared between replicas. A forward must not change them. If the script registers
@@ -189,6 +189,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
         manager.script_state.declared.unaveraged += shared
+        if buffers == "reduce" and ignored.get("broadcast_buffers") is not False:
+            manager.script_state.declared.transient += transient_buffers(module)
         local = [buffer.name for buffer in persistent if buffers == "local"]
         manager.script_state.adopt_model(module, local, advanced_by_optimizer=bool(shared))
 

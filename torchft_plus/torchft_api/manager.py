@@ -30,6 +30,7 @@ from torchft_plus.script.loop_checks import OutsideReductions, SameData
 from torchft_plus.script.objects import LoadState, SaveState, ScriptState
 from torchft_plus.script.ranks import ScriptRanks
 from torchft_plus.script.training_loop import TrainingLoop
+from torchft_plus.script.transient_buffers import TransientBuffers
 from torchft_plus.torchft_api.futures import future_timeout
 from torchft_plus.torchft_api.process_group.choice import ChosenGroup
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
@@ -182,6 +183,7 @@ class Manager(NativeManager):
             self.training_loop,
             self._outside,
             ranks,
+            TransientBuffers(self, self.script_state.declared.transient),
             SameData(self, ranks.averages_everything),
         )
         if world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:

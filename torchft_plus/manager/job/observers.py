@@ -24,6 +24,10 @@ class StepObserver:
     def first_start(self) -> None:
         """Called before this rank reports that it is ready. This is the last chance to register state."""
 
+    def initial_digest(self) -> str:
+        """Return a digest of unregistered state that a joiner receives. At step 0, a group fetches the state if it differs."""
+        return ""
+
     def caught_up(self, report: FetchReport, replayed_steps: int) -> None:
         """Called when this group has loaded the state that it fetched, before ``step_begins``."""
 

@@ -19,6 +19,7 @@ from torchft_plus.state.errors import DisplacedError, StateError
 from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.manifest import head_name
 from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.transient_source import with_transient_buffers
 
 _MAX_PINS = 16
 _MAX_COPIES = 2
@@ -313,7 +314,7 @@ class VersionStore:
         if self._registry.obstacles_to_catch_up():
             return DataLayout(0, ())
         try:
-            return DataLayout.of(self._registry.snapshot().specs())
+            return DataLayout.of(with_transient_buffers(self._registry.snapshot(), self._registry).specs())
         except Exception as error:  # noqa: BLE001 - a user's save function; readers get the error later
             _log.debug("no memory is prefaulted for copies of the state: %s", error)
             return DataLayout(0, ())
@@ -381,7 +382,7 @@ class VersionStore:
     @collection_paused()
     def _capture(self, head: Head) -> None:
         try:
-            snapshot = self._registry.snapshot_of_boundary()
+            snapshot = with_transient_buffers(self._registry.snapshot_of_boundary(), self._registry)
             moves = self._registry.movement.outside
             version = Version(
                 head, snapshot, self._registry.signature(), self.changed, self._take_prefaulted(), moves
