@@ -214,7 +214,7 @@ class Process:
         self.job.save(name, lambda save: self._write(name), last=last)
 
     def write_if_writer(self, name: str) -> None:
-        if self.job.tell_role():
+        if self.job.is_writer_group:
             self._write(name)
 
     def reach(self, place: str) -> None:

@@ -759,7 +759,7 @@ class Manager:
         last save is taken over, and permanently after ``shutdown``.
         Before the first step, the writer is the group whose replica id ends in the index 0.
         """
-        return self._job.tell_role()
+        return self._job.is_writer_group
 
     def saving(self, name: str = "", *, last: bool = False) -> AbstractContextManager[Save]:
         """Run a block that writes a checkpoint or model in your own format. Call it on every rank of every group.

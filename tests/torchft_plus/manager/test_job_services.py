@@ -72,8 +72,9 @@ def events(folder, kind):
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
+@pytest.mark.parametrize("asks", ["before the save", "after the save"])
 def test_a_takeover_in_shutdown_is_incomplete_if_the_script_has_skipped_the_writers_code(
-    two_groups, tmp_path
+    two_groups, tmp_path, asks
 ):
     def script(manager, index):
         def write(save):
@@ -81,8 +82,10 @@ def test_a_takeover_in_shutdown_is_incomplete_if_the_script_has_skipped_the_writ
                 raise FULL
 
         train(manager)
-        job_of(manager).save("checkpoint", write)
         writes_model = manager.is_writer()
+        job_of(manager).save("checkpoint", write)
+        if asks == "after the save":
+            writes_model = manager.is_writer()
         manager.shutdown()
         return writes_model
 
@@ -124,7 +127,7 @@ def test_the_other_group_takes_over_a_last_save(two_groups, tmp_path, fault, for
     assert two_groups(script) == [False if fault is FULL else fault, True]
     assert (tmp_path / "final").read_text() == "written"
     (takeover,) = events(tmp_path, "took_over")
-    assert (takeover["previous"], takeover["complete"]) == ("replica_0", True)
+    assert (takeover["previous"], takeover["complete"]) == ("replica_0", form != "at shutdown")
 
 
 class Drifting(torch.nn.Linear):

@@ -256,17 +256,13 @@ class Checkpoints:
             call.make_last()
             if call.request.local and self._host.settings.group_rank:
                 continue
+            self._meetings.mark_passed(call.key)
             verdict = self._await(call)
             if verdict is Verdict.WRITE:
                 self._repeat(earlier)
                 verdict = self._await(call)
             error = error or self._error_after(call, verdict)
         return error
-
-    def note_own_code(self) -> None:
-        """Record that the script goes on without the writer's own code, which ``complete`` cannot make up for."""
-        for earlier in self._repeatable:
-            self._meetings.mark_passed(earlier.call.key)
 
     def await_background(self) -> None:
         """Wait for the writes that continue in the background, for at most ``busy_timeout`` each."""

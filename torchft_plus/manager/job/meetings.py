@@ -66,7 +66,7 @@ class Meetings:
         self._barriers = 0
         self._writer_is_absent = False
         self._passed: set[str] = set()
-        """The saves after which the script has skipped code that only the writer runs."""
+        """The saves that the script has left behind, with any code after them that only the writer runs."""
 
     def attend(self, wait: bool) -> None:
         """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""

@@ -98,12 +98,6 @@ class JobServices:
             self.role.head is None and self.held_values.repeats_epoch_end
         )
 
-    def tell_role(self) -> bool:
-        """Return ``is_writer_group`` to a script, which may skip code of its own because of the answer."""
-        if not self.is_writer_group:
-            self.checkpoints.note_own_code()
-        return self.is_writer_group
-
     def saving(self, name: str = "", **options: Any) -> AbstractContextManager[RunningSave]:
         """See ``Checkpoints.saving``. ``options`` are fields of ``Request``."""
         return self.checkpoints.saving(self._request(name, options))
