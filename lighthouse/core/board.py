@@ -10,6 +10,7 @@ file. While the Lighthouse is down, the writer saves without it, and nobody take
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -25,6 +26,11 @@ WRITER_BARRIER = "writer"
 """Values of ``Attendance.waits_for``: a barrier of all groups, and one that waits only for the writer."""
 OVERDUE = "overdue "
 """Precedes a save in ``waits_for``: the next step has made this group the writer, and it asks if the save is missing."""
+RESUMED = "resumed {step} {quorum_id}"
+"""A value of ``waits_for``: the group has loaded this head, finds no step left, and asks who has trained up to it."""
+_RESUMED = re.compile(RESUMED.format(step=r"(\d{1,20})", quorum_id=r"(\d{1,20})"))
+FINISHED = "finished"
+"""In ``Attendance.reached``: the group has left training without a step, so a launcher starts no further process."""
 START = "start"
 """In ``Attendance.failed``: the process is exiting with an error before its first step."""
 LEAVING = "leaving"
@@ -46,7 +52,10 @@ class Verdict(StrEnum):
     FAILED = "failed"
     """Every group that could write the save has failed."""
     RELIEVED = "relieved"
-    """For a group that has left: others have taken further steps, so its state is not needed."""
+    """For a group that has left: others have taken further steps, so its state is not needed.
+
+    For one that has ``RESUMED``: the groups in ``awaited`` hold that state, and write the output.
+    """
     NO_WRITER = "no writer"
     """Before the first step, the writer has not appeared in time."""
 
@@ -111,6 +120,11 @@ class _Connection:
     heard_ms: int
 
 
+def is_first_group(replica_id: str) -> bool:
+    """Return whether this is the group of index 0, which is the writer before the first step."""
+    return re.search(r"(?<!\d)0+$", replica_id) is not None
+
+
 class Board:
     """The meetings of one job. ``timeouts`` are the Lighthouse's."""
 
@@ -123,6 +137,8 @@ class Board:
         """The last report of a writer that has failed before its first step, and its time. None once it has restarted."""
         self._released: dict[Process, int] = {}
         """Before the first step: the barriers that the writer has reached, for each process that was there to see it."""
+        self._writer_has_started = False
+        """Whether a process of the group of index 0 has reported before its first step, or has exited."""
 
     def report(self, stream: object, report: Attendance, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
@@ -135,6 +151,7 @@ class Board:
         self._connections[name] = _Connection(stream, report, now_ms)
         meeting.reports[name] = report
         if report.head is None and report.writer:
+            self._writer_has_started = True
             self._failed_writer = (report, now_ms) if START in report.failed else None
             self._released = {other.report.process: report.barriers for other in self._connections.values()}
         meeting.written |= report.written
@@ -152,6 +169,7 @@ class Board:
 
     def exited(self, process: Process) -> None:
         """Record that a process is dead, although its stream may look open. An empty incarnation matches any."""
+        self._writer_has_started |= is_first_group(process.replica_id)
         connection = self._connections.get(process.replica_id)
         if connection is not None and process.incarnation in ("", connection.report.process.incarnation):
             del self._connections[process.replica_id]
@@ -160,7 +178,10 @@ class Board:
         """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
         meeting = self._meetings[report.head]
         verdict, awaited = Verdict.CONTINUE, ()
-        if report.waits_for and report.head is None:
+        if resumed := _RESUMED.fullmatch(report.waits_for):
+            awaited = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
+            verdict = Verdict.RELIEVED if awaited else Verdict.CONTINUE
+        elif report.waits_for and report.head is None:
             verdict, awaited = self._before_first_step(meeting, report, view, now_ms)
         elif report.waits_for.startswith(OVERDUE):
             verdict, awaited = self._overdue(meeting, report.waits_for.removeprefix(OVERDUE), view, now_ms)
@@ -187,6 +208,18 @@ class Board:
             return False
         return not any(connection.report.head == report.head for connection in self._connections.values())
 
+    def _holders(self, head: Head, view: JobView | None, now_ms: int) -> tuple[str, ...]:
+        """Return the live groups that have trained up to ``head``, before or after their Manager's shutdown."""
+        attending = [
+            name
+            for name, connection in self._connections.items()
+            if connection.report.committed and connection.report.head == head and self._is_heard(name, now_ms)
+        ]
+        quorum = None if view is None else view.quorum
+        members = set() if quorum is None else {member.process.replica_id for member in quorum.members}
+        training = [name for name in _training(view, head) if name in members]
+        return tuple(dict.fromkeys((*attending, *training)))
+
     def _before_first_step(
         self, meeting: _Meeting, report: Attendance, view: JobView | None, now_ms: int
     ) -> tuple[Verdict, tuple[str, ...]]:
@@ -203,6 +236,7 @@ class Board:
             since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
             # A group that has failed, or was removed from a running job, may never start again.
             is_expected = self._failed_writer is None and (view is None or view.quorum is None)
+            is_expected &= not (self._writer_has_started and FINISHED in report.reached)
             limit_ms = deadlines.FIRST_WRITER.ms if is_expected else self._timeouts.timeout_ms
             overdue = now_ms - since_ms >= limit_ms
             return (Verdict.NO_WRITER if overdue else Verdict.WAIT), (meeting.writer or "the writer",)

@@ -90,6 +90,12 @@ def framework(process: Process) -> None:
     process.save("model", last=True)
 
 
+def framework_with_last_barrier(process: Process) -> None:
+    """Like ``framework``, and all groups then wait for the model."""
+    framework(process)
+    process.job.barrier()
+
+
 def framework_with_own_code(process: Process) -> None:
     """Like Trainer, with ``save_pretrained`` on the main process."""
     process.train(last=True, barrier=True)
@@ -104,7 +110,10 @@ def titan(process: Process) -> None:
     process.shutdown()
 
 
-SCRIPTS = {script.__name__: script for script in (plain, own_code, framework, framework_with_own_code, titan)}
+SCRIPTS = {
+    script.__name__: script
+    for script in (plain, own_code, framework, framework_with_last_barrier, framework_with_own_code, titan)
+}
 
 
 @dataclass(frozen=True)
@@ -154,6 +163,7 @@ class Process:
         """It has a Manager, which the Lighthouse knows."""
         self.has_shut_down = False
         self.wants_step = False
+        self.writes_model = False
         self.shown_step = 0
         """The step in its heartbeats. A joiner shows that of its base, which it may never get."""
         self.link: Link
@@ -307,7 +317,13 @@ class Process:
 
     def _write(self, name: str) -> None:
         world = self.world
+        # Before ``shutdown``, a restarted first group cannot know that its own code follows the last step.
+        if name == "model" and world.job.script != "own_code":
+            writing = [one.name for one in world.processes.values() if one.is_alive and one.writes_model]
+            assert not writing, f"one group writes at a time, but {self.name} joins {writing}"
+        self.writes_model = name == "model"
         self.reach(name)
+        self.writes_model = False
         if world.take_trap(self.name, name, "fail"):
             raise OSError("No space left on device")
         if "checkpoint" in name and self.core.head.step >= world.checkpoint.step:
@@ -636,6 +652,8 @@ class World:
             assert self.now_s < deadline_s, "every run ends"
             self.tick()
         summary = self.launcher.summary
+        overran = [event for event in self.launcher.log if event.fields.get("cause") == "unfinished"]
+        assert not overran, "no script waits until the launcher's limit"
         missing = self.job.outputs - self.disk
         if "own_code" in self.job.script and any("own code" in text for text in summary.reservations):
             missing.discard("model")

@@ -248,6 +248,24 @@ BUGS = {
         Job("framework", resumes_from=STEPS),
         ((0, "load", "slow"),),
     ),
+    "lets a first group that has restarted from the last step write beside the others": Bug(
+        Meetings,
+        "yield_to_holders",
+        "answer.verdict is Verdict.RELIEVED",
+        "False",
+        "one group writes at a time",
+        Job("plain"),
+        ((0, "after the loop", "kill"), (0, "model", "slow"), (1, "model", "slow")),
+    ),
+    "waits for the dead writer of a run with no step left": Bug(
+        Meetings,
+        "note_finished",
+        "self._role.head is None",
+        "False",
+        "no script waits until",
+        Job("framework_with_last_barrier", resumes_from=STEPS),
+        ((0, "model", "kill"),),
+    ),
 }
 
 

@@ -8,8 +8,10 @@ from lighthouse.common.messages import Head, Member, Position, Process, Progress
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.board import (
     BARRIER,
+    FINISHED,
     LEAVING,
     OVERDUE,
+    RESUMED,
     SCRIPT_ENDED,
     START,
     WRITER_BARRIER,
@@ -230,6 +232,40 @@ def test_before_the_first_step_an_absent_writer_is_reported(before, limit_ms):
     assert groups.barrier("b").verdict is Verdict.WAIT
     groups.now_ms += 1
     assert groups.barrier("b").verdict is Verdict.NO_WRITER
+
+
+@pytest.mark.parametrize(
+    ("writer", "limit_ms"), [("is late", 1_800_000), ("died", 60_000), ("exited", 60_000)]
+)
+def test_a_run_with_no_step_left_waits_long_only_for_a_writer_that_has_not_started(writer, limit_ms):
+    groups = Groups(head=None)
+    if writer == "died":
+        groups.ask("a")
+        groups.board.closed("a")
+    groups.board.exited(Process("replica_0" if writer == "exited" else "replica_10", "1"))
+    groups.ask("b", reached=frozenset({FINISHED}))
+    groups.barrier("b")
+    groups.now_ms += limit_ms - 1
+    assert groups.barrier("b").verdict is Verdict.WAIT
+    groups.now_ms += 1
+    assert groups.barrier("b").verdict is Verdict.NO_WRITER
+
+
+@pytest.mark.parametrize("other", ["trains", "has shut down", "has died", "has only loaded it"])
+def test_a_group_that_resumes_from_the_last_step_learns_who_has_trained_up_to_it(other):
+    groups = Groups()
+    if other == "trains":
+        groups.training("b")
+    else:
+        groups.ask("b", committed=other != "has only loaded it")
+    if other == "has died":
+        groups.board.closed("b")
+    question = RESUMED.format(step=HEAD.step, quorum_id=HEAD.quorum_id)
+    answer = groups.ask("a", head=None, committed=False, waits_for=question)
+    is_relieved = other in ("trains", "has shut down")
+    assert (answer.verdict, answer.awaited) == (
+        (Verdict.RELIEVED, ("b",)) if is_relieved else (Verdict.CONTINUE, ())
+    )
 
 
 def test_a_barrier_waits_for_a_paused_group():

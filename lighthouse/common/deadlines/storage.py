@@ -36,7 +36,7 @@ FIRST_WRITER = Deadline(
 RETURNING_WRITER = Configured(
     "`timeout_ms`",
     60,
-    "Group 0 in such a barrier, if it has failed to start or the job has trained before",
+    "Group 0 in such a barrier, if it has failed to start, has died in a run with no step left, or the job has trained before",
     "The group warns, and passes the barrier.",
     Cost.NOTHING,
 )

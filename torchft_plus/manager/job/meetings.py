@@ -16,8 +16,10 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.core.board import (
     BARRIER,
+    FINISHED,
     LEAVING,
     OVERDUE,
+    RESUMED,
     SCRIPT_ENDED,
     START,
     WRITER_BARRIER,
@@ -122,6 +124,26 @@ class Meetings:
             return False
         finally:
             link.update(**self._state())
+
+    def yield_to_holders(self, loaded: Head) -> None:
+        """In a first group that has found no step left, leave the output to the groups that have trained, if any live.
+
+        They take it for absent, so they would write the same files.
+        """
+        if (link := self._link) is None:
+            return
+        question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
+        answer = link.ask(deadlines.WRITERS_REPORT.s, **self._state(question))
+        if answer is not None and answer.verdict is Verdict.RELIEVED:
+            self._role.writer = answer.awaited[0]
+            logger.info("%s leaves the output to the groups that have trained", self._settings.replica_id)
+        link.update(**self._state())
+
+    def note_finished(self) -> None:
+        """Tell the board that training is over, and wait until the other groups can see that this one is alive."""
+        if self._role.head is None:
+            self._marks[FINISHED] = "reached"
+        self.attend(wait=True)
 
     def barrier(self, only_writer: bool) -> None:
         """Wait until the writer and the other live groups have reached this barrier.
@@ -275,7 +297,7 @@ class Meetings:
         return {
             "head": replace(role.head, digest=LEAVING) if role.head and role.is_leaving else role.head,
             "committed": role.committed,
-            "writer": role.writer,
+            "writer": role.writer if role.head is not None or role.is_writer_group else "",
             "term": role.term,
             "members": role.members if waits_for else (),
             "barriers": self._barriers,

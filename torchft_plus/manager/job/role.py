@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
-
 from lighthouse.common.messages import Head
+from lighthouse.core.board import is_first_group
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -26,7 +25,7 @@ class Role:
         """This process committed ``head`` itself."""
         self.members: tuple[str, ...] = ()
         """The groups of the quorum that elected ``writer``."""
-        self.writer = replica_id if re.search(r"(?<!\d)0+$", replica_id) else ""
+        self.writer = replica_id if is_first_group(replica_id) else ""
         """The writer's name, or empty if this group does not know it. Before the first step it is the group of index 0."""
         self.term = 0
         """How often the role has moved since ``head``."""

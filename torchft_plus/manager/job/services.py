@@ -165,7 +165,8 @@ class JobServices:
         if not self._left:
             self.finished = True
             self._settle_role()
-            self._meetings.attend(wait=True)
+            self._yield_role()
+            self._meetings.note_finished()
             self._manager.shutdown()
             self._meetings.count_barrier()
 
@@ -311,13 +312,24 @@ class JobServices:
         role = self.role
         # After a refused step, the role is that of the quorum from which this group was evicted.
         is_outdated = role.writer == self.settings.replica_id and not role.holds_state
-        return role.writer if self.script_writes_output and role.head is not None and not is_outdated else ""
+        is_presumed = role.head is None and role.is_writer_group
+        return role.writer if self.script_writes_output and not (is_presumed or is_outdated) else ""
 
     def _request(self, name: str, options: dict[str, Any]) -> Request:
         request = Request(name, **options)
         if request.last:
             self._settle_role()
+        if request.last and not request.local:
+            self._yield_role(request.misuse)
         return request
+
+    def _yield_role(self, misuse: str = "") -> None:
+        """A first group that has restarted from the last checkpoint is not the writer. Call on all ranks."""
+        loaded = self._runtime.loop.core.head
+        if self.role.head is None and self.role.is_writer_group and loaded.step and not self._left:
+            if misuse:
+                self.check_all_ranks(misuse)
+            self.from_leader(lambda: self._meetings.yield_to_holders(loaded))
 
     def _settle_role(self) -> None:
         """A run that has resumed from its last step commits nothing, but its output may still be missing."""
