@@ -71,7 +71,8 @@ def with_trainer(probe, options):
             return loss
 
     class Hooks(transformers.TrainerCallback):
-        def on_step_end(self, *args, **kwargs):
+        def on_step_end(self, args, state, control, **kwargs):
+            probe.before_save(state.global_step)
             probe.after_step()
 
     arguments = transformers.TrainingArguments(
@@ -141,8 +142,11 @@ def with_accelerate(probe, options):
         scheduler.step()
         probe.after_step()
         if model.global_steps == 20:
+            probe.before_save(20)
             accelerator.save_state(probe.folder / "checkpoints")
-            model.save_checkpoint(probe.folder / "engine")
+            own = {"note": "as requested"}
+            model.save_checkpoint(probe.folder / "engine", client_state=own)
+            own["note"] = "changed"
 
     is_flat = probe.is_stock or options.get("batch") != "constant"
     for _ in range(EPOCHS) if probe.is_stock else loader.epochs(EPOCHS):

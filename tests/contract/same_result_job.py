@@ -6,6 +6,7 @@ The first argument is a JSON object of options. A stock job imports nothing of t
 import importlib
 import json
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -38,6 +39,14 @@ class Probe:
     def after_step(self):
         if self._disturbance:
             self._disturbance.after_step()
+
+    def before_save(self, step):
+        """Call before the save of ``step``. The writer dies there once if that is ``options["dies_before_save"]``."""
+        if step != self.options.get("dies_before_save") or (self.folder / "died").exists():
+            return
+        if (self._disturbance.group, os.environ["RANK"]) == (0, "0"):
+            (self.folder / "died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
 
     def after_training(self):
         if self._disturbance:

@@ -21,8 +21,9 @@ class Counter(pl.Callback):
     def on_train_batch_start(self, *_):
         self.begun += 1
 
-    def on_train_batch_end(self, *_):
+    def on_train_batch_end(self, trainer, module, *_):
         self.ended += 1
+        module.probe.before_save(trainer.global_step)
 
     def state_dict(self):
         return {"begun": self.begun, "ended": self.ended}

@@ -4,8 +4,9 @@ The differential test draws the stages with their usual settings. These cases ad
 """
 
 import pytest
+import torch
 from contract_rig import ENVIRONMENT
-from test_same_result_frameworks import assert_equals, launch, stock  # noqa: F401
+from test_same_result_frameworks import assert_equals, assert_taken_over, launch, stock  # noqa: F401
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
@@ -46,6 +47,24 @@ def test_a_kill_and_a_resume_change_nothing(tmp_path, stock, ranks, options):  #
     resumed = launch(
         tmp_path / "resumed", "deepspeed", groups=2, ranks=ranks, keys=keys, resume=checkpoints, **options
     )
+    assert_equals(resumed, stock)
+    assert resumed.steps[0]["step"] == 21
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [case("trainer", 3, 2), case("accelerate", 2, 1, "configured", configured=1)],
+)
+def test_a_run_resumes_from_a_checkpoint_that_was_taken_over(tmp_path, stock, ranks, options):  # noqa: F811
+    run = launch(tmp_path / "killed", "deepspeed", groups=2, ranks=ranks, dies_before_save=20, **options)
+    assert_equals(run, stock)
+    assert_taken_over(run)
+    if options["front"] == "accelerate":
+        [file] = run.folder.glob("engine/global_step20/*model_states.pt")
+        assert torch.load(file, weights_only=False)["note"] == "as requested"
+
+    checkpoints = str(run.folder / "checkpoints")
+    resumed = launch(tmp_path / "resumed", "deepspeed", groups=2, ranks=ranks, resume=checkpoints, **options)
     assert_equals(resumed, stock)
     assert resumed.steps[0]["step"] == 21
 

@@ -20,7 +20,17 @@ long = pytest.mark.long
 
 FRAMEWORKS = ("trainer", "accelerate", "lightning")
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
-OF_THE_RUN = {"faults", "expected", "slow", "batch", "save_at", "resume", "resume_at", "warm_up"}
+OF_THE_RUN = {
+    "faults",
+    "expected",
+    "slow",
+    "batch",
+    "save_at",
+    "resume",
+    "resume_at",
+    "warm_up",
+    "dies_before_save",
+}
 """The options that the stock job does not get."""
 UNDEALT = {"dispatch_batches": False}
 
@@ -40,6 +50,12 @@ def assert_equals(run, stock, world_size=None):
     for own in run.results:
         torch.testing.assert_close(own, expected, rtol=0, atol=1e-12 if run.options.get("float64") else 1e-5)
     assert len(list(run.folder.glob("fault-*"))) == len(run.options.get("faults", [])), run
+
+
+def assert_taken_over(run):
+    """Check that the writer has died, and that the other group has written its saves."""
+    assert (run.folder / "died").exists() and "replica_1 takes over a save" in run.logs, run
+    assert not run.events("not_saved") and "not written" not in run.console, run
 
 
 def virtual_groups(count):

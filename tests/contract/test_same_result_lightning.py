@@ -2,7 +2,7 @@
 
 import pytest
 from contract_rig import ENVIRONMENT
-from test_same_result_frameworks import assert_equals, launch
+from test_same_result_frameworks import assert_equals, assert_taken_over, launch
 from test_same_result_frameworks import stock as stock
 
 __test__ = ENVIRONMENT == "frameworks"  # The folder runs in both environments.
@@ -44,6 +44,15 @@ def test_a_gan_resumes_after_the_last_batch_of_an_epoch_with_accumulated_gradien
     resumed = launch(tmp_path / "resumed", "manual", resume=str(first.folder / "checkpoints"), resume_at=25)
     assert_equals(resumed, stock)
     assert "identical gradients" not in (resumed.folder / "console.txt").read_text()
+
+
+@long
+def test_a_gan_resumes_from_a_checkpoint_with_accumulated_gradients_that_was_taken_over(tmp_path, stock):
+    first = launch(tmp_path / "first", "manual", groups=2, save_at=10, dies_before_save=10)
+    assert_equals(first, stock)
+    assert_taken_over(first)
+    checkpoint = {"resume": str(first.folder / "checkpoints"), "resume_at": 10}
+    assert_equals(launch(tmp_path / "resumed", "manual", groups=2, **checkpoint), stock)
 
 
 @pytest.mark.feature("Fabric", "lightning")

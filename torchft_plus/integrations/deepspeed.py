@@ -20,6 +20,7 @@ from torch import nn
 
 from torchft_plus.integrations.deepspeed_config import for_one_group
 from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.state_copy import with_own_containers
 from torchft_plus.integrations.step_counter import only_stops
 from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.integrations.zero_partitions import ZeroPartitions
@@ -107,7 +108,6 @@ class _Replica(StepObserver):
         job.wrap_model(nn.ModuleDict({"partitions": nn.ParameterList(self._stand_ins), "model": buffers}))
         job.plateaus.optimizers.append(engine.optimizer.optimizer)
         job.after_vote = self._update
-        job.storage.saves_within_steps = False
         self._step, engine.step = engine.step, self._collect
         engine.save_checkpoint = partial(self._save, engine.save_checkpoint)
         manager._observe(self)  # pyright: ignore[reportPrivateUsage]
@@ -180,6 +180,8 @@ class _Replica(StepObserver):
     def _save(self, save: Callable[..., object], save_dir: Any, *args: Any, **kwargs: Any) -> bool:
         """Write the engine's checkpoint in the writer group. If one rank fails, all raise."""
         storage = self._job.storage
+        # A takeover comes within the next step, when the script may have changed its client_state.
+        positional, named = with_own_containers([list(args), kwargs])
 
         def write_files() -> None:
             with storage.together():
@@ -189,7 +191,7 @@ class _Replica(StepObserver):
                 storage.together(),
                 replaced(importlib.import_module("deepspeed.comm"), barrier=lambda: None),
             ):
-                save(save_dir, *args, **kwargs)
+                save(save_dir, *positional, **named)
 
         def write(running: RunningSave) -> None:
             running.resumable = False

@@ -10,13 +10,15 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, cast
+from typing import Any
 
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
 from torchft_plus.integrations.lightning_entry import is_within_last_batch, stock_entry
+from torchft_plus.integrations.lightning_manual import COPY
 from torchft_plus.integrations.lightning_plateau import Monitors
+from torchft_plus.integrations.state_copy import with_own_containers
 from torchft_plus.integrations.storage import unchanged
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import recognizing_mismatch
@@ -82,14 +84,14 @@ class Checkpointing(_Base):
         replaced: list[Any] = []
         # It may take the save over when the next step has changed these.
         if not self._job.manager.is_writer_group():
-            checkpoint = _with_own_containers(checkpoint)
+            checkpoint = with_own_containers(checkpoint)
+        is_resumable = "optimizer_states" in checkpoint
+        of_manual_loop = self._manual.for_checkpoint() if self._manual is not None and is_resumable else {}
 
         def write(save: RunningSave) -> None:
             self._saved_step = step
-            save.resumable = "optimizer_states" in checkpoint
-            manual = self._manual if save.resumable else None
-            progress = save.progress | monitored
-            content = checkpoint | {PROGRESS_KEY: manual.for_checkpoint(progress) if manual else progress}
+            save.resumable = is_resumable
+            content = checkpoint | {PROGRESS_KEY: save.progress | monitored | of_manual_loop}
             if staging is None:
                 io = self.checkpoint_io
                 try:
@@ -132,7 +134,7 @@ class Checkpointing(_Base):
             after_commit=remove_replaced,
             resumes_by_itself=True,
             periodic=periodic,
-            only_now=self._manual is not None,  # Such a checkpoint includes the gradients.
+            omits=(COPY,),
             decides_output=is_best and not is_in_background,
         )
         if periodic and not last and self._job.services.is_writer_group and step != self._saved_step:
@@ -288,15 +290,6 @@ def _exists(path: str) -> bool:
     with suppress(OSError):
         return filesystem.exists(name)
     return False
-
-
-def _with_own_containers(value: Any) -> Any:
-    """Copy the nested dicts and lists, which may be a callback's own, but not the tensors in them."""
-    if type(value) is list:
-        return [_with_own_containers(item) for item in cast("list[Any]", value)]
-    if type(value) is dict:
-        return {key: _with_own_containers(item) for key, item in cast("dict[Any, Any]", value).items()}
-    return value
 
 
 def _last_checkpoints(savers: list[Any]) -> list[str]:

@@ -27,8 +27,10 @@ from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.process.patching import replaced
 from torchft_plus.torchft_api.manager import GracefulExit
 
-_AGAIN, _COPY = "run the batch again", "start of the batch"
-_NOT_COPIED = {_COPY, "decisions", "torchft_plus", "torchft_plus_epochs", "torchft_plus_readers"}
+COPY = "start of the batch"
+"""The name under which the copy is registered."""
+_AGAIN = "run the batch again"
+_NOT_COPIED = {COPY, "decisions", "torchft_plus", "torchft_plus_epochs", "torchft_plus_readers"}
 """The Manager's own values follow its steps, which are never undone."""
 _MAX_SKIPS = 3
 _keeping_versions: Any = torch.autograd._unsafe_preserve_version_counter  # pyright: ignore
@@ -96,7 +98,7 @@ class ManualLoop(TrainingLoader):
         self._batches_done = 0
         """Over all epochs."""
         self._saved: dict[str, Any] = {"copy": None}
-        self._manager.state.register_state_dict(_COPY, self._saved.copy, self._saved.update, shared=False)
+        self._manager.state.register_state_dict(COPY, self._saved.copy, self._saved.update, shared=False)
         # This makes a restarted group fetch the state before it takes part.
         self._manager.state.register_state_dict("manual optimization", dict, lambda _: None)
         self._has_fetched = False
@@ -144,21 +146,21 @@ class ManualLoop(TrainingLoader):
         self._vote()
         return loss
 
-    def for_checkpoint(self, progress: Mapping[str, Any]) -> dict[str, Any]:
-        """Return ``Manager.progress`` with the run's place, and with the gradients, which later batches may add to."""
+    def for_checkpoint(self) -> dict[str, Any]:
+        """Return what overrides ``Manager.progress``: the run's place, and the gradients, which later batches may add to."""
         start = self._data.start
+        may_take_over = self._job.services.checkpoints.stands_by  # It would write after the next backward.
         return {
-            **progress,
-            "positions": progress["positions"] if start is None else dict(start),
+            "positions": dict(self._manager.positions if start is None else start),
             "batches": self._batches_done,
-            "gradients": [parameter.grad for parameter in self._parameters],
+            "gradients": self._copy_gradients() if may_take_over else [one.grad for one in self._parameters],
         }
 
     def start(self, progress: Mapping[str, Any] | None, closed_epochs: int) -> None:
         """Call before the first batch.
 
         Args:
-            progress: the result of ``for_checkpoint``, if the run resumes.
+            progress: the checkpoint's, with the result of ``for_checkpoint``, if the run resumes.
             closed_epochs: the number of epochs whose ``on_train_epoch_end`` the checkpoint includes.
         """
         if progress is not None and "gradients" in progress:
@@ -280,10 +282,7 @@ class ManualLoop(TrainingLoader):
     def _place(self) -> dict[str, Any]:
         """Return the part of the copy that is not registered state."""
         return {
-            "gradients": [
-                None if parameter.grad is None else parameter.grad.detach().clone()
-                for parameter in self._parameters
-            ],
+            "gradients": self._copy_gradients(),
             "positions": dict(self._manager.positions),
             "epochs": self._trainer.current_epoch,
             "steps": self._steps(),
@@ -302,6 +301,9 @@ class ManualLoop(TrainingLoader):
         copy, steps = self._saved["copy"], self._loop.manual_optimization.optim_step_progress.total
         steps.ready = steps.completed = copy["steps"]
         self._batches_done = copy["batches"]
+
+    def _copy_gradients(self) -> list[torch.Tensor | None]:
+        return [None if one.grad is None else one.grad.detach().clone() for one in self._parameters]
 
     def _set_gradients(self, gradients: list[torch.Tensor | None]) -> None:
         for parameter, gradient in zip(self._parameters, gradients, strict=True):

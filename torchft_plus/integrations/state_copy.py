@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Container
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -40,3 +40,12 @@ def restore_state(state: StateRegistry, copy: dict[str, Any]) -> None:
         source.apply_tree(tree, own)
     attributes_of(state).receive(copy.get("attributes"))
     state.watchlist.refresh()
+
+
+def with_own_containers(value: Any) -> Any:
+    """Copy the nested dicts and lists, which their owner may change, but not the tensors in them."""
+    if type(value) is list:
+        return [with_own_containers(item) for item in cast("list[Any]", value)]
+    if type(value) is dict:
+        return {key: with_own_containers(item) for key, item in cast("dict[Any, Any]", value).items()}
+    return value

@@ -35,8 +35,6 @@ class Storage:
         """A save or load is running. Only this group may be in it, so the framework's barriers must not wait for others."""
         self.from_peers = False
         """No checkpoint could be loaded, so this group has no state until it has fetched that of the others."""
-        self.saves_within_steps = True
-        """False if the framework cannot save between a backward and its update, as a takeover during training does."""
 
     @contextmanager
     def within_group(self) -> Generator[None]:
@@ -65,8 +63,6 @@ class Storage:
         if self.from_peers and not self._manager.started:
             return False
 
-        if not self.saves_within_steps:
-            options["only_now"] = True
         generators = generator_states()
 
         def write_within_group(save: RunningSave) -> None:

@@ -97,8 +97,8 @@ class Request:
     """Reads the storage, on a thread of rank 0. A periodic save needs it if its block would wait for silent storage."""
     misuse: str = ""
     """Advice for a script that makes the call only on rank 0. If given, that is detected once rank 1 has continued."""
-    only_now: bool = False
-    """It holds state that the next step changes and that is not registered, so it cannot be taken over within that step."""
+    omits: tuple[str, ...] = ()
+    """Registered sources that it does not read. A group that may take it over need not keep their state."""
     decides_output: bool = False
     """No later save replaces it, as with the best checkpoint. If the next step commits without a writer that is still
     writing it, the update waits for that group, so that the save can be taken over until it exists."""
@@ -123,8 +123,8 @@ class Host(Protocol):
     def from_leader(self, decide: Callable[[], Any]) -> Any: ...
     def progress(self) -> dict[str, Any]: ...
     def disk_saved(self, head: Head) -> None: ...
-    def weights_probe(self) -> object: ...
-    def moment(self) -> Moment: ...
+    def watch_weights(self) -> Callable[[], bool]: ...
+    def moment(self, omitted: tuple[str, ...]) -> Moment: ...
     def finish(self) -> None: ...
 
 
@@ -147,8 +147,8 @@ class _Call:
 class _Repeatable:
     call: _Call
     write: Callable[[RunningSave], object]
-    weights: object
-    """The ``weights_probe`` at the time of the request."""
+    weights_changed: Callable[[], bool]
+    """Compares the weights with those at the time of the request."""
 
 
 @dataclass(slots=True)
@@ -157,7 +157,7 @@ class _Pending:
 
     call: _Call
     write: Callable[[RunningSave], object]
-    weights: object
+    weights_changed: Callable[[], bool]
     moment: Moment | None
     """None if the state could not be read."""
 
@@ -203,10 +203,10 @@ class Checkpoints:
             and self._role.holds_state
             and not (request.last or request.every_group)
         ):
-            self._repeatable.append(_Repeatable(call, write, self._host.weights_probe()))
+            self._repeatable.append(_Repeatable(call, write, self._host.watch_weights()))
         save = self._run(call, write)
         if save.skipped:
-            self._skipped.append(_Repeatable(call, write, self._host.weights_probe()))
+            self._skipped.append(_Repeatable(call, write, self._host.watch_weights()))
         return save.written
 
     def run(self, request: Request, write: Callable[[RunningSave], object]) -> RunningSave:
@@ -277,11 +277,11 @@ class Checkpoints:
     def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
         request, host = call.request, self._host
         is_left_to_writer = self.stands_by and not (host.is_writer_group or request.every_group)
-        if is_left_to_writer and not (request.last or request.only_now):
+        if is_left_to_writer and not request.last:
             moment = None
             with contextlib.suppress(StateError):
-                moment = host.moment()
-            self._pending.append(_Pending(call, write, host.weights_probe(), moment))
+                moment = host.moment(request.omits)
+            self._pending.append(_Pending(call, write, host.watch_weights(), moment))
         with self._saving(call) as save:
             if save.is_writer_group:
                 write(save)
@@ -298,7 +298,7 @@ class Checkpoints:
         with self._writing(call, pending.moment) as save, contextlib.ExitStack() as stack:
             problem = ""
             try:
-                if pending.moment is None or host.weights_probe() != pending.weights:
+                if pending.moment is None or pending.weights_changed():
                     raise DisplacedError("the state has changed")
                 stack.enter_context(pending.moment.tensors_restored())
             except StateError as error:
@@ -319,7 +319,7 @@ class Checkpoints:
 
     def _repeat(self, earlier: _Repeatable) -> None:
         with self._writing(earlier.call) as save:
-            if self._host.weights_probe() != earlier.weights:
+            if earlier.weights_changed():
                 raise OSError("the script has changed the weights since it asked for this save")
             earlier.write(save)
 

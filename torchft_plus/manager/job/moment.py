@@ -7,8 +7,9 @@ script's loop changes is small, and is copied.
 from __future__ import annotations
 
 import copy
-from collections.abc import Generator, Mapping
+from collections.abc import Container, Generator, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -32,18 +33,24 @@ _MANAGERS_OWN = "torchft_plus"
 
 
 class Moment:
-    """One rank's state at ``head``, whose ``Manager.progress`` is ``progress``.
+    """One rank's state at ``head``, whose ``Manager.progress`` is ``progress``. It leaves the ``omitted`` sources alone.
 
     Attributes:
         snapshot: has the plain values of that time. Its tensors have theirs within ``tensors_restored``.
     """
 
-    def __init__(self, state: StateRegistry, head: Head, progress: dict[str, Any]) -> None:
+    def __init__(
+        self, state: StateRegistry, head: Head, progress: dict[str, Any], omitted: Container[str]
+    ) -> None:
         self._state = state
+        self._omitted = omitted
         self.head = head
         self.progress = copy.deepcopy(progress)
-        self.snapshot = state.snapshot()
-        self._entries = dict(self.snapshot.entries)
+        whole = state.snapshot()
+        self._entries = {
+            name: entry for name, entry in whole.entries if name.partition("/")[0] not in omitted
+        }
+        self.snapshot = replace(whole, entries=tuple(self._entries.items()))
         self._versions = {name: _version(entry.local) for name, entry in self._entries.items()}
         self._copies = {
             name: entry.local.clone()
@@ -71,6 +78,8 @@ class Moment:
         """Also load the earlier state of the schedulers, counters and other objects, for code that saves those itself."""
         with ExitStack() as stack:
             for name, source in self._state.sources.items():
+                if name in self._omitted:
+                    continue
                 if isinstance(source, StateDictSource):
                     self._restore_tree(stack, source)
                 elif source.shared and name != _MANAGERS_OWN and name in self.snapshot.values:

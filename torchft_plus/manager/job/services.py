@@ -215,9 +215,9 @@ class JobServices:
         """Whether the weights change between two commits, as with DiLoCo."""
         return self._manager.windowed
 
-    def moment(self) -> Moment:
-        """Return the state as it is now."""
-        return Moment(self._runtime.state, self._runtime.loop.core.head, self.progress())
+    def moment(self, omitted: tuple[str, ...]) -> Moment:
+        """Return the state as it is now, without the ``omitted`` sources."""
+        return Moment(self._runtime.state, self._runtime.loop.core.head, self.progress(), omitted)
 
     def busy(self, activity: str) -> AbstractContextManager[object]:
         """Like ``Manager.busy``, at any time."""
@@ -249,12 +249,29 @@ class JobServices:
         if not self._left:
             self._manager.disk_saved(head)
 
-    @torch.no_grad()
     def weights_probe(self) -> object:
-        """Return a sample of the weights, which shows whether the script has replaced them, for example by their average."""
-        tensors = [tensor for part in self._manager.attached for _, tensor in part.held_parameters()]
-        trained = [tensor for tensor in tensors if tensor.requires_grad] or tensors
-        chosen = trained[:: max(1, len(trained) // _PROBED_TENSORS)]
+        """Return a sample of the trained weights."""
+        return self._sample(self._probed_indices())
+
+    def watch_weights(self) -> Callable[[], bool]:
+        """Return a function that tells whether the script has since replaced the weights, for example by their average."""
+        indices = self._probed_indices()  # A script may switch requires_grad within a step.
+        before = self._sample(indices)
+        return lambda: self._sample(indices) != before
+
+    def _weights(self) -> list[torch.Tensor]:
+        return [tensor for part in self._manager.attached for _, tensor in part.held_parameters()]
+
+    def _probed_indices(self) -> set[int]:
+        weights = self._weights()
+        trained = [index for index, tensor in enumerate(weights) if tensor.requires_grad] or range(
+            len(weights)
+        )
+        return set(trained[:: max(1, len(trained) // _PROBED_TENSORS)])
+
+    @torch.no_grad()
+    def _sample(self, indices: set[int]) -> str:
+        chosen = [tensor for index, tensor in enumerate(self._weights()) if index in indices]
         return repr([local_part(tensor).flatten()[:_PROBED_VALUES].tolist() for tensor in chosen])
 
     # --- for the Manager ---
