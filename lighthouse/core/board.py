@@ -179,7 +179,9 @@ class Board:
         meeting = self._meetings[report.head]
         verdict, awaited = Verdict.CONTINUE, ()
         if resumed := _RESUMED.fullmatch(report.waits_for):
-            awaited = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
+            holders = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
+            # The quorum may not have lost the asking group's earlier process yet.
+            awaited = tuple(name for name in holders if name != report.process.replica_id)
             verdict = Verdict.RELIEVED if awaited else Verdict.CONTINUE
         elif report.waits_for and report.head is None:
             verdict, awaited = self._before_first_step(meeting, report, view, now_ms)

@@ -21,6 +21,8 @@ class _Save:
     """Some group has started to write it."""
     writer: str = ""
     """The group that the others expected to write it."""
+    may_be_unwanted: bool = False
+    """That group has exited without asking for it, perhaps because of an error. If the run goes on, it was one."""
 
 
 class Saves:
@@ -35,6 +37,8 @@ class Saves:
         """The last step that the current process of each group has committed."""
         self._awaited: dict[tuple[int, str], _Save] = {}
         """The saves that are neither begun nor last."""
+        self._step = 0
+        """The newest commit of any group."""
         self.resumable_step = 0
         """The newest committed step that is known to be in a checkpoint from which training can resume."""
         self.resumable_name = ""
@@ -58,6 +62,7 @@ class Saves:
         revoked = event.kind == "not_saved" and "name" not in event.fields
         save.written = (save.written or event.kind == "saved") and not revoked
         save.begun |= event.kind != "save_due"
+        save.may_be_unwanted = False
         save.writer = event.text("writer") or save.writer
         self._awaited.pop(key, None)
         if not (save.begun or save.last):
@@ -65,7 +70,7 @@ class Saves:
         if len(self._saves) > KEPT:
             oldest, dropped = self._saves.popitem(last=False)
             self._awaited.pop(oldest, None)
-            self._forgotten += not dropped.written
+            self._forgotten += self._is_missing(dropped)
 
     def _follow_writer(self, event: Event) -> None:
         """Forget a request that the writer has passed without making it, as in a script that saves by the clock."""
@@ -73,21 +78,28 @@ class Saves:
         passed = self._last_commit.pop(group, None)
         if event.kind == "commit":
             self._last_commit[group] = event.integer("step")
+            self._step = max(self._step, event.integer("step"))
         if event.kind == "commit" or event.fields.get("done"):
             for key in [
                 key for key, save in self._awaited.items() if (save.writer, save.commit) == (group, passed)
             ]:
-                del self._awaited[key], self._saves[key]
+                self._awaited.pop(key).may_be_unwanted = True
+                if not event.fields.get("exiting"):
+                    del self._saves[key]
+
+    def _is_missing(self, save: _Save) -> bool:
+        return not (save.written or (save.may_be_unwanted and save.commit >= self._step))
 
     def final_is_missing(self, last_step: int) -> bool:
         """Return whether a save is missing that was marked as the last, or holds the run's ``last_step``."""
         return any(
-            (save.last or save.commit == last_step) and not save.written for save in self._saves.values()
+            (save.last or save.commit == last_step) and self._is_missing(save)
+            for save in self._saves.values()
         )
 
     def reservations(self) -> list[str]:
         """Return the reservation for the verdict, if a requested save is missing."""
-        steps = sorted({step for (step, _), save in self._saves.items() if not save.written})
+        steps = sorted({step for (step, _), save in self._saves.items() if self._is_missing(save)})
         if not (steps or self._forgotten):
             return []
         shown, more = steps[-_SHOWN:], len(steps[:-_SHOWN]) + self._forgotten

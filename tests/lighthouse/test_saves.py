@@ -17,6 +17,7 @@ def commit(group, step):
 
 
 DUE, RESTART = save("b", "save_due"), Event("a", 0, 0, "start")
+EXITING = Event("a", 0, 0, "end", fields={"done": True, "exiting": True})
 MISSING = ["checkpoints were not written (step 4)"]
 
 
@@ -32,6 +33,9 @@ MISSING = ["checkpoints were not written (step 4)"]
         ([DUE, commit("a", 5)], []),
         ([DUE, Event("a", 0, 0, "end", fields={"done": True})], []),
         ([DUE, Event("a", 0, 0, "end", fields={"done": False})], MISSING),
+        ([DUE, EXITING], []),
+        ([DUE, EXITING, commit("b", 5)], MISSING),
+        ([DUE, commit("b", 5), EXITING], MISSING),
     ],
     ids=[
         "written",
@@ -43,6 +47,9 @@ MISSING = ["checkpoints were not written (step 4)"]
         "the writer does not ask for it",
         "the writer ends without asking for it",
         "the writer leaves on SIGTERM",
+        "the writer exits at the end without shutdown",
+        "the writer shuts down in a crash",
+        "that end is logged late",
     ],
 )
 def test_a_save_is_missing_unless_a_group_wrote_it_or_the_writer_did_not_want_it(events, reservations):

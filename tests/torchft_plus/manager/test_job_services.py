@@ -11,6 +11,8 @@ import torch
 
 from lighthouse.common.formats import FormatError
 from lighthouse.common.security import Security
+from lighthouse.history.event import Event
+from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
 from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
@@ -219,6 +221,36 @@ def test_a_periodic_save_is_not_taken_over_with_other_weights(two_groups, tmp_pa
     assert not written and "has changed" in failure["text"]
 
 
+def test_a_weight_that_is_only_frozen_has_not_changed(manager):
+    model = train(manager)
+    has_changed = job_of(manager).watch_weights()
+    model.weight.requires_grad_(False)
+    assert not has_changed()
+    model.weight.data.zero_()
+    assert has_changed()
+
+
+@pytest.mark.slow
+def test_the_verdict_names_a_block_that_no_group_can_take_over(two_groups, tmp_path):
+    def script(manager, _):
+        loop = Loop(manager)
+        if manager.is_writer():
+            raise Killed
+        step = manager.current_step()
+        with manager.saving("best") as save:
+            assert not save.is_writer
+        loop.step()
+        manager.shutdown()
+        return step
+
+    (step,) = [one for one in two_groups(script, min_replicas=1, expected_replicas=2) if isinstance(one, int)]
+    saves = Saves()
+    for log in tmp_path.glob("replica_*.jsonl"):
+        for row in map(json.loads, log.read_text().splitlines()):
+            saves.add(Event(log.name.partition(".")[0], 0, row["time"], row["kind"], fields=row))
+    assert saves.reservations() == [f"checkpoints were not written (step {step})"]
+
+
 @pytest.mark.slow
 def test_a_writer_that_is_still_writing_is_neither_waited_for_nor_replaced(two_groups):
     stepped, waits = threading.Event(), []
@@ -282,6 +314,26 @@ def test_barriers_before_and_after_training_cover_both_groups(two_groups, tmp_pa
         return seen
 
     assert two_groups(script) == [[True, True]] * 2
+
+
+@pytest.mark.slow
+def test_a_first_group_that_restarts_from_the_last_step_leaves_the_output_to_the_other(two_groups):
+    progress, has_declined = Future(), threading.Event()
+
+    def script(manager, index):
+        if index == 0:
+            manager.load_progress(progress.result(60))
+        else:
+            train(manager)
+            progress.set_result(manager.progress())
+        with manager.saving("model", last=True) as save:
+            if index == 0:
+                has_declined.set()
+            assert has_declined.wait(60)
+        return save.written, manager.is_writer(), job_of(manager).final_writer
+
+    results = two_groups(script, min_replicas=1, expected_replicas=1)
+    assert results == [(False, False, "replica_1"), (True, True, "replica_1")]
 
 
 def test_a_failed_periodic_save_is_reported_and_discarded(manager, tmp_path):
