@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -162,6 +163,55 @@ def test_the_end_of_the_allocation_leaves_a_checkpoint_and_the_next_job_resumes(
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
 
 
+def outlive_time_limits(slurm: SlurmCluster, run: ClusterRun, limits: tuple[int, ...]) -> None:
+    """Submit job.sh, and end a job at each of the steps ``limits``. The chain must reach step 20, and repeat none."""
+
+    def steps() -> list[int]:
+        trace = run.directory / "steps"
+        return [int(word) for word in trace.read_text().split()] if trace.exists() else []
+
+    slurm.ask("sbatch", "job.sh", cwd=run.directory, env=run.environment | slurm.environment)
+    for link, step in enumerate(limits, 1):
+        follow(run, link)
+        run.until(lambda step=step: step in steps(), f"step {step}", 400)
+        slurm.ask("scancel", "--batch", "--signal=USR1", slurm.ask("squeue", "-ho%A", "-pbatch", "-tR"))
+        run.until(lambda: run.events("launcher", "stopping"), "the launcher to stop")
+        (run.directory / f"stopping {step}").touch()
+    follow(run, len(limits) + 1)
+    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 400)
+    assert json.loads((run.folder / "summary.json").read_text())["exit_code"] == 0
+    assert steps() == sorted(set(steps())) and steps()[-1] == 20
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_a_torchtitan_run_file_outlives_two_time_limits(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    import torch
+    from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+    from torchft_plus.titan import assets
+
+    def weights(name: str) -> dict[str, torch.Tensor]:
+        dcp_to_torch_save(run.directory / name / "checkpoints/step-20", run.directory / f"{name}.pt")
+        return torch.load(run.directory / f"{name}.pt")
+
+    recipe, run = Path(__file__).with_name("unchanged_recipe.py"), make_run(2)
+    run.environment["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "tests", recipe.parent)))
+    assets.make(run.directory / "assets", count=200)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    assert run.start("stock", [*torchrun, str(recipe)]).wait(600) == 0
+    (run.directory / "run.toml").write_text(
+        'run = "unchanged_recipe:small_llama"\n[fault_tolerance]\nenable = true\nbatch = "constant"\n'
+        f'process_group = "gloo"\n[launch]\nreplicas = 2\nfolder = "run"\n{ENVIRONMENT}'
+    )
+    flags = ["--for-launcher=--partition=batch", "--max-jobs=3", "--no-check"]
+    (run.directory / "job.sh").write_text(run.tool("slurm", "run.toml", *flags))
+    outlive_time_limits(slurm, run, (8, 16))
+    stock = weights("stock")
+    assert any(name.endswith(".weight") for name in stock)
+    torch.testing.assert_close(weights("ours"), stock, rtol=0, atol=1e-5)
+
+
 @pytest.mark.long
 def test_an_unchanged_trainer_outlives_two_time_limits(slurm: SlurmCluster, make_run: MakeRun) -> None:
     from safetensors.torch import load_file
@@ -181,22 +231,7 @@ def test_an_unchanged_trainer_outlives_two_time_limits(slurm: SlurmCluster, make
         subprocess.run(
             [python, "-m", "torchft_plus", "slurm", "run.toml", *flags], stdout=job_script, **options
         )
-    slurm.ask("sbatch", "job.sh", cwd=run.directory, env=run.environment | slurm.environment)
-
-    def steps() -> list[int]:
-        trace = run.directory / "steps"
-        return [int(word) for word in trace.read_text().split()] if trace.exists() else []
-
-    for link, step in enumerate((7, 15), 1):
-        follow(run, link)
-        run.until(lambda step=step: step in steps(), f"step {step}")
-        slurm.ask("scancel", "--batch", "--signal=USR1", slurm.ask("squeue", "-ho%A", "-pbatch", "-tR"))
-        run.until(lambda: run.events("launcher", "stopping"), "the launcher to stop")
-        (run.directory / f"stopping {step}").touch()
-    follow(run, 3)
-    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
-    assert json.loads((run.folder / "summary.json").read_text())["exit_code"] == 0
-    assert steps() == sorted(set(steps())) and steps()[-1] == 20
+    outlive_time_limits(slurm, run, (7, 15))
     ours, stock = (load_file(run.directory / name / "model.safetensors") for name in ("ours", "stock"))
     assert max((ours[name] - stock[name]).abs().max() for name in stock) < 1e-5
     assert not list(run.directory.glob("run/autosave-*"))

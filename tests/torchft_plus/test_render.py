@@ -15,6 +15,7 @@ import yaml
 from torchft_plus.cli import main
 
 TITAN = "[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\n"
+RECIPE = 'run = "my_recipes:small_llama"\n'
 PLAIN = f'{TITAN}command = ["python", "-c", "pass"]\n'
 KUBERNETES = "kubernetes --image train:1"
 RENDERERS = ["slurm", KUBERNETES, "skypilot"]
@@ -98,6 +99,11 @@ MISTAKES = [
     *((f"{command} {words}", PLAIN, sentence) for command in RENDERERS for words, sentence in OF_RENDERERS),
     *((line, PLAIN, sentence) for line, sentence in OF_ONE),
     ("slurm --links 2", TITAN, "--max-jobs needs a checkpoint"),
+    (
+        "slurm --max-jobs 2 --no-check",
+        f"{RECIPE}checkpointer = false\n{TITAN}",
+        "remove checkpointer = false",
+    ),
     (KUBERNETES, f'{PLAIN}[[chaos]]\nat_step = 1\nkill = "lighthouse"', "a separate pod"),
 ]
 
@@ -180,6 +186,15 @@ def test_the_batch_script_asks_for_a_last_checkpoint_only_if_the_trainer_support
     call: Call, text: str, words: str, saves: bool
 ) -> None:
     assert ("--fault_tolerance.checkpoint_on_sigterm true" in call(f"slurm {words}", text)) == saves
+
+
+@pytest.mark.parametrize("keys", ["", "checkpointer.interval = 100\n"], ids=["in the recipe", "in the file"])
+def test_a_chain_may_resume_from_the_checkpointer_of_a_recipe(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], keys: str
+) -> None:
+    (tmp_path / "run.toml").write_text(RECIPE + keys + TITAN)
+    assert main(["slurm", str(tmp_path / "run.toml"), "--max-jobs", "2", "--no-check"]) == 0
+    assert ("make sure that the recipe has a checkpointer" in capsys.readouterr().err) == (not keys)
 
 
 def test_no_parser_can_take_a_string_for_a_number_or_a_boolean(call: Call) -> None:

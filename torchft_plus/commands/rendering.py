@@ -125,6 +125,18 @@ def _slurm_parser() -> Parser:
     return parser
 
 
+def _check_checkpointer(run: RunFile) -> None:
+    """Call for a chain of TorchTitan jobs without ``checkpoint.enable``. Only a recipe can still have checkpoints."""
+    problem = "--max-jobs needs a checkpoint for the next job to resume from"
+    if "run" not in run.training:
+        raise ConfigError(f"{problem}: set checkpoint.enable = true.")
+    checkpointer = run.training.get("checkpointer")
+    if checkpointer is False:
+        raise ConfigError(f"{problem}: remove checkpointer = false.")
+    if checkpointer is None:
+        _warn(f"{problem}: make sure that the recipe has a checkpointer.")
+
+
 def _slurm(options: argparse.Namespace) -> int:
     run, name = _load(options, "slurm")
     if not options.minutes or not options.links:
@@ -132,9 +144,7 @@ def _slurm(options: argparse.Namespace) -> int:
     if not 0 < options.warning_s < 60 * options.minutes or options.warning_s > 65_535:
         raise ConfigError(f"--warning-s is {options.warning_s}: give 1 to 65535, and less than --minutes.")
     if options.links > 1 and run.launch.runs_titan and not slurm.saves(run):
-        raise ConfigError(
-            "--max-jobs needs a checkpoint for the next job to resume from: set checkpoint.enable = true."
-        )
+        _check_checkpointer(run)
     for option in (*options.for_hosts, *options.for_launcher):
         if not option.startswith("-") or not option.isprintable():
             raise ConfigError(
