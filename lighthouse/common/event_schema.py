@@ -137,7 +137,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_counter": {"text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},
     "stacks": _STACKS,
-    "warning": {"text": str},
+    "warning": {"text": str, "reservation": str | None},
     "dropped": {"lines": int, "unseen": int},
     "end": {"step": int, "done": bool, "writer": str | None, "exiting": bool | None},
     "crashed": {"status": int, "reason": str},

@@ -93,6 +93,8 @@ class RunRecord:
         """The number of gradient spikes by their ``action``."""
         self.applied_outliers: set[str] = set()
         """The groups with a spike that reached the model while most others had none. Their hosts may be faulty."""
+        self.reservations: dict[str, None] = {}
+        """What the warnings ask the verdict to say, in the order of their first occurrence."""
         self.unseen_events = 0
         self.skipped_samples = 0
         """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
@@ -199,6 +201,8 @@ class RunRecord:
             case "stacks":
                 self.recent_stacks.append(event)
                 self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
+            case "warning" if event.text("reservation") and len(self.reservations) < KEPT:
+                self.reservations[event.text("reservation")] = None
             case "spike":
                 self._spike(event)
             case "slow":

@@ -213,7 +213,7 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     if record.applied_outliers:
         names = ", ".join(sorted(record.applied_outliers))
         found.append(f"gradient spikes of {names} were applied, which most other groups did not have")
-    found += record.output.reservations() + record.programs.reservations()
+    found += record.output.reservations() + record.programs.reservations() + list(record.reservations)
     if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
         found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")
     found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]

@@ -127,6 +127,13 @@ def test_a_group_that_kept_the_others_waiting_is_a_reservation_even_if_it_recove
     assert len(summary.reservations) == named
 
 
+def test_a_warning_is_a_reservation_only_if_it_names_one():
+    warnings = [event(name, 5, "warning", text=f"{name} doubts", reservation="it is in doubt") for name in AB]
+    warnings.append(event("a", 5, "warning", text="harmless"))
+    summary = summary_of(start(), steps(1, 4), warnings, steps(5, 30), finish())
+    assert summary.reservations == ["it is in doubt"] and len(summary.incidents) == 3
+
+
 def test_waits_spread_over_all_groups_name_no_straggler():
     draw = random.Random(0)
     noisy = [steps(n, n, waits_s={name: draw.uniform(0, 0.7) for name in AB}) for n in range(1, 500)]
