@@ -34,6 +34,7 @@ class AcrossEpochs(EpochSource):
         self._source, self._accumulate, self._length = source, accumulate, source.batches
         self.name = f"{source.name}, accumulated across epochs"
         self.ranks, self.batches = source.ranks, source.batches
+        self.samples = source.samples
         self.dataset, self.batch_size = source.dataset, source.batch_size
         self._moved: dict[int, tuple[int, list[Any]]] = {}
         """By share, an epoch and the batches that it takes from the one before. They were read with that one."""

@@ -42,6 +42,8 @@ class EpochSource(ABC):
     period: int
     batches: int | None
     """Batches of one virtual rank in an epoch, or None if that is unknown."""
+    samples: int | None
+    """The length of the data when the source was made, or None if that is unknown."""
     dataset: Any
     batch_size: int | None
     is_stream = False
@@ -161,6 +163,7 @@ class SplitSource(EpochSource):
         order = f"seed {split.seed}" if split.shuffle or split.sampler is not None else "in order"
         self.name = f"{name}: {ALL_GROUPS}, {samples} samples, {order}"
         self.ranks, self.period, self.batches = ranks, samples, self._plan.batches_left(0)
+        self.samples = samples
         self.dataset, self.batch_size = split.dataset, split.batch_size
         self._loaders: dict[int, IndexLoader] = {}
         IndexLoader(split.dataset, split.options)  # This checks the options.

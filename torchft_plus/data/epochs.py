@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from torchft_plus.data.epoch_source import EpochSource
+from torchft_plus.data.terms import JobTerms
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError
@@ -63,6 +64,8 @@ class EpochLoop(ABC):
         manager.follow(self)
         self._held = job_of(manager).held_values.register(manager.state)
         self._attributes = attributes_of(manager.state)
+        self._terms = JobTerms(manager, name)
+        manager._observe(self._terms)  # pyright: ignore[reportPrivateUsage]
 
     @property
     @abstractmethod
@@ -94,6 +97,7 @@ class EpochLoop(ABC):
             start: the first epoch, if the script has loaded a checkpoint of its own that has no data position.
         """
         self._attributes.training_begins(after_set_up=True)
+        self._terms.add_end("the number of epochs", stop)
         self.set_epoch(start)
         if (unclosed := self._unclosed_epoch()) is not None and start <= unclosed < stop:
             yield from self._close(unclosed, last=unclosed + 1 == stop)

@@ -94,6 +94,7 @@ class FunctionSource(EpochSource):
         self.name = f"{name}: batches of each virtual rank, {_order_of(first, seed)}"
         self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
+        self.samples = None if self.is_stream else _length_of(self.dataset)
         self._needs_history = self.is_stream and not epoch_takers(first)
         """Nothing tells the stream its epoch, so its order may depend on how often and how far it was read."""
         self._lasts_one_epoch = getattr(first, "lasts_one_epoch", False) or (
@@ -245,6 +246,13 @@ def _at_most(count: int, batches: Iterator[Any]) -> Iterator[Any]:
         yield from itertools.islice(batches, count)
     finally:
         close_reader(batches)
+
+
+def _length_of(dataset: Any) -> int | None:
+    try:
+        return len(dataset)
+    except (TypeError, NotImplementedError):
+        return None
 
 
 def _order_of(loader: Any, seed: int) -> str:

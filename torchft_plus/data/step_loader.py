@@ -212,6 +212,7 @@ class StepLoader(EpochLoop):
             UnsupportedLoopError: the loop over a step was left early.
             DataLoopError: the loop of a job that resumes from a checkpoint starts at an earlier epoch.
         """
+        self._terms.add_end("the number of steps", stop)
         if stop is None or self._yields_nothing:
             yield from self._steps(None)
             return
@@ -369,6 +370,16 @@ class StepLoader(EpochLoop):
             job_of(self._manager).warn(
                 f"{change}: the samples continue, but in other steps than they would have had"
             )
+        source = self._source
+        self._terms.add(
+            {
+                "the number of samples in the data": source.samples,
+                "the number of batches in an epoch": source.batches,
+                "the batch size": source.batch_size if isinstance(source.batch_size, int) else None,
+                "the number of batches in a step": self.accumulate,
+                "the number of ranks that share the data": source.ranks,
+            }
+        )
         if self.batch == "constant":
             self._parts = self._count_parts()
             policy = batch_policy(self._options, self._groups * self._parts)

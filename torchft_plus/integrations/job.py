@@ -221,6 +221,12 @@ class Job:
         self.services.warn(text)
         return fallback
 
+    def agree_on_end(self, **limits: float | None) -> None:
+        """Make all groups have the same ``limits`` of training. Call before the first step."""
+        assert self.loader is not None
+        for name, limit in limits.items():
+            self.loader._terms.add_end(name, limit)  # pyright: ignore[reportPrivateUsage]
+
     def expect_progress(self, progress: Any) -> None:
         """Give the loader the layout of a checkpoint that is loaded only after the framework has read the loader's length."""
         self._expected = progress["positions"]

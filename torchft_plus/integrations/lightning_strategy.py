@@ -267,6 +267,9 @@ class FaultTolerant(Checkpointing):
             {"a limit_train_batches that is no multiple of accumulate_grad_batches": is_cut},
             "Round it to one",
         )
+        job.agree_on_end(
+            max_steps=trainer.max_steps, max_epochs=trainer.max_epochs, num_training_batches=batches
+        )
         if self._on_sigterm is not None:
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
         job.share_decisions(self._get_decisions, self._set_decisions)

@@ -41,9 +41,12 @@ class Notes:
 
     def chosen(self, key: str, default: Any = None) -> Any:
         """Return the last step's offer with the highest priority, or ``default``. All ranks break a tie alike."""
-        texts = sorted(name.removeprefix(OFFER) for name in self._received if name.startswith(OFFER))
-        offers = [(priority, value) for name, priority, value in map(json.loads, texts) if name == key]
+        offers = self._offers(key)
         return max(offers, key=lambda offer: offer[0])[1] if offers else default
+
+    def offered(self, key: str) -> list[Any]:
+        """Return the distinct offers of the last step, in the same order on all ranks."""
+        return [value for _, value in self._offers(key)]
 
     def average(self, name: str, number: float | torch.Tensor) -> None:
         """Include ``number`` in the script's average of this name. See ``averages``."""
@@ -66,6 +69,10 @@ class Notes:
         self._pending = {}
         self._received = {name.removeprefix(NOTE_PREFIX): sums[name] for name in sums if name not in own}
         return own, self._received
+
+    def _offers(self, key: str) -> list[tuple[int, Any]]:
+        texts = sorted(name.removeprefix(OFFER) for name in self._received if name.startswith(OFFER))
+        return [(priority, value) for name, priority, value in map(json.loads, texts) if name == key]
 
     def _append(self, name: str, number: float | torch.Tensor) -> None:
         # A tensor is read only when the step ends, so that the host does not wait for the device here.
