@@ -142,7 +142,8 @@ class SplitSource(EpochSource):
         split: the data.
         ranks: the number of virtual ranks.
         name: the loader's name.
-        seed: each batch is loaded under a seed derived from this. With None, the global generators run on.
+        seed: returns the seed from which those of the batches and the workers are derived.
+        seeds_batches: False lets the global generators run on.
         sets_dataset_epoch: returns whether to call the dataset's ``set_epoch``.
 
     Raises:
@@ -150,10 +151,17 @@ class SplitSource(EpochSource):
     """
 
     def __init__(
-        self, split: Split, ranks: int, name: str, seed: int | None, sets_dataset_epoch: Callable[[], bool]
+        self,
+        split: Split,
+        ranks: int,
+        name: str,
+        seed: Callable[[], int],
+        seeds_batches: bool,
+        sets_dataset_epoch: Callable[[], bool],
     ) -> None:
         samples = len(split.dataset if split.sampler is None else split.sampler)
         self._split, self._seed, self._sets_dataset_epoch = split, seed, sets_dataset_epoch
+        self._seeds_batches = seeds_batches
         self._plan = EpochPlan(samples, ranks, split.batch_size, split.drop_last, split.pad)
         if not samples or not self._plan.batches_left(0):
             raise ValueError(
@@ -175,12 +183,13 @@ class SplitSource(EpochSource):
         if self._sets_dataset_epoch():
             set_epoch(split.dataset, epoch)
         batches = plan.batches(self._order(epoch), position, share)
-        if self._seed is None:
-            seed = xxhash.xxh3_64_intdigest(f"{split.seed} {position} {share}".encode())
-            loaded = self._loaders[share].load(batches, seed)
+        seed = self._seed()
+        if not self._seeds_batches:
+            worker_seed = xxhash.xxh3_64_intdigest(f"{seed} {position} {share}".encode())
+            loaded = self._loaders[share].load(batches, worker_seed)
         else:
             numbered = enumerate(batches, self.batches_before(position))
-            seeded = ((item, seed_of(self._seed, "load", share, epoch, at)) for at, item in numbered)
+            seeded = ((item, seed_of(seed, "load", share, epoch, at)) for at, item in numbered)
             loaded = self._loaders[share].load_seeded(seeded)
         with closing(loaded):
             for batch in loaded:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from torchft_plus.data.epoch_source import EpochSource
+from torchft_plus.data.run_seed import SEED_POSITION
 from torchft_plus.data.terms import JobTerms
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
@@ -16,6 +17,8 @@ from torchft_plus.manager.training.step_data import LoopPhase
 from torchft_plus.state.model.registry import attributes_of
 
 logger = logging.getLogger(__name__)
+
+_ANY_SEED = {SEED_POSITION: 0}
 
 
 class DataLoopError(RegistrationError):
@@ -234,7 +237,7 @@ class EpochLoop(ABC):
         if not manager.in_step and (manager.started or manager.attached):
             before = manager.positions if manager.started else {}
             manager.start_step()
-            if manager.positions != before:
+            if manager.positions | _ANY_SEED != before | _ANY_SEED:
                 self._held.hold(manager.state)
         for name in manager.positions:
             if name.startswith(f"{self._name}: ") and name != own:

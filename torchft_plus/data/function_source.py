@@ -61,7 +61,8 @@ class FunctionSource(EpochSource):
         function: builds the loader of a virtual rank. It is called whenever a share is opened.
         ranks: the number of virtual ranks.
         name: the loader's name.
-        seed: all seeds are derived from this.
+        build_seed: ``function`` runs under a seed derived from this, because it is called before the groups have met.
+        seed: returns the seed from which all others are derived.
         sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset that all loaders share to the script.
 
     Raises:
@@ -76,10 +77,12 @@ class FunctionSource(EpochSource):
         function: LoaderFunction,
         ranks: int,
         name: str,
-        seed: int,
+        build_seed: int,
+        seed: Callable[[], int],
         sets_dataset_epoch: bool = True,
     ) -> None:
         self._manager, self._function, self._seed, self._loader_name = manager, function, seed, name
+        self._build_seed = build_seed
         self.ranks, self._sets_dataset_epoch = ranks, sets_dataset_epoch
         self._ended = f"{NOT_DATA}{name}: epochs ended"
         """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
@@ -91,7 +94,7 @@ class FunctionSource(EpochSource):
                 "can be iterated in every epoch, such as a DataLoader"
             )
         # Groups whose seeds differ would repeat and omit samples. With other names they refuse each other's position.
-        self.name = f"{name}: batches of each virtual rank, {_order_of(first, seed)}"
+        self.name = f"{name}: batches of each virtual rank, {_order_of(first, build_seed)}"
         self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
         self.samples = None if self.is_stream else _length_of(self.dataset)
@@ -154,7 +157,7 @@ class FunctionSource(EpochSource):
 
     def _build(self, share: int) -> Any:
         with generators_kept():
-            seed_all(seed_of(self._seed, "build"))
+            seed_all(seed_of(self._build_seed, "build"))
             return self._function(share, self.ranks)
 
     def _by_index(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
@@ -164,7 +167,7 @@ class FunctionSource(EpochSource):
         with generators_kept():
             # A sampler may keep a generator from epoch to epoch, so earlier epochs are sampled too. No data is read.
             for sampled in range(own.epoch + 1, epoch + 1):
-                seed_all(seed_of(self._seed, "order", sampled))
+                seed_all(seed_of(self._seed(), "order", sampled))
                 for taker in takers:
                     if sampled != entry.epoch or entry.sets_sampler_epoch or taker is loader.dataset:
                         taker.set_epoch(sampled)
@@ -176,7 +179,7 @@ class FunctionSource(EpochSource):
         own.epoch = epoch
         own.by_index = own.by_index or IndexLoader(loader.dataset, options_of(loader))
         return own.by_index.load_seeded(
-            (order[at], seed_of(self._seed, "load", share, epoch, at)) for at in range(start, len(order))
+            (order[at], seed_of(self._seed(), "load", share, epoch, at)) for at in range(start, len(order))
         )
 
     def _stream(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
@@ -191,7 +194,7 @@ class FunctionSource(EpochSource):
                         for _ in itertools.islice(batches, taken + 1):
                             pass
             own.epoch = epoch
-            seed_all(seed_of(self._seed, "order", epoch))
+            seed_all(seed_of(self._seed(), "order", epoch))
             set_epoch(loader, epoch)
             # A used loader's state cannot be told from that of one which has read nothing in this epoch.
             stateful = hasattr(loader, "load_state_dict") and not (self._needs_history and epoch)
@@ -219,11 +222,11 @@ class FunctionSource(EpochSource):
     @contextmanager
     def _iterate(self, loader: Any, epoch: int, start: int = 0) -> Generator[Iterator[Any]]:
         """Begin a pass over a stream whose next batch is number ``start``. This seeds the global generators."""
-        seed_all(seed_of(self._seed, "order", epoch))
+        seed_all(seed_of(self._seed(), "order", epoch))
 
         def seeded(batches: Iterator[Any]) -> Iterator[Any]:
             for at in itertools.count(start):
-                seed_all(seed_of(self._seed, "read", epoch, at))
+                seed_all(seed_of(self._seed(), "read", epoch, at))
                 if (batch := next(batches, _END)) is _END:
                     return
                 yield batch

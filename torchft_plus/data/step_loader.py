@@ -22,6 +22,7 @@ from torchft_plus.data.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.layout import Layout, legacy_key
 from torchft_plus.data.place import declare_fixed_split, rank_in_group
 from torchft_plus.data.policy import batch_policy
+from torchft_plus.data.run_seed import SEED_POSITION, propose_seed, script_seed
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.source import Cursors, Read
 from torchft_plus.data.step import Step, Turns
@@ -68,7 +69,7 @@ class StepLoader(EpochLoop):
             ``launch.max_replicas``, else ``launch.replicas``.
         accumulate: batches of each virtual rank in a step. The last step of an epoch takes the remainder.
         seed: dropout and augmentation are seeded by this and the batch, except in a flat loop under "elastic". Default: the
-            seed of the ``DistributedSampler``, or 0.
+            script's ``torch.manual_seed``, together with the seed of the ``DistributedSampler``.
         name: distinguishes this loader's position if the script has several loaders.
         group, groups, rank, ranks: as in ``CommittedDataLoader``.
         options: for "constant", those of ``ConstantBatch``: ``active_groups``, ``balance``, ``audit_every``, ...
@@ -81,6 +82,8 @@ class StepLoader(EpochLoop):
     _sets_dataset_epoch = True
     """See ``FunctionSource``."""
     _is_across_epochs = False
+    _adds_script_seed = False
+    """The script's seed counts even if ``seed`` is given."""
 
     def __init__(
         self,
@@ -107,7 +110,12 @@ class StepLoader(EpochLoop):
         self.batch: BatchMode = self._options.batch or "elastic"
         """The mode in force."""
         self._data = data
-        self._seed = seed if seed is not None else data.seed if isinstance(data, Split) else 0
+        self._given_seed = seed if seed is not None else data.seed if isinstance(data, Split) else 0
+        self._follows_script = seed is None or self._adds_script_seed
+        self._script_seed: int | None = None
+        """What ``_seed`` includes of the script's seed."""
+        self._own_seed: int | None = None
+        """Under "elastic", the seed of this process."""
         self._rank, self._ranks = rank_in_group(rank, ranks)
         self._group: int | None = None
         """The shard that this group always computes. None if the quorum assigns the shards."""
@@ -301,9 +309,19 @@ class StepLoader(EpochLoop):
     def _source_of(self, data: LoaderFunction | Split) -> EpochSource:
         ranks = self._groups * self._ranks
         if isinstance(data, Split):
-            seed = None if self.batch == "elastic" else self._seed
-            return SplitSource(data, ranks, self._name, seed, lambda: not self._is_legacy())
-        return FunctionSource(self._manager, data, ranks, self._name, self._seed, self._sets_dataset_epoch)
+            seeds_batches = self.batch != "elastic"
+            return SplitSource(
+                data, ranks, self._name, lambda: self._seed, seeds_batches, lambda: not self._is_legacy()
+            )
+        return FunctionSource(
+            self._manager,
+            data,
+            ranks,
+            self._name,
+            self._given_seed,
+            lambda: self._seed,
+            self._sets_dataset_epoch,
+        )
 
     def _adopt_checkpoint(self) -> None:
         positions, data, groups = self._stored_positions(), self._data, self._groups
@@ -380,6 +398,7 @@ class StepLoader(EpochLoop):
                 "the number of ranks that share the data": source.ranks,
             }
         )
+        self._choose_seed()
         if self.batch == "constant":
             self._parts = self._count_parts()
             policy = batch_policy(self._options, self._groups * self._parts)
@@ -413,6 +432,32 @@ class StepLoader(EpochLoop):
         """Return whether a batch can depend on those before it in its turn, as it does through BatchNorm's buffers."""
         return any(reducer.kept_buffers() for reducer in self._reducers())
 
+    # --- the seed ---
+
+    @property
+    def _seed(self) -> int:
+        """The seed from which those of all batches are derived."""
+        return self._given_seed if self._script_seed is None else seed_of(self._given_seed, self._script_seed)
+
+    def _choose_seed(self) -> None:
+        if not self._follows_script:
+            return
+        if self.batch != "elastic":
+            propose_seed(self._manager, bool(self._stored_positions()))
+        elif isinstance(self._data, Split) and self._ranks == self._manager.ranks.size:
+            # No other process reads this rank's batches, and to agree on a seed would cost the groups some.
+            self._own_seed = script_seed()
+
+    def _follow_seed(self) -> None:
+        """Take the run's seed, which a joiner receives with the state, and forget what was read under another."""
+        seed = self._manager.positions.get(SEED_POSITION, self._own_seed) if self._follows_script else None
+        if seed != self._script_seed:
+            self._script_seed = seed
+            self._keep([])
+            self._filler = []
+        if self._turns is not None:
+            self._turns.seed = self._seed
+
     # --- steps ---
 
     def _steps(self, stop: int | None) -> Iterator[Step]:
@@ -423,6 +468,7 @@ class StepLoader(EpochLoop):
                 return
             manager.ensure_step()
             turns, draw.count = self._turns or self._begin_turns(), self.accumulate
+            self._follow_seed()
             pinned = () if self._group is None or not manager.is_participating() else (self._group,)
             shards = self._calls.shards if self._group is None else pinned
             self._keep([self._share(shard) for shard in turns.by_shard(shards)])
@@ -469,6 +515,7 @@ class StepLoader(EpochLoop):
 
     def _open(self, shard: int, position: int | None = None) -> None:
         """Seek within a phase, so that a group which reads a stream again is not taken to hang."""
+        self._follow_seed()
         share, position = self._share(shard), self._position() if position is None else position
         if not self._cursors.is_at(share, position):
             with ExitStack() as stack:

@@ -150,7 +150,7 @@ class Job:
             build: returns the loader that the framework gives one rank of a DDP job.
             accumulate: batches of each virtual rank in a step.
             seed: replaces the seed with which ``loader`` is shuffled.
-            random_seed: seeds dropout and the loaders of ``build``. Default: ``seed``, or 0.
+            random_seed: with the script's seed, seeds dropout and the loaders of ``build``. Default: ``seed``, or 0.
             batch: the mode, if the script names one.
             default_batch: the mode if neither the script nor the run file names one.
             obstacle: what makes "constant" impossible in this script, if anything.

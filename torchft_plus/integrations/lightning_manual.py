@@ -17,6 +17,7 @@ import torch
 from lightning_utilities import apply_to_collection
 
 from torchft_plus.data.epochs import Draw
+from torchft_plus.data.run_seed import SEED_POSITION
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.lightning_progress import TrainingLoader
@@ -149,9 +150,12 @@ class ManualLoop(TrainingLoader):
     def for_checkpoint(self) -> dict[str, Any]:
         """Return what overrides ``Manager.progress``: the run's place, and the gradients, which later batches may add to."""
         start = self._data.start
+        positions = self._manager.positions
+        # The place of the run's first batch was noted before the seed was chosen.
+        seed = {name: value for name, value in positions.items() if name == SEED_POSITION}
         may_take_over = self._job.services.checkpoints.stands_by  # It would write after the next backward.
         return {
-            "positions": dict(self._manager.positions if start is None else start),
+            "positions": dict(positions) if start is None else {**start, **seed},
             "batches": self._batches_done,
             "gradients": self._copy_gradients() if may_take_over else [one.grad for one in self._parameters],
         }

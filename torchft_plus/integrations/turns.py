@@ -128,6 +128,8 @@ class FrameworkStep(Step):
 class FrameworkLoader(StepLoader):
     """A ``StepLoader`` of ``FrameworkStep`` objects. ``options`` are those of ``StepLoader``."""
 
+    _adds_script_seed = True
+
     def __init__(
         self,
         manager: Manager,
