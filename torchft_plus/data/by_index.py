@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any
@@ -10,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from torchft_plus.data.closing import one_pass, stop_workers
-from torchft_plus.data.seeding import generators_kept, seed_all
+from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 
 _OPTIONS = (
     "num_workers",
@@ -47,20 +48,33 @@ class IndexLoader:
         with one_pass(self._loader) as loaded:
             yield from loaded
 
-    def load_seeded(self, batches: Iterable[tuple[list[int], int]]) -> Generator[Any]:
-        """Load each list of indices under the seed that comes with it. The global generators are left as they were."""
-        has_workers = (
-            self._loader.num_workers > 0
-        )  # The loader keeps seeded(), which must not refer back to it.
+    def load_seeded(
+        self, batches: Iterable[list[int]], seed: int, share: int, epoch: int, start: int
+    ) -> Generator[Any]:
+        """Load each list of indices under a seed of its own. The global generators are left as they were.
+
+        Args:
+            batches: the batches of an epoch, from number ``start`` on.
+            seed, share, epoch: the seeds of the batches and of the workers are derived from these.
+            start: see ``batches``.
+        """
+        workers = self._loader.num_workers  # The loader keeps seeded(), which must not refer back to it.
+        # torch deals the batches from worker 0 on. Copies of the first one move each to the worker that it would have had.
+        copies = start % workers if workers else 0
 
         def seeded() -> Iterator[list[int]]:
-            for indices, seed in batches:
-                yield _SeedsWorker(indices, seed) if has_workers else _seed_for(indices, seed)
+            for at, indices in enumerate(batches, start):
+                own = seed_of(seed, "load", share, epoch, at)
+                for _ in range(1 + copies * (at == start)):
+                    yield _SeedsWorker(indices, own) if workers else _seed_for(indices, own)
 
-        with closing(self.load(seeded(), 0)) as loaded:
+        # Persistent workers keep their seeds, so those must not depend on the epoch in which they start.
+        worker_seed = seed_of(seed, "workers", share, 0 if self._loader.persistent_workers else epoch)
+        with closing(self.load(seeded(), worker_seed)) as loaded:
+            wanted = itertools.islice(loaded, copies, None)
             while True:
                 with generators_kept():
-                    batch = next(loaded, _END)
+                    batch = next(wanted, _END)
                 if batch is _END:
                     return
                 yield batch

@@ -22,7 +22,7 @@ from torch.utils.data import (
 from torchft_plus.data.by_index import IndexLoader, options_of
 from torchft_plus.data.epoch_plan import EpochPlan
 from torchft_plus.data.place import rank_in_group
-from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.seeding import generators_kept, seed_all
 from torchft_plus.data.source import Read
 from torchft_plus.manager.training.readers import ReaderState
 
@@ -188,9 +188,9 @@ class SplitSource(EpochSource):
             worker_seed = xxhash.xxh3_64_intdigest(f"{seed} {position} {share}".encode())
             loaded = self._loaders[share].load(batches, worker_seed)
         else:
-            numbered = enumerate(batches, self.batches_before(position))
-            seeded = ((item, seed_of(seed, "load", share, epoch, at)) for at, item in numbered)
-            loaded = self._loaders[share].load_seeded(seeded)
+            loaded = self._loaders[share].load_seeded(
+                batches, seed, share, epoch, self.batches_before(position)
+            )
         with closing(loaded):
             for batch in loaded:
                 position = plan.after_batch(position)

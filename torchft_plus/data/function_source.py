@@ -178,9 +178,7 @@ class FunctionSource(EpochSource):
                 order = [list(indices) for indices in batches]
         own.epoch = epoch
         own.by_index = own.by_index or IndexLoader(loader.dataset, options_of(loader))
-        return own.by_index.load_seeded(
-            (order[at], seed_of(self._seed(), "load", share, epoch, at)) for at in range(start, len(order))
-        )
+        return own.by_index.load_seeded(order[start:], self._seed(), share, epoch, start)
 
     def _stream(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
         """Yield the batches of ``epoch`` from ``start`` on. A ``CheckedReader`` covers one epoch."""

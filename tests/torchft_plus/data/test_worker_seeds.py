@@ -1,0 +1,37 @@
+"""What a worker derives from ``get_worker_info()`` varies as in the stock job, and not with failures."""
+
+import pytest
+from data_world import Numbers
+from torch.utils.data import get_worker_info
+
+from torchft_plus.data.by_index import IndexLoader
+
+BATCHES = [[0], [1], [2], [3]]
+
+
+class Seeds(Numbers):
+    def __getitem__(self, index):
+        return f"{index} {get_worker_info().seed}"
+
+
+def load(seed=0, share=0, epoch=0, start=0, **options):
+    loader = IndexLoader(Seeds(4), {"num_workers": 1} | options)
+    try:
+        return [text for [text] in loader.load_seeded(BATCHES[start:], seed, share, epoch, start)]
+    finally:
+        loader.close()
+
+
+def test_the_seeds_of_workers_vary_with_the_run_the_rank_and_the_epoch():
+    assert len({load(**change)[0] for change in ({}, {"seed": 1}, {"share": 1}, {"epoch": 1})}) == 4
+
+
+def test_persistent_workers_have_the_same_seeds_in_whichever_epoch_they_start():
+    assert load(epoch=2, persistent_workers=True) == load(persistent_workers=True)
+
+
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+def test_a_group_that_takes_over_gives_each_batch_to_the_same_worker():
+    whole = load(num_workers=2)
+    assert len({text.split()[1] for text in whole}) == 2
+    assert load(start=1, num_workers=2) == whole[1:]
