@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, get_worker_info
 
 from torchft_plus.data.closing import one_pass, stop_workers
+from torchft_plus.data.private_generators import PrivateGenerators
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 
 _OPTIONS = (
@@ -24,6 +25,8 @@ _OPTIONS = (
     "persistent_workers",
 )
 _END = object()
+_MAX_RELOADS = 4
+"""Each load of a batch can reveal further generators, because the numbers of those already seeded choose other code."""
 
 
 def options_of(loader: DataLoader[Any]) -> dict[str, Any]:
@@ -40,6 +43,7 @@ class IndexLoader:
         self._generator = torch.Generator()
         named: dict[str, Any] = {"generator": self._generator, **options, "batch_sampler": self._batches}
         self._loader: Any = DataLoader(dataset, **named)
+        self._seeder: _Seeder | None = None
 
     def load(self, batches: Iterable[list[int]], worker_seed: int) -> Generator[Any]:
         """Load ``batches``, which are lists of indices. Random augmentation depends on what was loaded before."""
@@ -58,6 +62,8 @@ class IndexLoader:
             seed, share, epoch: the seeds of the batches and of the workers are derived from these.
             start: see ``batches``.
         """
+        seeder = self._seeder = self._seeder or _Seeder(self._loader)
+        seeder.generators.forget()
         workers = self._loader.num_workers  # The loader keeps seeded(), which must not refer back to it.
         # torch deals the batches from worker 0 on. Copies of the first one move each to the worker that it would have had.
         copies = start % workers if workers else 0
@@ -66,7 +72,7 @@ class IndexLoader:
             for at, indices in enumerate(batches, start):
                 own = seed_of(seed, "load", share, epoch, at)
                 for _ in range(1 + copies * (at == start)):
-                    yield _SeedsWorker(indices, own) if workers else _seed_for(indices, own)
+                    yield _SeedsWorker(indices, own) if workers else seeder.begin(indices, own)
 
         # Persistent workers keep their seeds, so those must not depend on the epoch in which they start.
         worker_seed = seed_of(seed, "workers", share, 0 if self._loader.persistent_workers else epoch)
@@ -104,6 +110,52 @@ class _SeedsWorker(list[int]):
         return _seed_for, (list(self), self._seed)
 
 
+class _Seeder:
+    """Seeds all generators while a batch is loaded. It wraps the ``collate_fn`` and ``worker_init_fn`` of ``loader``."""
+
+    of_worker: _Seeder | None = None
+    """The copy in this process, if that is a worker."""
+
+    def __init__(self, loader: Any) -> None:
+        self._dataset = loader.dataset
+        self._collate: Callable[[Any], Any] = loader.collate_fn
+        self._start: Callable[[int], object] | None = loader.worker_init_fn
+        self.generators = PrivateGenerators(dataset=self._dataset, collate_fn=self._collate)
+        self._indices: list[int] = []
+        self._seed = 0
+        loader.collate_fn, loader.worker_init_fn = self.collate, self.start_worker
+
+    def start_worker(self, worker: int) -> None:
+        """Run the script's ``worker_init_fn``, which may create generators."""
+        info = get_worker_info()
+        assert info is not None
+        _Seeder.of_worker, self._dataset = self, info.dataset
+        self.generators = PrivateGenerators(dataset=self._dataset, collate_fn=self._collate)
+        if self._start is not None:
+            self._start(worker)
+
+    def begin(self, indices: list[int], seed: int) -> list[int]:
+        """Seed for the batch that torch loads next, and return ``indices``."""
+        self._indices, self._seed = indices, seed
+        seed_all(seed)
+        self.generators.begin(seed)
+        return indices
+
+    def collate(self, samples: Any) -> Any:
+        """Return the batch. It is loaded again if it has drawn from a generator that was not seeded."""
+        batch = self._collate(samples)
+        for _ in range(_MAX_RELOADS):
+            if not self.generators.end():
+                return batch
+            indices = self.begin(self._indices, self._seed)
+            get_all = getattr(self._dataset, "__getitems__", None)
+            batch = self._collate(
+                get_all(indices) if get_all else [self._dataset[index] for index in indices]
+            )
+        self.generators.end()
+        return batch
+
+
 def _seed_for(indices: list[int], seed: int) -> list[int]:
-    seed_all(seed)
-    return indices
+    assert _Seeder.of_worker is not None
+    return _Seeder.of_worker.begin(indices, seed)

@@ -7,6 +7,7 @@ generator and then takes its rank's part splits the data correctly. Only map-sty
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sized
 from contextlib import closing, contextmanager
 from typing import Any
@@ -21,10 +22,13 @@ from torchft_plus.data.closing import close_reader, keeps_workers, one_pass, sto
 from torchft_plus.data.committed import FollowedManager
 from torchft_plus.data.entry import Entry
 from torchft_plus.data.epoch_source import EpochSource, epoch_takers, set_epoch
+from torchft_plus.data.private_generators import PrivateGenerators
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.source import Read, with_ends
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.manager.training.step_data import NOT_DATA
+
+logger = logging.getLogger(__name__)
 
 LoaderFunction = Callable[[int, int], Any]
 """Returns the loader that rank ``rank`` of a DDP job of ``world_size`` ranks would build."""
@@ -98,6 +102,12 @@ class FunctionSource(EpochSource):
         self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
         self.samples = None if self.is_stream else _length_of(self.dataset)
+        self._collator: PrivateGenerators | None = None
+        """The generators of the collator of ``first``, which is never read. If they advance, the loaders share them."""
+        if self.is_stream:
+            self._collator = PrivateGenerators(
+                collate_fn=getattr(getattr(first, "base_dataloader", first), "collate_fn", None)
+            )
         self._needs_history = self.is_stream and not epoch_takers(first)
         """Nothing tells the stream its epoch, so its order may depend on how often and how far it was read."""
         self._lasts_one_epoch = getattr(first, "lasts_one_epoch", False) or (
@@ -211,11 +221,30 @@ class FunctionSource(EpochSource):
             checked.seek(start)
         with closing(checked):
             while True:
-                with generators_kept():
+                with generators_kept(), self._watching_collator():
                     read = next(checked, None)
                 if read is None:
                     return
                 yield read[0]
+
+    @contextmanager
+    def _watching_collator(self) -> Generator[None]:
+        """A stream's batch cannot be loaded twice, so a collator's generator is reported instead of seeded."""
+        if (collator := self._collator) is not None:
+            collator.begin(None)
+        yield
+        if collator is not None and (used := collator.end(restore=False)):
+            self._collator = None
+            text = (
+                f"the batches of all virtual ranks draw from one random generator, {used[0]}, so they depend on which group "
+                "reads them. Draw from the global generators instead, for example by removing the collator's seed"
+            )
+            logger.warning("%s", text)
+            self._manager.events.emit(
+                "warning",
+                text=text,
+                reservation="a collator's own random generator may have changed the result",
+            )
 
     @contextmanager
     def _iterate(self, loader: Any, epoch: int, start: int = 0) -> Generator[Iterator[Any]]:
