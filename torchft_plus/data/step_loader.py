@@ -23,6 +23,7 @@ from torchft_plus.data.layout import Layout, legacy_key
 from torchft_plus.data.place import declare_fixed_split, rank_in_group
 from torchft_plus.data.policy import batch_policy
 from torchft_plus.data.run_seed import SEED_POSITION, propose_seed, script_seed
+from torchft_plus.data.same_batches import SameBatches
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.source import Cursors, Read
 from torchft_plus.data.step import Step, Turns
@@ -151,7 +152,8 @@ class StepLoader(EpochLoop):
         """Restores the global generators after the step of a flat loop."""
         super().__init__(manager, name, accumulate)
         follower = _Follower(self._first_start, self._step_finished, lambda: self._source.states())
-        manager._observe(follower)  # pyright: ignore[reportPrivateUsage]
+        self._same_batches = SameBatches(job_of(manager), name)
+        manager._observe(follower, self._same_batches)  # pyright: ignore[reportPrivateUsage]
         close_with(manager, lambda: self._keep([]))
         if self._chosen.is_stream:
             manager.add_reader(follower)
@@ -255,6 +257,8 @@ class StepLoader(EpochLoop):
                 self._seeded.close()
                 self._seeded.enter_context(generators_kept())
                 seed_all(seed_of(self._seed, self._share(self._group), self.epoch, self.batches_done))
+            if not draw.count:
+                self._compare(self._group, reads)
             draw.count, draw.end, draw.ends_epoch = draw.count + 1, reads[0].end, reads[0].ends_epoch
             yield reads[0].batch
 
@@ -530,7 +534,13 @@ class StepLoader(EpochLoop):
         if not reads and not self._source.batches_before(draw.start):
             raise self._no_batch(shard, draw.start)
         draw.ends_epoch |= not reads or reads[-1].ends_epoch
+        self._compare(shard, reads)
         return [read.batch for read in reads]
+
+    def _compare(self, shard: int, reads: Sequence[Read]) -> None:
+        """A ``Split`` needs no comparison, because its shares are disjoint."""
+        if reads and not isinstance(self._data, Split) and self._manager.is_participating():
+            self._same_batches.read(shard, reads[0].batch)
 
     def _fill(self) -> list[Any]:
         if not self._filler:

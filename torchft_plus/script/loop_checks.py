@@ -17,6 +17,7 @@ from torchft_plus.manager.job.notes import against_first
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
+from torchft_plus.manager.training.step_data import SAME_DATA
 from torchft_plus.reduce.backward import at_end_of_task, untraced
 from torchft_plus.reduce.fingerprints import content, of_gradients, read
 from torchft_plus.reduce.local_tensors import local_part
@@ -109,12 +110,14 @@ class SameData(StepObserver):
                 self._warn(
                     f"{notes[self._own]:.0f} groups have identical gradients in step {outcome.head.step}, so they read "
                     "the same data. RANK counts within a group: shard or seed the data by the group too, with "
-                    "manager.data_rank()"
+                    "manager.data_rank(). In a loader function, use the rank that it is given, and draw from a generator of "
+                    "your own, because the global ones are equal on all ranks there",
+                    reservation=SAME_DATA,
                 )
 
-    def _warn(self, text: str) -> None:
+    def _warn(self, text: str, **fields: str) -> None:
         logger.warning("%s", text)
-        self._manager.events.emit("warning", text=text)
+        self._manager.events.emit("warning", text=text, **fields)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,8 @@ from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 
+SAME_DATA = "groups trained on the same data"
+"""A reservation of the verdict."""
 MAX_LOOP_PHASE = 256
 """A loop that has taken this many steps since its last draw is taken to have left its loader."""
 
