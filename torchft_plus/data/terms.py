@@ -43,9 +43,8 @@ class JobTerms(StepObserver):
     """
 
     def __init__(self, manager: Manager, name: str) -> None:
-        self._manager = weakref.proxy(
-            manager
-        )  # Whatever a registered function leads to counts as registered.
+        # Whatever a registered function leads to counts as registered, and the Manager leads to everything.
+        self._manager = weakref.proxy(manager)
         self._key = f"terms of {name}"
         self._rank = job_of(manager).settings.group_rank
         self._own: Terms = {}

@@ -132,8 +132,7 @@ def _parse(text: bytes, header_bytes: int) -> tuple[Manifest, Omissions]:
             head, specs = Head(step, quorum_id), parse_tensors(entries)
             omissions = Omissions(document.get("frozen", {}), frozenset(document.get("replicated", ())))
             attributes = parse_attributes(document)
-            return Manifest(
-                head, signature, specs, header_bytes, values, trees, _attributes=attributes
-            ), omissions
+            manifest = Manifest(head, signature, specs, header_bytes, values, trees, _attributes=attributes)
+            return manifest, omissions
         case _:
             raise StateError("its description of the state lacks a field")

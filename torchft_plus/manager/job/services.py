@@ -264,10 +264,9 @@ class JobServices:
 
     def _probed_indices(self) -> set[int]:
         weights = self._weights()
-        trained = [index for index, tensor in enumerate(weights) if tensor.requires_grad] or range(
-            len(weights)
-        )
-        return set(trained[:: max(1, len(trained) // _PROBED_TENSORS)])
+        trained = [index for index, tensor in enumerate(weights) if tensor.requires_grad]
+        candidates = trained or range(len(weights))
+        return set(candidates[:: max(1, len(candidates) // _PROBED_TENSORS)])
 
     @torch.no_grad()
     def _sample(self, indices: set[int]) -> str:
