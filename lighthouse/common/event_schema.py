@@ -78,7 +78,6 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "skip": {"step": int, "reason": str},
     "samples_skipped": {"step": int, "data": str, "start": int, "end": int},
     "batches_skipped": {"step": int, "groups": int, "samples": int | None},
-    "buffers_differ": {"text": str},
     "samples_lost": {"data": str, "start": int, "end": int, "text": str},
     "refused": {"step": int, "reason": str, "waited_s": _NUMBER | None},
     "catching_up": {"base_step": int},

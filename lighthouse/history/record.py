@@ -25,7 +25,6 @@ _INCIDENTS = {
     "busy": "{group} was {activity}",
     "away": "{group} left the quorum while it was {activity}",
     "not_compared": "the state of {group} was not compared: {reason}",
-    "buffers_differ": "{text}",
     "not_saved": "{text}",
     "samples_lost": "{group}: {text}",
     "warning": "{text}",

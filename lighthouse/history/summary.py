@@ -43,7 +43,6 @@ _RESERVATIONS = {
     "skip": "steps were skipped",
     "nonfinite": "batches were lost",
     "not_compared": "not all of the state was compared",
-    "buffers_differ": "non-persistent buffers differed between the groups",
     "samples_lost": "samples may have been lost or repeated",
     "unfinished": "scripts were killed before their end",
     "own_counter": "a writer had missed steps, so any step counter of the script's own was wrong in its output",

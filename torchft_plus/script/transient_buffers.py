@@ -26,6 +26,7 @@ from torchft_plus.state.model.transient_source import NAME, TransientSource, wri
 logger = logging.getLogger(__name__)
 
 _ASKS, _HOLDS = "compare buffers", "buffer "
+_RESERVATION = "non-persistent buffers differed between the groups"
 _LOOK_EVERY = 16
 """Steps between two looks at the version counters."""
 
@@ -98,7 +99,7 @@ class TransientBuffers(StepObserver):
             "scratch space, make it a plain attribute"
         )
         logger.warning("%s", text)
-        job_of(self._manager).emit("buffers_differ", text=text)
+        job_of(self._manager).emit("warning", text=text, reservation=_RESERVATION)
 
     def _look(self) -> list[tuple[int, int]]:
         return [(tensor.data_ptr(), writes(tensor)) for tensor in self._present().values()]

@@ -77,11 +77,6 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
             "1 x skipped: NaN (step 9)",
             "steps were skipped",
         ),
-        (
-            event("replica_1.0", 9, "buffers_differ", text="'table' differs"),
-            "'table' differs",
-            "non-persistent",
-        ),
         (event("replica_1.0", 9, "samples_lost", text="batches 3 to 5"), "batches 3 to 5", "samples may"),
         (
             event("replica_1.0", 9, "nonfinite", step=9),

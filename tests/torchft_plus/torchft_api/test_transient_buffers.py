@@ -40,12 +40,12 @@ def train(manager, model, rank, **options):
 
 @pytest.fixture
 def reported(tmp_path, monkeypatch):
-    """Returns a function that lists the texts of the first group's ``buffers_differ`` events."""
+    """Returns a function that lists the texts of the first group's reservations about buffers."""
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
 
     def reported():
         events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
-        return [event["text"] for event in events if event["kind"] == "buffers_differ"]
+        return [event["text"] for event in events if "buffers" in event.get("reservation", "")]
 
     return reported
 
