@@ -26,6 +26,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ErrorSwallowingProcessGroupWrapper, Manager, ProcessGroupGloo
 from torchft_plus.compat import old_names
+from torchft_plus.manager.job.contents import live_contents
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.state import CatchUp, StateError, StateRegistry
@@ -146,7 +147,7 @@ def test_catch_up_records_max_steps_and_no_more(monkeypatch):
     parameter = nn.Parameter(torch.ones(2))
     optimizer, registry = torch.optim.SGD([parameter], lr=0.1), StateRegistry()
     registry.register_optimizer("optimizer", optimizer)
-    monkeypatch.setattr(registry, "wait_for_manifest", lambda *_: registry.snapshot())
+    monkeypatch.setattr(registry, "wait_for_manifest", lambda *_: live_contents(registry, Head()).manifest)
     catch_up = CatchUp(registry, max_steps=2)
     catch_up.begin(Head())
     assert catch_up.take_values(0)
