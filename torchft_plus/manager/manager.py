@@ -437,7 +437,8 @@ class Manager:
         if is_restored and not self._data and any(source.opens_step_unasked() for source in self._observers):
             self._job.warn(
                 "the autosave was loaded only when the first step began, so any batch, seed or learning rate that the script"
-                " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop"
+                " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop",
+                reservation="the first step after an autosave may have had the batch of an earlier one",
             )
         if self._loop.core.quorum is None:
             self._loop.wait_first_quorum(first_quorum_timeout_s)

@@ -49,7 +49,7 @@ def reports_of(job):
 
     def on_event(kind, fields):
         if kind in ("not_saved", "warning"):
-            texts.append(fields["text"])
+            texts.append(fields["text"] + fields.get("reservation", ""))
 
     job_of(job.manager).on_event = on_event
     return texts
@@ -158,6 +158,7 @@ def test_a_loop_that_may_have_chosen_its_batch_before_the_load_is_told_so(folder
             job.manager.start_quorum()
         assert (job.train(4) == plain_weights(4)) == starts_first
     assert ["call manager.start_quorum()" in text for text in reports] == [True] * (not starts_first)
+    assert all("may have had the batch of an earlier one" in text for text in reports)
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

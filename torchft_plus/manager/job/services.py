@@ -184,10 +184,11 @@ class JobServices:
         result, role.writer, role.term = self.exchange(own, 2 * self.group.limit_ms + silence_ms)[0]
         return result
 
-    def warn(self, text: str) -> None:
-        """Put a warning into the launcher's output and the summary, once for the group."""
+    def warn(self, text: str, reservation: str = "") -> None:
+        """Put a warning into the launcher's output and the summary, once for the group, and ``reservation`` into the verdict."""
         if self.settings.group_rank == 0:
-            self.emit("warning", text=text)
+            fields = {"reservation": reservation} if reservation else {}
+            self.emit("warning", text=text, **fields)
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Log an event, also after the Manager has shut down."""
