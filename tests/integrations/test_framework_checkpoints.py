@@ -35,10 +35,11 @@ class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.layer, self.steps = torch.nn.Linear(4, 1), 0
+        self.layer = torch.nn.Linear(4, 1)
+        self._forwards = 0  # A checkpoint would restore a public attribute.
 
     def forward(self, x, labels):
-        self.steps += 1
+        self._forwards += 1
         return {"loss": (self.layer(x) - labels).square().mean()}
 
     def training_step(self, batch):
@@ -114,7 +115,7 @@ def test_trainer_falls_back_from_damage_to_any_file_and_refuses_it_by_name(
     trainer.train(resume_from_checkpoint=True)
     undisturbed = make_trainer(new_manager(), output / "other", 6)
     undisturbed.train()
-    assert trainer.model.steps == 4
+    assert trainer.model._forwards == 4
     torch.testing.assert_close(trainer.model.state_dict(), undisturbed.model.state_dict(), rtol=0, atol=0)
 
 
@@ -195,7 +196,7 @@ def test_accelerate_saves_repeatedly_into_a_folder_that_holds_other_files(new_ma
     (tmp_path / "notes.json").write_text("not JSON")
     train_with_accelerate(new_manager(), tmp_path, False, 3)
     resumed = train_with_accelerate(new_manager(), tmp_path, True, 5)
-    assert resumed.steps == 2 and (tmp_path / "notes.json").exists() and not list(tmp_path.glob(".*"))
+    assert resumed._forwards == 2 and (tmp_path / "notes.json").exists() and not list(tmp_path.glob(".*"))
     undisturbed = train_with_accelerate(new_manager(), tmp_path / "other", False, 5)
     torch.testing.assert_close(resumed.state_dict(), undisturbed.state_dict(), rtol=0, atol=0)
 
@@ -244,7 +245,7 @@ def fit(new_manager, monkeypatch, tmp_path):
 def test_lightning_saves_to_a_url_and_finds_its_last_checkpoint_there(fit, tmp_path):
     folder = f"memory://bucket/{tmp_path.name}"
     fit(folder, 4)
-    assert fit(folder, 6).steps == 2
+    assert fit(folder, 6)._forwards == 2
     assert fsspec.filesystem("memory").exists(f"{folder}/last.ckpt") and not list(tmp_path.iterdir())
 
 
