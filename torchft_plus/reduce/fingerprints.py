@@ -43,6 +43,20 @@ def read(contents: Sequence[torch.Tensor | None]) -> list[tuple[float, float] | 
 
 def of_gradients(parameters: Iterable[torch.Tensor]) -> tuple[float, int]:
     """The norm of this rank's gradients, and a hash that two different gradients almost never share."""
-    found = read([content(parameter.grad) for parameter in parameters])
-    norm = sum(pair[0] * pair[0] for pair in found if pair is not None) ** 0.5
+    gradients = [parameter.grad for parameter in parameters]
+    contents = [content(gradient) for gradient in gradients]
+    # Gradients of different samples can have the same values in other places, such as the rows of an embedding.
+    places = [
+        _extremes(local_part(gradient))
+        for gradient, summary in zip(gradients, contents, strict=True)
+        if gradient is not None and summary is not None
+    ]
+    found = read([*contents, *places])
+    norm = sum(pair[0] * pair[0] for pair in found[: len(contents)] if pair is not None) ** 0.5
     return norm, xxhash.xxh3_64_intdigest(repr(found).encode())
+
+
+@torch.no_grad()
+def _extremes(local: torch.Tensor) -> torch.Tensor | None:
+    """The indices of the smallest and the largest element, in the form of ``content``."""
+    return torch.stack([local.argmin(), local.argmax()]).double() if local.numel() else None

@@ -69,6 +69,16 @@ def test_a_weight_applies_to_the_step_that_has_no_gradient_yet(place, caplog):
     assert caplog.text.count("counts from the next step on") == (2 if place == "a step ahead" else 0)
 
 
+def test_gradients_with_the_same_values_in_other_places_have_other_fingerprints():
+    def of_sample(sample):
+        counts = torch.zeros(8, requires_grad=True)
+        counts[sample].backward()
+        return loop_checks.of_gradients([counts])
+
+    assert of_sample(2) == of_sample(2) != of_sample(5)
+    assert of_sample(5)[0] == 1
+
+
 def test_a_reduction_before_the_first_step_is_refused_with_its_line(manager):
     wrap(manager, net())
     with pytest.raises(UnsupportedLoopError, match=r"test_loop_checks\.py:\d+: .*set_weight"):
