@@ -92,7 +92,7 @@ function failureDetails(failure, index) {
   const moments = failure.moments.toSorted((one, other) => one.after_s - other.after_s);
   const whole = moments.at(-1)?.after_s || 1;
   const rows = moments.map((moment, place) => row([
-    `+${moment.after_s.toFixed(3)} s`,
+    `${moment.after_s < 0 ? "" : "+"}${moment.after_s.toFixed(3)} s`,
     element("td", {}, moment.label, moment.detail ? element("span", { class: "faint" }, ` (${moment.detail})`) : null),
     bar(Math.max(0, moments[place - 1]?.after_s ?? 0) / whole, Math.max(0, moment.after_s) / whole),
   ]));
