@@ -201,7 +201,9 @@ def test_a_run_with_no_step_left_waits_for_a_writer_that_starts_late(tmp_path, s
 @pytest.mark.slow
 @pytest.mark.parametrize("writer", ["replica_0", pytest.param("", marks=pytest.mark.long)])
 def test_a_group_that_is_stopped_in_its_final_save_is_waited_for(tmp_path: Path, writer: str) -> None:
+    """Without a named writer, any group that has finished stands for it (E7). That variant therefore has only one."""
     pause = "os.system('kill -STOP $PPID; sleep 4; kill -CONT $PPID')"
     after = f"end({writer!r})\nif not GROUP: {pause}; Path('model').touch()"
-    status, output = scripted(tmp_path, "evicted_timeout_s = 0.1", AFTER=after).finish()
+    run = scripted(tmp_path, f"evicted_timeout_s = 0.1\nreplicas = {2 if writer else 1}", AFTER=after)
+    status, output = run.finish()
     assert status == 0 and (tmp_path / "model").exists() and "killed" not in output, output
