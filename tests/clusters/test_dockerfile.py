@@ -24,6 +24,7 @@ def wheel(folder: Path, name: str, version: str, source: str = "", requires: str
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("base", "gpu", "result"),
     [

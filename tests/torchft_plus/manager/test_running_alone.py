@@ -122,9 +122,12 @@ def test_a_script_runs_under_torchrun(tmp_path):
 @pytest.mark.long
 def test_no_rank_runs_alone_unless_all_do(tmp_path):
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
-    group["TORCHFT_PLUS_TIMEOUT_MS"] = "2000"
+    impatient = (
+        "import dataclasses, runpy; from lighthouse.common.deadlines import ranks;"
+        f"ranks.RANKS_MEET = dataclasses.replace(ranks.RANKS_MEET, s=2); runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
+    )
     ranks = (
-        run(tmp_path, SCRIPT, RANK="0", **group),
+        run(tmp_path, "-c", impatient, RANK="0", **group),
         run(tmp_path, SCRIPT, RANK="1", REPLICA_ID="a_0", **group),
     )
     first, second = (one.communicate(timeout=200)[1] for one in ranks)
