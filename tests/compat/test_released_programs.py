@@ -1,0 +1,46 @@
+"""The plain example of every release still trains the model that torch alone computes for it."""
+
+import forks
+import pytest
+import torch
+from released_examples import run_example
+from releases import ALL_COMMITS
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+GROUPS = 3
+STEPS = 12
+
+
+def batches_by_step():
+    """Yield the batches of all groups for each step, as the examples before 0.3.0 draw them."""
+    for step in range(STEPS):
+        generators = [torch.Generator().manual_seed(1_000 * step + group) for group in range(GROUPS)]
+        yield [torch.randn(32, 16, generator=generator) for generator in generators]
+
+
+def batches_by_loader():
+    data = TensorDataset(torch.randn(48_000, 16))
+    loaders = [
+        DataLoader(data, 32, sampler=DistributedSampler(data, GROUPS, group)) for group in range(GROUPS)
+    ]
+    for _, *batches in zip(range(STEPS), *loaders, strict=False):
+        yield [inputs for [inputs] in batches]
+
+
+@pytest.mark.parametrize("release", ALL_COMMITS)
+def test_the_plain_example_trains_as_it_did(release, tmp_path):
+    save = 'torch.save(model.state_dict(), f"{manager.replica_id()}.pt")'
+    edits = {"STEPS = 2500": f"STEPS = {STEPS}", "manager.shutdown()": f"{save}; manager.shutdown()"}
+    run_example(release, "plain_pytorch", "plain_pytorch.toml", tmp_path, edits, forks.PLAIN)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(16, 256), nn.ReLU(), nn.Linear(256, 1))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    for batches in batches_by_loader() if release == "0.3.0" else batches_by_step():
+        inputs = torch.cat(batches)
+        optimizer.zero_grad()
+        (model(inputs) - inputs.sum(dim=1, keepdim=True)).square().mean().backward()
+        optimizer.step()
+    torch.testing.assert_close(torch.load(tmp_path / "replica_0.pt"), model.state_dict(), rtol=0, atol=1e-4)
