@@ -75,6 +75,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "top_up": {"step": int, "shards": list},
     "shards_moved": {"step": int, "shards": list, "source": list},
     "audit": {"step": int, "groups": int, "distrusted": list},
+    "proof": {"step": int, "outcome": str, "witness": str, "distance": _NUMBER | None, "noise": _NUMBER},
     "skip": {"step": int, "reason": str},
     "samples_skipped": {"step": int, "data": str, "start": int, "end": int},
     "batches_skipped": {"step": int, "groups": int, "samples": int | None},

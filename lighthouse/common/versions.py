@@ -5,12 +5,12 @@ A Lighthouse serves its own protocol and all earlier ones. The trainers of one j
 
 from __future__ import annotations
 
-PROTOCOL = 4
+PROTOCOL = 5
 """Raise it with every release that cannot train with the previous one, and add the release to ``_RELEASES``."""
 UNVERSIONED = 0
 """Protocols 1 and 2 send no version. ``lighthouse.server.legacy`` tells them apart."""
 
-_RELEASES = {1: "0.1.0, commit 5e2441e", 2: "0.1.0, commit bf1a26e", 3: "0.2.0", 4: "0.3.0"}
+_RELEASES = {1: "0.1.0, commit 5e2441e", 2: "0.1.0, commit bf1a26e", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
 
 
 def describe_protocol(protocol: int) -> str:

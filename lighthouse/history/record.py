@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, replace
 
+from lighthouse.common import exit_status
 from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
@@ -88,6 +89,8 @@ class RunRecord:
         """How often each ``[[chaos]]`` entry has fired, by its index."""
         self.fatal_messages: dict[int, str] = {}
         """The last error message that a trainer logged for each exit status."""
+        self.kept_out: set[str] = set()
+        """The groups that have ended because they did not compute what the others do."""
         self.spikes: Counter[str] = Counter()
         """The number of gradient spikes by their ``action``."""
         self.applied_outliers: set[str] = set()
@@ -160,6 +163,8 @@ class RunRecord:
                 self._resume(event.integer("base_step"))
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
+                if event.integer("status") == exit_status.NOT_REPRODUCIBLE:
+                    self.kept_out.add(event.replica_id)
             case "exit" if event.fields.get("first") and event.text("last_line"):
                 self.fatal_messages.setdefault(event.integer("status"), event.text("last_line"))
             case "killing" if event.text("cause") == "unfinished":

@@ -220,6 +220,8 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         found.append("it took no step, since it resumed from its last one")
     elif absent := record.absences.absent:
         found.append(f"it ended without {', '.join(absent)}")
+    if kept_out := sorted(record.kept_out & _names(summary.abandoned)):
+        found.append(f"{', '.join(kept_out)} stayed out, because its results differed after a restart")
     if joiners := record.absences.not_yet_counted:
         found.append(f"{', '.join(joiners)} had not contributed since joining")
     if summary.stalls:
@@ -231,12 +233,22 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
     return found + record.shares.reservations() + record.workers.reservations() + summary.missed_faults
 
 
+def _names(listed: str) -> set[str]:
+    return {name.strip() for name in listed.split(",")}
+
+
+def _were_only_kept_out(abandoned: str, record: RunRecord) -> bool:
+    """Return whether these groups were given up to protect the model, while the others computed their batches."""
+    is_constant = record.last_commit is not None and record.last_commit.integer("micro_batches") > 0
+    return is_constant and _names(abandoned) <= record.kept_out
+
+
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
     if end.status:
         return BY_TRAINER.get(end.status, ExitCode.NOT_FINISHED)
     if end.lost_output:
         return ExitCode.NOT_SAVED
-    if not summary.finished or end.abandoned:
+    if not summary.finished or (end.abandoned and not _were_only_kept_out(end.abandoned, record)):
         return ExitCode.NOT_FINISHED
     differ = any(divergence.outcome != "heal" for divergence in summary.divergences)
     if not summary.digests.good or summary.forked_steps or differ:

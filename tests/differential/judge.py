@@ -30,6 +30,7 @@ class Record:
 
     status: int
     reports: list
+    reservations: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,8 @@ def judge(case, stock, ours):
     assert {one.step for one in stock.batches} == set(range(1, STEPS + 1)), (
         "the stock job's trace is incomplete"
     )
-    found = {check.__name__: check(case, stock, ours) for check in CHECKS}
+    waived = (samples, weights) if case.shortens_steps() else ()
+    found = {check.__name__: check(case, stock, ours) for check in CHECKS if check not in waived}
     return {name: text for name, text in found.items() if text}
 
 
@@ -59,7 +61,19 @@ def status(case, stock, ours):
     return statuses != expected and f"the launches ended with {statuses} instead of {expected}"
 
 
+def verdict(case, stock, ours):
+    """A result that may differ has a reservation with the cause, and no healthy group is doubted."""
+    text = "; ".join(one for launch in ours.launches for one in launch.reservations)
+    if case.shortens_steps() and 'fault_tolerance.batch = "constant"' not in text:
+        return f"no reservation names the short steps: {text!r}"
+    if case.hidden_state != ("replica_0 stayed out" in text):
+        return f"the reservations are wrong about a group that stays out: {text!r}"
+    return "a returning group's gradient" in text and f"a healthy group is doubted: {text!r}"
+
+
 def recovery(case, stock, ours):
+    if case.hidden_state:
+        return not ours.unfinished and "a group that computes other gradients has trained again"
     return ours.unfinished and f"the job ended before {ours.unfinished} was over and all groups trained"
 
 
@@ -128,4 +142,4 @@ def _layout(tensors):
     return {(name, tuple(one.shape), str(one.dtype)) for name, one in tensors.items()}
 
 
-CHECKS = (status, recovery, restarts, steps, samples, files, weights)
+CHECKS = (status, verdict, recovery, restarts, steps, samples, files, weights)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from differential.traits import RESTARTS_ONE
-
 
 @dataclass(frozen=True)
 class Known:
@@ -27,20 +25,7 @@ class Known:
     may_fail: tuple[str, ...] = ()
 
 
-KNOWN = [
-    Known(
-        "TorchTitan with accumulation reads other data",
-        {"front_end": "titan", "accumulate": 2, "batch": "constant"},
-        "samples",
-        ("weights",),
-    ),
-    Known(
-        "TorchTitan by default trains without a restarting group",
-        {"front_end": "titan", "batch": "unset", "fault": RESTARTS_ONE},
-        "samples",
-        ("weights",),
-    ),
-]
+KNOWN: list[Known] = []
 
 
 def known_for(case):

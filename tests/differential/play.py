@@ -157,4 +157,6 @@ def _launcher(case, folder, script):
 
 
 def _record(launch):
-    return Record(launch.process.returncode, launch.reports)
+    summary = launch.folder / "run/summary.json"
+    reservations = json.loads(summary.read_text())["reservations"] if summary.exists() else ()
+    return Record(launch.process.returncode, launch.reports, tuple(reservations))

@@ -38,7 +38,9 @@ def _essentials(case):
     found = set(vars(case).items())
     if case.has(condition=(*PAUSES, "slow_close"), ranks=2):
         found.add((case.condition, "several ranks"))
-    if case.has(fault=("kill", "kills")):
+    if case.has(front_end="titan", fault="kill"):
+        found.add(("titan", case.batch, case.batch == "constant" and case.accumulate))
+    if case.has(fault=("kill", "kills"), hidden_state=False):
         found |= {(case.front_end, case.device), (case.front_end, case.ranks), (case.parallel, "recovers")}
         found.add(("hook", case.hook, "recovers"))
     elif not case.has(fault=("none", *RESTARTS_ONE)):

@@ -64,6 +64,7 @@ def test_a_job_leaves_what_the_stock_job_leaves(seed, player, tmp_path):
             pytest.param(words, marks=pytest.mark.long)
             for words in (
                 "front_end=titan ranks=2 parallel=fsdp2 accumulate=2 batch=unset",
+                "front_end=titan accumulate=2 fault=kill",
                 "front_end=patched_trainer accumulate=2 fault=kill",
                 "front_end=trainer ranks=2 parallel=fsdp2",
                 "front_end=trainer data=stream batch=wait",

@@ -90,6 +90,18 @@ def test_the_judge_names_each_difference(tmp_path, fault, ours, expected):
     )
 
 
+def test_short_steps_need_a_reservation_and_a_healthy_group_none(tmp_path):
+    stock = result(tmp_path / "stock")
+
+    def verdict_fails(case, *reservations):
+        ours = Result(stock.output, [Record(0, trace(), reservations)])
+        return "verdict" in judge(case, stock, ours)
+
+    elastic = Case("titan", batch="unset", fault="kill")
+    assert verdict_fails(elastic) and not verdict_fails(elastic, 'set fault_tolerance.batch = "constant"')
+    assert verdict_fails(Case(), "a returning group's gradient could not be checked")
+
+
 def test_a_fault_that_has_not_happened_is_no_success(tmp_path):
     stock = result(tmp_path / "stock")
     assert list(judge(Case(), stock, dataclasses.replace(stock, unfinished="slow_close"))) == ["recovery"]

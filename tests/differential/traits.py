@@ -58,6 +58,8 @@ class Case:
     moment: str = _trait("step", "start", "save", "recovery", of_stock_job=False)
     pause_s: int = _trait(8, 8, 8, 45, 150, of_stock_job=False)
     """Longer than a heartbeat, a build and the watchdog's short limit may take. The stock job would wait for 30 minutes."""
+    hidden_state: bool = _trait(False, False, False, True)
+    """The script changes the forward once, in a way that no restarted group can receive. That group must stay out."""
 
     def has(self, **traits):
         """Return whether each trait has the given value, or one of the given tuple."""
@@ -77,6 +79,10 @@ class Case:
         return self.has(fault="total_loss", asks_to_resume=False) and not self.front_end.startswith(
             "patched_"
         )
+
+    def shortens_steps(self):
+        """Return whether the manual promises a reservation in place of the stock job's model."""
+        return self.has(front_end="titan", batch="unset", fault=RESTARTS_ONE)
 
     def is_possible(self):
         return all(self.has(**needed) for given, needed in _NEEDS if self.has(**given))
@@ -149,6 +155,8 @@ _NEEDS = [
     ({"moment": "recovery"}, {"fault": "none"}),
     ({"moment": "save"}, {"fault": ("none", "kill", *RESTARTS_ALL)}),
     ({"pause_s": (45, 150)}, {"condition": PAUSES, "ranks": 2, "fault": "none"}),
+    # A resumed stock job would lose that state too, and only a constant batch has the proof.
+    ({"hidden_state": True}, {"fault": "kill", "condition": "none", "batch": "constant"}),
 ]
 
 

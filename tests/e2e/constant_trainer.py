@@ -77,7 +77,7 @@ def main() -> None:
         now_s[0] += 0.3 if (results / f"slow-{manager.replica_id()}").exists() else 0.1
         loss = summed_loss(model, rows) / tokens
         loss.backward()
-        if setting("die_in_top_up") and len(read) > len(plan.shards):
+        if setting("die_in_top_up") and len(read) > len(plan.shards) > 0:
             os.kill(os.getpid(), signal.SIGKILL)
         return loss
 

@@ -55,6 +55,10 @@ NO_FILE = Path(os.devnull)
 """The run file of a run that its overrides describe completely. It is empty, and every host has it."""
 OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
+GLOO_BETWEEN_GPUS = (
+    'the groups train on GPUs, but fault_tolerance.process_group is "gloo", which sends every gradient through host memory'
+    ' and TCP: set it to "nccl" or "rccl"'
+)
 AUTOSAVE_UNDER_TITAN = (
     "fault_tolerance.autosave is not for TorchTitan, which resumes from its own checkpoints: remove it, and set"
     " checkpoint.enable = true."
@@ -571,7 +575,8 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f" ({launch.replicas}), so no quorum could ever form: lower it."
         )
     entries: list[Chaos] = []
-    warnings: list[str] = []
+    has_gpu_groups = launch.runs_titan and launch.gpus_per_rank and launch.most_replicas > 1
+    warnings = [GLOO_BETWEEN_GPUS] if has_gpu_groups and table.process_group == "gloo" else []
     for index, written in enumerate(run.chaos):
         check_chaos(written, f"chaos[{index}]", run.steps)
         entry, renamed = respell_chaos(written, f"chaos[{index}]")

@@ -1,9 +1,12 @@
 """Steps with a constant global batch, however many groups are present. See docs/constant-batch.md."""
 
+# A step is a part of its ConstantBatch:
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -12,22 +15,24 @@ from torch.distributed.fsdp import FSDPModule
 
 from torchft_plus.config.batch import ShardOptions
 from torchft_plus.config.strict_table import load_table
-from torchft_plus.data.fingerprint import probe
 from torchft_plus.data.policy import batch_policy
-from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.run_seed import propose_seed
+from torchft_plus.data.seeding import generators_kept, host_states, seed_all, seed_of
 from torchft_plus.data.shard_opener import ShardOpener
-from torchft_plus.data.step import Rounds
+from torchft_plus.data.step import Role, Step, Turns
+from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.exact_step import LEAST_WEIGHT, ExactStep
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.manager.training.shard_step import TurnCalls
+from torchft_plus.manager.training.step_data import HIDDEN
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.reduce.turn_sums import TurnBuffers
+from torchft_plus.reduce.turn_sums import ModelSums
 
 logger = logging.getLogger(__name__)
 
 B = TypeVar("B")
+_SEED = f"{HIDDEN}rng seed"
 
 
 class ConstantBatch(Generic[B]):
@@ -47,7 +52,7 @@ class ConstantBatch(Generic[B]):
 
     Args:
         manager: this rank's Manager.
-        model: the model whose gradients and persistent buffers are averaged.
+        model: the model whose gradients are averaged. Its persistent buffers become those of shard 0, as under DDP.
         shards: micro-batches per step, over all groups. Each comes from its own shard of the data.
         load: returns this rank's micro-batch for a shard and a position in it. Must give the same result in every
             group.
@@ -72,6 +77,9 @@ class ConstantBatch(Generic[B]):
         ManagerError: training has begun, or the model is already wrapped.
     """
 
+    _scalars_count_all_loads = True
+    """The script's ``load`` and ``backward`` cannot tell a micro-batch that counts from one that is only compared."""
+
     def __init__(
         self,
         manager: Manager,
@@ -88,17 +96,18 @@ class ConstantBatch(Generic[B]):
         **options: Any,
     ) -> None:
         policy = self._policy = batch_policy(load_table(ShardOptions, options, "ConstantBatch"), shards)
+        policy.proves_idle = self._scalars_count_all_loads
         if attach and manager.attached:
             raise ManagerError(
                 "ConstantBatch averages the gradients itself: do not wrap the model in DistributedDataParallel"
             )
         self._manager, self._model, self._stride = manager, model, stride
         self._load, self._count, self._backward = load, count, backward
-        settings = manager._runtime.settings  # pyright: ignore[reportPrivateUsage]
+        settings = manager._runtime.settings
         self._audited = [load(0, 0)] if policy.audit_every or settings.version else []
-        self._step = manager.use_shards(policy)
+        manager.use_shards(policy)
+        manager._observe(_SeedProposal(manager))
         self._opener = ShardOpener(open_shard, stride)
-        self._tokens = self._loss_sum = 0.0
         if attach:
             parameters, buffers = list(model.named_parameters()), persistent_buffers(model)
             manager.attach(
@@ -109,8 +118,26 @@ class ConstantBatch(Generic[B]):
         reducers = [attachment for attachment in manager.attached if isinstance(attachment, GradientReducer)]
         for reducer in reducers:
             reducer.ranks_are_summed = not per_rank
-        self._buffers = TurnBuffers(reducers, first_buffers=True)
-        """Only used with ``exact_sums``."""
+        self._sums = ModelSums(reducers, model, first_buffers=policy.top_up and not policy.max_micro_batches)
+        self._turns = Turns(
+            manager,
+            TurnCalls(manager._loop, manager._runtime.touch),
+            self._sums,
+            seed=0,
+            virtual_rank=lambda shard: shard,
+            open=self._await_opener,
+            read=self._read,
+            filler=lambda: self._audited,
+            is_stream=True,
+            weighed=True,
+        )
+        self._starts: Mapping[str, int] = {}
+        """The committed positions when the running step began."""
+        self._counted: list[B] = []
+        """The micro-batches of the running step whose gradients count."""
+        self._batches_computed = 0
+        self._draws_on_host = False
+        """A forward was seen to use a generator from which a loader that opens in the background may draw too."""
         self._seed_rank = manager.ranks.rank if per_rank else 0
         """Ranks that may hold parts of one model must draw the same numbers."""
         ranks = settings.group_world_size
@@ -126,7 +153,13 @@ class ConstantBatch(Generic[B]):
     @property
     def opening(self) -> set[int]:
         """The shards whose readers must stay open although this group does not hold them yet."""
-        return {*self._step.coming, *self._opener.running}
+        return {*self._turns.by_shard([*self._turns.calls.coming, *self._compared]), *self._opener.running}
+
+    @property
+    def _compared(self) -> list[int]:
+        """The quorum's number of the shard that this group compares with another in the running step, if any."""
+        order = self._turns.calls.proof
+        return [] if order is None else [order.shard]
 
     def run(
         self, plan: StepPlan, scalars: Callable[[Mapping[str, int]], Mapping[str, float]] = lambda _: {}
@@ -143,78 +176,165 @@ class ConstantBatch(Generic[B]):
         Raises:
             ManagerError: this group cannot continue.
         """
-        self._tokens = self._loss_sum = 0.0
-        loop = self._manager._loop  # pyright: ignore[reportPrivateUsage]
-        if loop.core.audit_is_due:
-            self._audit(plan.step)
-        committed, positions, exact = self._manager.positions, dict[str, int](), loop.exact
-        self._buffers.step_begins()
+        self._starts, self._counted = self._manager.positions, []
+        self._open_ahead([*plan.shards, *self._compared])
+        step = _MicroBatches(self, plan.shards, scalars)
+        for batch in step:
+            self._compute(step, batch)
+        outcome = step.outcome
+        assert outcome is not None
+        if outcome.applied and not outcome.catching_up and 0 < outcome.micro_batches < self._policy.shards:
+            self._sums.step_was_short()
+        return outcome
 
-        def finish() -> StepOutcome:
-            coming = [shard for shard in self._step.coming if str(shard) not in positions]
-            self._step.opened(self._opener.advance(coming, committed))
-            own = {"loss": self._loss_sum / (self._tokens or 1), "loss_sum": self._loss_sum}
-            ends = positions
-            if exact is not None:
-                self._buffers.vote_begins()
-            if exact is not None and positions:
-                # A step that is skipped must advance all shards, also those of a group that has died in it.
-                names = map(str, range(self._policy.shards))
-                ends = {name: committed.get(name, 0) + self._stride for name in names}
-            return self._manager.finish_step({**scalars(positions), **own}, ends)
+    def _compute(self, step: _MicroBatches[B], batch: B) -> None:
+        tokens = step.weigh_ahead(self._count, batch)
+        self._batches_computed += 1
+        is_watched = self._batches_computed.bit_count() == 1 and not (
+            self._draws_on_host or self._opener.running
+        )
+        before = host_states() if is_watched else None
+        loss = self._backward(batch, tokens or 1.0).detach().sum()
+        self._draws_on_host |= is_watched and before != host_states()
+        step.add_loss(loss.double() * tokens * self._loss_share)
+        if step.counts:
+            self._counted.append(batch)
 
-        self._opener.advance(self._step.coming, committed)
-        for shards in (rounds := Rounds(plan.shards, finish)):
-            starts = {shard: committed.get(str(shard), 0) for shard in shards}
-            if not starts.keys().isdisjoint(self._opener.running):
-                self._opener.wait()
-            if starts:
-                with self._step.computing():
-                    if exact is None:
-                        self._accumulate([self._load(shard, start) for shard, start in starts.items()])
-                    else:
-                        self._accumulate_exactly(exact, starts)
-            positions |= {str(shard): start + self._stride for shard, start in starts.items()}
-        assert rounds.outcome is not None
-        return rounds.outcome
+    def _open_ahead(self, dealt: Sequence[int]) -> list[int]:
+        """Open the readers of the coming shards in the background. Return the quorum's numbers of those that are ready.
 
-    def _accumulate(self, batches: Sequence[B]) -> None:
-        """Accumulate ``batches``. The gradients remain the mean over this group's tokens, so its weight is the token count."""
-        tokens = self._tokens + float(self._count(batches))
-        if self._tokens:
-            for parameter in self._model.parameters():
-                if parameter.grad is not None:
-                    local_part(parameter.grad).mul_(self._tokens / tokens)
-        losses: list[torch.Tensor] = []
-        for number, batch in enumerate(batches, 1):
-            self._step.micro_batch_begins(tokens or LEAST_WEIGHT, last=number == len(batches))
-            losses.append(self._backward(batch, tokens or 1.0).detach().sum())
-        self._tokens = tokens
-        self._loss_sum += float(torch.stack(losses).sum()) * tokens * self._loss_share
+        The readers of ``dealt`` are in use, and opening them again would rewind them.
+        """
+        turns = self._turns
+        used = turns.by_shard(dealt).keys()
+        ready = used | self._opener.advance(
+            sorted(turns.by_shard(turns.calls.coming).keys() - used), self._starts
+        )
+        return [number for number in turns.calls.coming if number // turns.parts in ready]
 
-    def _accumulate_exactly(self, exact: ExactStep, starts: Mapping[int, int]) -> None:
-        """Compute each shard's micro-batch as if it were this group's only one, and add its gradient to the exact sums."""
-        self._opener.join()  # A loader that opens may draw from the generators that are seeded here.
-        for shard, start in starts.items():
-            with generators_kept():
-                seed_all(seed_of(shard, start, self._seed_rank))
-                batch = self._load(shard, start)
-                tokens = float(self._count([batch]))
-                self._buffers.turn_begins()
-                self._step.micro_batch_begins(tokens or LEAST_WEIGHT, last=False)
-                seed_all(seed_of(shard, start, self._seed_rank, "backward"))  # The first load may draw more.
-                loss = self._backward(batch, tokens or 1.0).detach().sum()
-            self._buffers.turn_ended(shard)
-            exact.add_turn(tokens or LEAST_WEIGHT, tokens or LEAST_WEIGHT)
-            loss_sum = float(loss) * tokens * self._loss_share
-            exact.numbers.setdefault("loss_sum", []).append(loss_sum)
-            self._tokens, self._loss_sum = self._tokens + tokens, self._loss_sum + loss_sum
+    def _await_opener(self, shard: int) -> None:
+        """Wait for the helper thread if it opens ``shard``, or if it could take random numbers that a result depends on."""
+        calls = self._turns.calls
+        if shard in self._opener.running:
+            self._opener.wait()
+        elif self._draws_on_host or calls.exact is not None or calls.proof is not None:
+            self._opener.join()
 
-    def _audit(self, step: int) -> None:
-        self._opener.wait()  # A loader that opens may draw from the random generator that the audit has seeded.
-        tokens, sketch = float(self._count(self._audited)) or 1.0, self._policy.audit_tolerance > 0
-        self._step.micro_batch_begins(0.0, last=False)
-        self._step.audited(probe(self._model, lambda: self._backward(self._audited[0], tokens), step, sketch))
+    def _read(self, shard: int) -> list[B]:
+        start = self._starts.get(str(shard), 0)
+        with generators_kept():
+            self._seed(shard, start)
+            return self._load_turn(shard, start)
+
+    def _load_turn(self, shard: int, start: int) -> list[B]:
+        """Return the micro-batches that a step takes from a shard: one for each of ``Turns.parts``."""
+        return [self._load(shard, start)]
+
+    def _seed(self, shard: int, position: int, *purpose: str) -> None:
+        """Seed the global generators. A run that began in release 0.3.0 or earlier has no seed of its own."""
+        of_run = self._manager._data.positions.get(_SEED)
+        seed_all(seed_of(shard, position, self._seed_rank, *purpose, *([] if of_run is None else [of_run])))
+
+
+class _MicroBatches(Step, Generic[B]):
+    """A step of a ``ConstantBatch``. It counts the tokens of all its micro-batches at once, which takes one collective."""
+
+    def __init__(
+        self,
+        owner: ConstantBatch[B],
+        shards: Sequence[int],
+        scalars: Callable[[Mapping[str, int]], Mapping[str, float]],
+    ) -> None:
+        super().__init__(owner._turns, shards, epoch=0, first_batch=0)
+        self._owner, self._scalars = owner, scalars
+        self._uncounted: list[B] | None = None
+        """The micro-batches of the running round, until they are counted. None while each is counted by itself."""
+        self._tokens = 0.0
+        self._ends: dict[str, int] = {}
+        """The positions after this step of the shards that this group has computed."""
+
+    @property
+    def counts(self) -> bool:
+        """Whether the running micro-batch is part of the step."""
+        return self._role is Role.COUNTS
+
+    def weigh_ahead(self, count: Callable[[Sequence[B]], float], batch: B) -> float:
+        """Return the number by which the summed loss of ``batch`` is divided. ``.grad`` remains a mean over tokens."""
+        batches = [batch] if self._uncounted is None else self._uncounted
+        if self._role is Role.FILLS:
+            return float(count(batches))
+        if batches:
+            tokens = float(count(batches))
+            self._tokens += tokens if self.counts else 0.0
+            if self._weight and tokens:
+                self._owner._sums.scale(self._weight / (self._weight + tokens))
+            self._set_weight(self._weight + tokens, self._weight + tokens)
+            batches.clear()
+        return self._weight
+
+    def add_loss(self, loss_sum: torch.Tensor) -> None:
+        """Record this rank's part of the running micro-batch's summed loss."""
+        self._note_loss(loss_sum)
+        self.add(loss_sum=loss_sum)
+
+    def _pieces(self, shards: Mapping[int, Collection[int]]) -> list[tuple[int, Collection[int]]]:
+        if self._turns.calls.exact is not None:
+            # Each micro-batch is computed as if it were this group's only one.
+            return [(shard, (part,)) for shard, parts in shards.items() for part in sorted(parts)]
+        self._uncounted = []
+        for shard, parts in shards.items():
+            if shard not in self._read_turns:
+                self._read_turns[shard] = self._turns.read(shard)
+            self._uncounted += [self._read_turns[shard][part] for part in sorted(parts)]
+        return super()._pieces(shards)
+
+    def _fill(self) -> Iterator[Any]:
+        """A group without work computes nothing."""
+        return iter(())
+
+    def _audit(self) -> Iterator[Any]:
+        self._owner._opener.join()
+        return super()._audit()
+
+    def _count_turn(self, shard: int) -> None:
+        super()._count_turn(shard)
+        self._ends[str(shard)] = self._end_of(shard)
+
+    def _end_of(self, shard: int) -> int:
+        return self._owner._starts.get(str(shard), 0) + self._turns.parts * self._owner._stride
+
+    def _seed_batch(self, *purpose: str) -> None:
+        owner = self._owner
+        if self._role is Role.FILLS:
+            owner._seed(0, self.number, "audit")
+        else:
+            start = owner._starts.get(str(self._shard), 0)
+            owner._seed(self._shard, start + self._index * owner._stride, "backward")
+
+    def _check_batch(self) -> None:
+        self._turns.sums.batch_ended()
+
+    def _finish(self) -> StepOutcome:
+        owner, turns = self._owner, self._turns
+        turns.sums.vote_begins()
+        turns.calls.opened(
+            owner._open_ahead([*(int(shard) * turns.parts for shard in self._ends), *owner._compared])
+        )
+        loss_sum = self._totals().get("loss_sum", 0.0)
+        own = {"loss": loss_sum / (self._tokens or 1), "loss_sum": loss_sum}
+        ends = self._ends
+        if turns.calls.exact is not None and ends:
+            # A step that is skipped must advance all shards, also those of a group that has died in it.
+            ends = {str(shard): self._end_of(shard) for shard in range(owner._policy.shards // turns.parts)}
+        return turns.manager.finish_step({**self._scalars(dict(self._ends)), **own}, ends)
+
+
+class _SeedProposal(StepObserver):
+    def __init__(self, manager: Manager) -> None:
+        self._manager = manager
+
+    def first_start(self) -> None:
+        propose_seed(self._manager, bool(self._manager.positions), _SEED)
 
 
 def _averages_ranks(module: nn.Module) -> bool:

@@ -1,71 +1,86 @@
-"""A rank's part of an audit: compute a gradient without side effects, and summarise it in a few numbers."""
+"""Summarises a rank's gradients in a few numbers, which other groups compare with theirs in an audit or a proof."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import nn
 
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.state.model.digest import combine, plain, range_digest
 
 SKETCH_BINS = 16
-
-
-def probe(model: nn.Module, backward: Callable[[], object], seed: int, sketch: bool) -> pb.Fingerprint:
-    """Return the fingerprint of the gradient that ``backward`` computes.
-
-    Gradients, buffers and torch's random generators are restored afterwards.
-
-    Args:
-        model: a model whose gradients are zero or None.
-        backward: runs the forward and the backward.
-        seed: seed for dropout and for the sketch. Must be equal in all groups.
-        sketch: also compute the norm and the sketch, which a comparison within a tolerance needs.
-    """
-    parameters = list(model.parameters())
-    had_none = [parameter.grad is None for parameter in parameters]
-    buffers = {name: local_part(buffer).clone() for name, buffer in model.named_buffers()}
-    device = parameters[0].device
-    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
-        torch.default_generator.manual_seed(seed)
-        if device.type == "cuda":
-            torch.cuda.manual_seed(seed)
-        backward()
-        gradients = [
-            torch.zeros(0) if tensor.grad is None else local_part(tensor.grad) for tensor in parameters
-        ]
-        found = fingerprint(gradients, sketch)
-    for parameter, gradient, none in zip(parameters, gradients, had_none, strict=True):
-        if none:
-            parameter.grad = None
-        else:
-            gradient.zero_()  # A captured CUDA graph writes to this very tensor.
-    for name, buffer in model.named_buffers():
-        if name in buffers and not torch.equal(local_part(buffer), buffers[name]):
-            local_part(buffer).copy_(buffers[name])
-    return found
+MAX_NORMS = 4096
+"""A proof's message can name only this many parameters, from the first one on."""
+_LARGEST_BUFFER_VALUE = 1e15
+"""Larger values are those of a mask, and would hide all others."""
 
 
 def fingerprint(gradients: Sequence[torch.Tensor], sketch: bool) -> pb.Fingerprint:
     """Return a digest of the gradients' bits and, with ``sketch``, their norm and a count sketch.
 
-    The sketch's signs are derived from torch's seed. The distance between two sketches estimates the distance between
-    their gradients (Charikar, Chen and Farach-Colton, 2002). All-zero gradients are skipped, because one group may have
-    None where another has kept a cleared tensor.
+    The sketch's signs are derived from torch's seed. All-zero gradients are skipped, because one group may have None where
+    another has kept a cleared tensor.
     """
     present = [gradient for gradient in gradients if gradient.any()]
     digest = combine([range_digest([plain(gradient)], gradient.device.type) for gradient in present])
-    bins, norms = torch.zeros(SKETCH_BINS, dtype=torch.float64), list[float]()
-    if sketch:
-        for index, gradient in enumerate(gradients):
-            values = nn.functional.pad(gradient.flatten().float(), (0, -gradient.numel() % SKETCH_BINS))
+    if not sketch:
+        return pb.Fingerprint(digest=digest)
+    bins, norms = _count_sketch(gradients, torch.initial_seed())
+    return pb.Fingerprint(digest=digest, norm=math.hypot(*norms), sketch=bins)
+
+
+@torch.no_grad()
+def turn_result(
+    gradients: Sequence[torch.Tensor], unit: float, buffers: Sequence[torch.Tensor], group_rank: int
+) -> pb.TurnResult:
+    """Return sketches of ``unit`` times the gradients, and of the floating-point buffers."""
+    seed = group_rank << 32
+    bins, norms = _count_sketch(gradients, seed)
+    buffers = [
+        buffer.where(buffer.abs().float() < _LARGEST_BUFFER_VALUE, 0)
+        for buffer in buffers
+        if buffer.is_floating_point()
+    ]
+    buffer_bins, buffer_norms = _count_sketch(buffers, seed)
+    return pb.TurnResult(
+        gradient=pb.Sketch(
+            bins=[unit * one for one in bins],
+            norm=unit * math.hypot(*norms),
+            resolution=_resolution(gradients),
+        ),
+        buffers=pb.Sketch(bins=buffer_bins, norm=math.hypot(*buffer_norms), resolution=_resolution(buffers)),
+        on_accelerator=not all(gradient.is_cpu for gradient in gradients),
+        norms=[unit * norm for norm in norms[:MAX_NORMS]],
+    )
+
+
+def _resolution(tensors: Sequence[torch.Tensor]) -> float:
+    return max((torch.finfo(tensor.dtype).eps for tensor in tensors if tensor.numel()), default=0.0)
+
+
+def _count_sketch(tensors: Sequence[torch.Tensor], seed: int) -> tuple[list[float], list[float]]:
+    """Return a count sketch of all tensors and the norm of each, with one wait for each device.
+
+    The distance between two sketches estimates that between their tensors (Charikar, Chen and Farach-Colton, 2002).
+    """
+    queued: dict[torch.device, dict[int, torch.Tensor]] = {}
+    for index, tensor in enumerate(tensors):
+        if tensor.numel():
             # Seed each tensor separately, so that a tensor missing in one group does not shift the signs of the others.
-            generator = torch.Generator(values.device).manual_seed((torch.initial_seed() + index) % 2**63)
-            signed = torch.empty_like(values).random_(2, generator=generator).mul_(2).sub_(1).mul_(values)
-            bins += signed.view(-1, SKETCH_BINS).sum(0).cpu()
-            norms.append(float(values.norm()))
-    return pb.Fingerprint(digest=digest, norm=math.hypot(*norms), sketch=bins.tolist() if sketch else [])
+            queued.setdefault(tensor.device, {})[index] = _bins_and_norm(tensor, (seed + index) % 2**63)
+    rows = torch.zeros(len(tensors), SKETCH_BINS + 1, dtype=torch.float64, device="cpu")
+    for found in queued.values():
+        rows[list(found)] = torch.stack(list(found.values())).cpu().double()
+    return rows[:, :-1].sum(0).tolist(), rows[:, -1].tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+
+
+def _bins_and_norm(tensor: torch.Tensor, seed: int) -> torch.Tensor:
+    tensor = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
+    flat = (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).flatten().float()
+    values = nn.functional.pad(flat, (0, -len(flat) % SKETCH_BINS))
+    generator = torch.Generator(values.device).manual_seed(seed)
+    signed = torch.empty_like(values).random_(2, generator=generator).mul_(2).sub_(1).mul_(values)
+    return torch.cat([signed.view(-1, SKETCH_BINS).sum(0), values.norm().reshape(1)])  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]

@@ -22,4 +22,5 @@ def batch_policy(options: ShardOptions, shards: int) -> pb.BatchPolicy:
         balance=options.balance,
         audit_every=options.audit_every,
         audit_tolerance=options.audit_tolerance,
+        proves=True,
     )

@@ -22,11 +22,11 @@ def script_seed() -> int:
     return seed_of(torch.initial_seed()) % 2**52
 
 
-def propose_seed(manager: Manager, has_positions: bool) -> None:
+def propose_seed(manager: Manager, has_positions: bool, name: str = SEED_POSITION) -> None:
     """Make this group's seed that of a run which begins here. Call on all ranks, just before the first step.
 
     If the groups propose different seeds, their initial states differ, and all take the state of the first.
     """
     seed = job_of(manager).exchange(script_seed())[0]
     if not (has_positions or manager.current_step()):
-        manager._data.positions[SEED_POSITION] = seed  # pyright: ignore[reportPrivateUsage]
+        manager._data.positions[name] = seed  # pyright: ignore[reportPrivateUsage]

@@ -41,6 +41,12 @@ def generator_states() -> tuple[Any, ...]:
     return random.getstate(), np.random.get_state(), of_torch
 
 
+def host_states() -> tuple[object, ...]:
+    """Return the states of the generators that all threads share, in a form that ``==`` compares."""
+    numpy: Any = np.random.get_state()
+    return random.getstate(), numpy[1].tobytes(), numpy[2:], torch.get_rng_state().numpy().tobytes()
+
+
 def restore_generators(states: tuple[Any, ...]) -> None:
     """Restore the result of ``generator_states``."""
     python, numpy, of_torch = states

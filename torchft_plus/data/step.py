@@ -2,41 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any
 
 import torch
 
-from torchft_plus.data.fingerprint import fingerprint
+from torchft_plus.data.batch_digest import contents_of
+from torchft_plus.data.fingerprint import MAX_NORMS, fingerprint, turn_result
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.manager.core.border import MAX_WEIGHT
+from torchft_plus.manager.core.proof import REPEATS, THOROUGH_REPEATS
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.exact_step import LEAST_WEIGHT
 from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
 from torchft_plus.manager.training.shard_step import TurnCalls
+from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.turn_sums import TurnSums
 
 
-class Rounds:
-    """Yields the shards that this group computes: first ``shards``, which may be none, and then those of each top-up.
+class Role(Enum):
+    """Why a turn is computed."""
 
-    Args:
-        shards: the shards of the step's plan.
-        finish: calls ``Manager.finish_step`` with all that was computed so far.
-    """
-
-    def __init__(self, shards: Sequence[int], finish: Callable[[], StepOutcome]) -> None:
-        self._shards, self._finish = shards, finish
-        self.outcome: StepOutcome | None = None
-        """How the step ended. None until the iteration has ended."""
-
-    def __iter__(self) -> Iterator[Sequence[int]]:
-        yield self._shards
-        while (outcome := self._finish()).top_up:
-            yield outcome.top_up
-        self.outcome = outcome
+    COUNTS = auto()
+    """Its gradients are part of the step."""
+    FILLS = auto()
+    """It is for an audit, or for a group without work, so that the loop's variables exist. Its gradients are dropped."""
+    PROVES = auto()
+    """It repeats another group's turn in every detail, to be compared with that. Its gradients are dropped too."""
 
 
 @dataclass(slots=True)
@@ -57,6 +55,8 @@ class Turns:
     """Returns copies of one batch, which is the same in all groups."""
     parts: int = 1
     """The quorum deals each turn in this many parts. Its number n stands for part ``n % parts`` of shard ``n // parts``."""
+    is_stream: bool = False
+    """Reading a batch again may take long."""
     weighed: bool | None = None
     """Whether the script calls ``Step.weigh``. None until a batch has had a backward."""
 
@@ -91,17 +91,18 @@ class Step:
         """The batches of the running turn."""
         self._index = self._virtual_rank = 0
         """The place of the running batch in ``_turn``, and the rank of the stock job whose turn that is."""
-        self._counts = False
-        """False in a turn whose gradients are dropped.
-
-        A group without work gets one, so that the loop's variables exist, and an audit begins with one.
-        """
+        self._shard = 0
+        self._role = Role.FILLS
+        self._read_turns: dict[int, list[Any]] = {}
+        """The batches of those shards that may be needed again in this step, because only some parts were computed."""
+        self._losses: list[float | torch.Tensor] | None = None
+        """The losses of the running turn, if it is compared with another group's."""
         self.outcome: StepOutcome | None = None
         self.sums: dict[str, float] = {}
         self._added: dict[str, list[float | torch.Tensor]] = {}
         self._weight = self._before_batch = self._before_turn = 0.0
         """This rank's weight so far: with the running batch, without it, and without its turn."""
-        self._is_last = self._is_weighed = False
+        self._is_last = self._is_weighed = self._is_played = False
         self._batches = self._run(shards)
 
     def __iter__(self) -> Iterator[Any]:
@@ -130,7 +131,7 @@ class Step:
             raise ValueError(f"tokens is {tokens}: it must be a finite number from 0 to {MAX_WEIGHT}")
         if not sums.in_batch or sums.has_backward:
             raise UnsupportedLoopError("call step.weigh() inside `for batch in step`, before the backward")
-        if self._counts:
+        if self._role is not Role.FILLS:
             self._is_weighed = True
             done = tokens * (self._index + 1) / len(self._turn)
             self._set_weight(tokens, self._before_turn + done if whole_turn else self._before_batch + tokens)
@@ -143,56 +144,153 @@ class Step:
         """
         if not self._turns.sums.in_batch:
             raise UnsupportedLoopError("call step.add() inside `for batch in step`")
+        if "loss" in values:
+            self._note_loss(values["loss"])
         for name, value in values.items():
             added = self._added.setdefault(name, [])
-            if self._counts:  # A tensor is read only when the step ends, so that the host does not wait here.
-                added.append(value.detach().clone() if isinstance(value, torch.Tensor) else float(value))
+            if self._role is Role.COUNTS:
+                added.append(_kept(value))
+
+    def _note_loss(self, loss: float | torch.Tensor) -> None:
+        if self._losses is not None:
+            self._losses.append(_kept(loss))
 
     def _run(self, planned: Sequence[int]) -> Iterator[Any]:
-        turns, rounds = self._turns, Rounds(planned, self._finish)
+        turns, order = self._turns, self._turns.calls.proof
         turns.sums.step_begins()
         if turns.calls.audit_is_due:
-            yield from self._play(None, turns.filler(), is_last=False)
-        for shards in map(turns.by_shard, rounds):
-            for shard in shards:
-                turns.open(shard)
-            with turns.calls.computing():
-                for done, (shard, parts) in enumerate(shards.items(), 1):
-                    if not self._counts and self._turn:
-                        turns.sums.clear()
-                    yield from self._play(shard, turns.read(shard), done == len(shards), parts)
-                if shards and turns.calls.balances and torch.cuda.is_initialized():
-                    torch.cuda.current_stream().synchronize()
-            if not self._turn:
-                yield from self._play(None, turns.filler(), is_last=False)
-            if shards and not self._counts:  # They had no batch left, which must be committed.
-                turns.sums.clear()
-                self._is_last = False
-                self._set_weight(0.0, 0.0)
-        outcome = self.outcome = rounds.outcome
-        assert outcome is not None
+            yield from self._audit()
+        dealt = planned
+        if order is not None and order.repeats:
+            yield from self._prove(order)
+        elif order is not None and order.shard in planned:
+            yield from self._witness(order)
+            dealt = [number for number in planned if number != order.shard]
+        yield from self._compute(dealt, has_work=bool(planned))
+        while (outcome := self._finish()).top_up:
+            yield from self._compute(outcome.top_up, has_work=True)
+        self.outcome, self._read_turns = outcome, {}
         self.sums = dict.fromkeys(self._added, math.nan) | (outcome.scalars if outcome.applied else {})
 
-    def _play(
-        self, shard: int | None, batches: list[Any], is_last: bool, parts: Collection[int] = (0,)
+    def _compute(self, dealt: Sequence[int], has_work: bool) -> Iterator[Any]:
+        """Yield the batches that the quorum's numbers ``dealt`` stand for."""
+        turns, shards = self._turns, self._turns.by_shard(dealt)
+        for shard in shards:
+            if shard not in self._read_turns:
+                turns.open(shard)
+        with turns.calls.computing():
+            pieces = self._pieces(shards)
+            for done, (shard, parts) in enumerate(pieces, 1):
+                yield from self._play(
+                    Role.COUNTS, shard, self._take(shard), parts, is_last=done == len(pieces)
+                )
+                self._count_turn(shard)
+            if shards:
+                self._await_device()
+        if not self._turn:
+            yield from self._fill()
+        if has_work and self._role is not Role.COUNTS:
+            # Its shards had no batch left, which must be committed.
+            turns.sums.clear()
+            self._role, self._is_last = Role.COUNTS, False
+            self._set_weight(0.0, 0.0)
+
+    def _pieces(self, shards: Mapping[int, Collection[int]]) -> list[tuple[int, Collection[int]]]:
+        """Return the turns of a round, each as a shard and some of its parts."""
+        return list(shards.items())
+
+    def _fill(self) -> Iterator[Any]:
+        yield from self._play(Role.FILLS, 0, self._turns.filler(), None)
+
+    def _audit(self) -> Iterator[Any]:
+        calls, sums = self._turns.calls, self._turns.sums
+        yield from self._play(Role.FILLS, 0, self._turns.filler(), None)
+        with generators_kept():
+            self._seed_batch()
+            calls.audited(fingerprint(sums.gradients(), calls.audit_has_tolerance))
+        sums.turn_dropped()
+
+    # --- the proof of a returning group (rule M29) ---
+
+    def _witness(self, order: pb.ProofOrder) -> Iterator[Any]:
+        """Compute the shard of ``order`` before this group's others, while its gradient can still be told from theirs."""
+        turns, results = self._turns, list[pb.TurnResult]()
+        shard, part = divmod(order.shard, turns.parts)
+        turns.open(shard)
+        with turns.calls.computing():
+            yield from self._compare(Role.COUNTS, shard, self._take(shard), part, results)
+            self._count_turn(shard)
+            self._await_device()
+        turns.calls.compared(results, ())
+
+    def _prove(self, order: pb.ProofOrder) -> Iterator[Any]:
+        """Compute another group's shard several times. After a difference, read it several times too."""
+        turns, results = self._turns, list[pb.TurnResult]()
+        shard, part = divmod(order.shard, turns.parts)
+        is_thorough = order.repeats == THOROUGH_REPEATS
+        reads = 1 if not is_thorough else REPEATS if turns.is_stream else order.repeats
+        with turns.manager.phase("repeating a batch") if is_thorough else contextlib.nullcontext():
+            for repeat in range(order.repeats):
+                if repeat < reads:
+                    self._read_anew(shard)
+                yield from self._compare(Role.PROVES, shard, self._copy_of(shard), part, results)
+                turns.sums.turn_dropped()
+                self._weight = 0.0
+        turns.calls.compared(results, turns.sums.names[:MAX_NORMS])
+
+    def _compare(
+        self, role: Role, shard: int, batches: list[Any], part: int, results: list[pb.TurnResult]
     ) -> Iterator[Any]:
-        """Yield these parts of one turn. Without ``shard`` it does not count."""
+        """Yield one part of a turn, and append what it has given to ``results``."""
+        sums, own = self._turns.sums, batches[part :: self._turns.parts]
+        data, self._losses = _digest(own), []  # The script may change a batch.
+        yield from self._play(role, shard, batches, (part,))
+        gradients = sums.gradients() if own else []
+        result = turn_result(gradients, sums.unit, sums.reduced_buffers(), self._turns.manager.ranks.rank)
+        result.batches, result.data, result.loss = len(own), data, sum(map(_as_float, self._losses))
+        results.append(result)
+        self._losses = None
+
+    def _read_anew(self, shard: int) -> None:
+        self._turns.open(shard)
+        self._read_turns[shard] = self._turns.read(shard)
+
+    def _copy_of(self, shard: int) -> list[Any]:
+        batches = self._read_turns[shard]
+        try:
+            return copy.deepcopy(batches)
+        except Exception:  # noqa: BLE001 - A batch may be any object of the script's.
+            self._read_anew(shard)
+            return batches
+
+    # --- a turn ---
+
+    def _take(self, shard: int) -> list[Any]:
+        """Return the batches of an opened shard's turn."""
+        if shard not in self._read_turns:
+            self._read_turns[shard] = self._turns.read(shard)
+        return self._read_turns[shard] if self._turns.parts > 1 else self._read_turns.pop(shard)
+
+    def _play(
+        self, role: Role, shard: int, batches: list[Any], parts: Collection[int] | None, is_last: bool = False
+    ) -> Iterator[Any]:
+        """Yield these parts of one turn, or for None all. Gradients are sent during the backward only if it ``is_last``."""
         turns, sums = self._turns, self._turns.sums
-        if not (own := [index for index in range(len(batches)) if index % turns.parts in parts]):
+        own = [index for index in range(len(batches)) if parts is None or index % turns.parts in parts]
+        self._is_played = bool(own)
+        if not own:
             return
-        self._turn, self._counts, self._virtual_rank = (
-            batches,
-            shard is not None,
-            turns.virtual_rank(shard or 0),
-        )
-        self._before_turn = self._weight
-        sums.turn_begins()
+        if self._turn and self._role is not Role.COUNTS:
+            sums.clear()
+        self._turn, self._role, self._shard = batches, role, shard
+        self._virtual_rank, self._before_turn = turns.virtual_rank(shard), self._weight
+        sums.turn_begins(counts=role is Role.COUNTS)
         with generators_kept():
             for done, self._index in enumerate(own, 1):
-                seed_all(seed_of(turns.seed, self._virtual_rank, self.epoch, self._first_batch + self._index))
+                self._seed_batch()
                 self._before_batch, self._is_weighed = self._weight, False
                 self._is_last = is_last and done == len(own)
-                if not self._counts:
+                if role is Role.FILLS:
                     turns.calls.micro_batch_begins(0.0, last=False)
                 elif turns.weighed:
                     self._set_weight(sums.unit, self._weight)
@@ -201,20 +299,36 @@ class Step:
                 sums.batch_begins()
                 yield batches[self._index]
                 self._check_batch()
-            if shard is not None:
-                sums.turn_ended(shard)
-                if exact := turns.calls.exact:
-                    exact.add_turn(sums.unit, self._weight or LEAST_WEIGHT)
-                    # Every turn counts from 0, so that no rounding depends on the turns before it.
-                    exact.numbers, self._weight = self._added, 0.0
-            elif turns.calls.audit_is_due:
-                turns.calls.audited(fingerprint(sums.gradients(), turns.calls.audit_has_tolerance))
+
+    def _count_turn(self, shard: int) -> None:
+        """Keep the result of the turn that was just played, unless it had no batch."""
+        if not self._is_played:
+            return
+        sums = self._turns.sums
+        sums.turn_ended(shard)
+        if exact := self._turns.calls.exact:
+            exact.add_turn(
+                shard * self._turns.parts + self._index % self._turns.parts,
+                sums.unit,
+                self._weight or LEAST_WEIGHT,
+            )
+            # Every turn counts from 0, so that no rounding depends on the turns before it.
+            exact.numbers, self._weight = self._added, 0.0
+
+    def _seed_batch(self, *purpose: str) -> None:
+        batch = self._first_batch + self._index
+        seed_all(seed_of(self._turns.seed, self._virtual_rank, self.epoch, batch, *purpose))
+
+    def _await_device(self) -> None:
+        if self._turns.calls.balances and torch.cuda.is_initialized():
+            torch.cuda.current_stream().synchronize()
 
     def _set_weight(self, unit: float, weight: float) -> None:
         self._weight = weight
         if unit or not weight:  # A batch without tokens adds zeros, whatever the unit.
             self._turns.sums.set_unit(unit or LEAST_WEIGHT)
-        self._turns.calls.micro_batch_begins(weight or LEAST_WEIGHT, self._is_last)
+        counted = (weight or LEAST_WEIGHT) if self._role is Role.COUNTS else 0.0
+        self._turns.calls.micro_batch_begins(counted, self._is_last)
 
     def _check_batch(self) -> None:
         turns = self._turns
@@ -224,7 +338,7 @@ class Step:
                 "manager.allreduce() cannot be used with loader.steps(), because the groups compute different numbers "
                 "of batches: sum numbers with step.add()"
             )
-        if not (self._counts and turns.sums.has_backward):
+        if self._role is Role.FILLS or not turns.sums.has_backward:
             return
         if turns.calls.weight not in (0.0, self._weight or LEAST_WEIGHT):
             raise UnsupportedLoopError(
@@ -239,7 +353,25 @@ class Step:
     def _finish(self) -> StepOutcome:
         turns = self._turns
         turns.sums.vote_begins()
-        turns.calls.opened(
-            turns.calls.coming
-        )  # Readers seed the global generators, so they open on this thread.
-        return turns.manager.finish_step({name: sum(map(float, some)) for name, some in self._added.items()})
+        # Readers seed the global generators, so they open on this thread.
+        turns.calls.opened(turns.calls.coming)
+        return turns.manager.finish_step(self._totals())
+
+    def _totals(self) -> dict[str, float]:
+        return {name: sum(map(float, some)) for name, some in self._added.items()}
+
+
+def _kept(value: float | torch.Tensor) -> float | torch.Tensor:
+    """A tensor is read only when the step ends, so that the host does not wait here."""
+    return value.detach().clone() if isinstance(value, torch.Tensor) else float(value)
+
+
+def _as_float(loss: float | torch.Tensor) -> float:
+    return float(local_part(loss).sum()) if isinstance(loss, torch.Tensor) else loss
+
+
+def _digest(batches: list[Any]) -> int:
+    try:
+        return seed_of(*contents_of(batches))
+    except (RuntimeError, TypeError, ValueError):  # For example, a sparse tensor.
+        return 0

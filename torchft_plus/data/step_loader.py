@@ -36,7 +36,7 @@ from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.manager.training.shard_step import TurnCalls
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.reduce.turn_sums import TurnSums
+from torchft_plus.reduce.turn_sums import ScriptSums
 
 logger = logging.getLogger(__name__)
 
@@ -390,7 +390,8 @@ class StepLoader(EpochLoop):
                     "checkpoint's settings, which work with any number of groups, or pass another name= to start the data over"
                 )
             job_of(self._manager).warn(
-                f"{change}: the samples continue, but in other steps than they would have had"
+                f"{change}: the samples continue, but in other steps than they would have had",
+                "the job resumed with another batch or number of groups",
             )
         source = self._source
         self._terms.add(
@@ -491,7 +492,7 @@ class StepLoader(EpochLoop):
 
     def _begin_turns(self) -> Turns:
         first_buffers = self.batch != "elastic" and not self._options.max_micro_batches
-        sums = TurnSums(self._reducers(), first_buffers, UnsupportedLoopError)
+        sums = ScriptSums(self._reducers(), first_buffers, UnsupportedLoopError)
         self._turns = Turns(
             self._manager,
             self._calls,
@@ -502,6 +503,7 @@ class StepLoader(EpochLoop):
             self._read,
             self._fill,
             self._parts,
+            self._chosen.is_stream,
         )
         return self._turns
 

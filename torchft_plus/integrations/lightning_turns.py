@@ -29,10 +29,10 @@ class Turns:
 
     Args:
         trainer: Lightning's trainer.
-        warn: reports a warning.
+        warn: takes a warning, and optionally a reservation for the verdict.
     """
 
-    def __init__(self, trainer: Any, warn: Callable[[str], None]) -> None:
+    def __init__(self, trainer: Any, warn: Callable[..., None]) -> None:
         self._trainer, self._warn = trainer, warn
         self._logs = JobLogs(trainer.fit_loop.epoch_loop._results, trainer.strategy.root_device)
         self.step: FrameworkStep
@@ -45,7 +45,7 @@ class Turns:
         """The owners of the script's own ``on_train_batch_start`` hooks."""
         self._frozen: FrozenWeights | None = None
         self._before_hooks: list[tuple[Any, int]] = []
-        self._hooks_change_batch = False
+        self._hooks_change_batch = self._has_repeated_hooks = False
 
     def batch_moved(self, batch: Any) -> None:
         """Call with a batch that is on its device."""
@@ -77,9 +77,14 @@ class Turns:
         step = self.step
         if step.index == 0:
             step.gradients_were_cleared()
-        loss = run(loss)
+
+        def run_noted(loss: torch.Tensor) -> torch.Tensor:
+            step.note_loss(loss)
+            return run(loss)
+
+        loss = run_noted(loss)
         try:
-            has_ended = step.advance(lambda batch: run(self._loss_of(batch)))
+            has_ended = step.advance(lambda batch: run_noted(self._loss_of(batch)))
         except UnsupportedLoopError as error:
             raise UnsupportedLoopError(f"{error}. {_ONE_TURN_FIX}") from error
         if has_ended:
@@ -121,6 +126,10 @@ class Turns:
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         batch = call._call_strategy_hook(trainer, "batch_to_device", batch, dataloader_idx=0)
         if self._hooks_change_batch:
+            if not self._has_repeated_hooks:
+                self._has_repeated_hooks = True
+                text = "on_train_batch_start has run more often than in the stock job"
+                self._warn(text, text)
             for owner in self._hooked:
                 if owner is trainer.lightning_module:
                     call._call_lightning_module_hook(trainer, "on_train_batch_start", batch, index)

@@ -213,10 +213,10 @@ class Storage:
                 raise
         return not self.from_peers
 
-    def warn(self, text: str) -> None:
-        """Log a warning, and show it in the launcher's output."""
+    def warn(self, text: str, reservation: str = "") -> None:
+        """Log a warning, and show it in the launcher's output. Give a ``reservation`` if the result may have changed."""
         logger.warning("%s", text)
-        self._services.warn(text)
+        self._services.warn(text, reservation)
 
 
 @contextmanager

@@ -128,6 +128,7 @@ class TrainerTurns:
         self._count_tokens(inputs)  # It sums over the group's ranks.
         input_tokens = state.num_input_tokens_seen - totals["num_input_tokens_seen"]
         vars(state).update(totals)
+        step.note_loss(loss)
         step.add(
             weighted_loss=loss.detach().double() * (factor * weight),
             weight=weight / len(step.turn),

@@ -14,11 +14,11 @@ import torch
 
 from torchft_plus.data.epoch_source import Split
 from torchft_plus.data.function_source import LoaderFunction
-from torchft_plus.data.seeding import seed_all, seed_of
-from torchft_plus.data.step import Step, Turns
+from torchft_plus.data.step import Role, Step, Turns
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.reduce.turn_sums import ScriptSums
 
 
 class LoaderHooks(NamedTuple):
@@ -72,8 +72,12 @@ class FrameworkStep(Step):
 
     @property
     def counts(self) -> bool:
-        """False in a turn whose gradients are dropped: that of a group without work, or an audit's."""
-        return self._counts
+        """False in a turn whose gradients are dropped: that of a group without work, an audit's or a proof's."""
+        return self._role is Role.COUNTS
+
+    def note_loss(self, loss: torch.Tensor) -> None:
+        """Give the running batch's loss, for the message about a returning group that computes another gradient."""
+        self._note_loss(loss)
 
     def weigh_turn(self, tokens: float | torch.Tensor) -> None:
         """Say that the losses of this turn add up to a mean over ``tokens`` tokens. Call it before every backward."""
@@ -81,15 +85,13 @@ class FrameworkStep(Step):
 
     def let_fsdp_defer(self) -> None:
         """Say that the framework makes FSDP2 reduce the gradients with the last batch of each turn, which is enough."""
-        self._turns.sums.fsdp.may_defer = True
+        sums = self._turns.sums
+        assert isinstance(sums, ScriptSums)
+        sums.fsdp.may_defer = True
 
     def seed(self, *purpose: str) -> None:
         """Seed the global generators for the running batch again, after code that does not run in every turn."""
-        seed_all(
-            seed_of(
-                self._turns.seed, self._virtual_rank, self.epoch, self._first_batch + self._index, *purpose
-            )
-        )
+        self._seed_batch(*purpose)
 
     def gradients_were_cleared(self) -> None:
         """Call before the step's first backward if the framework has called ``zero_grad``, which does no harm there."""

@@ -51,7 +51,7 @@ from torchft_plus.manager.training.publishing import Publishing
 from torchft_plus.manager.training.readers import Reader
 from torchft_plus.manager.training.shard_step import ShardStep
 from torchft_plus.manager.training.spike_support import prepare_reductions
-from torchft_plus.manager.training.step_data import DataOfSteps, StepData
+from torchft_plus.manager.training.step_data import HIDDEN, DataOfSteps, StepData
 from torchft_plus.manager.training.warm_up import without_trace
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process import loaded_program, scaling, standby
@@ -469,6 +469,8 @@ class Manager:
             # Once a gradient arrives, a forward may have changed this group's buffers.
             self._runtime.sentinel.step_begins(self._loop.core.head, self._loop.core.digest_slices)
             self._generators.step_begins(self._loop.core.head.step)
+            if self._loop.core.compares_moves and not (was_catching_up or self.windowed):
+                self._runtime.sentinel.digest_moves()
         if not self.windowed:
             self.state.movement.begin(catching_up=self._loop.core.catching_up, replayed=was_catching_up)
         if not self.in_step:
@@ -791,7 +793,7 @@ class Manager:
         """Return the committed step, data positions and changed module attributes as JSON, for a checkpoint of your own."""
         state: dict[str, Any] = {
             **self.state_dict(),
-            "positions": self.positions,
+            "positions": dict(self._data.positions),
             "reader_states": self.reader_states,
         }
         if attributes := self._attributes.capture():
@@ -862,7 +864,7 @@ class Manager:
     @property
     def positions(self) -> dict[str, int]:
         """Data positions of all groups that ever contributed, as of the last committed step."""
-        return dict(self._data.positions)
+        return {name: at for name, at in self._data.positions.items() if not name.startswith(HIDDEN)}
 
     @property
     def reader_states(self) -> dict[str, list[Any]]:
@@ -1084,6 +1086,7 @@ class Manager:
             self._agent.report(pb.RankFrame(ready=ready))
         self.started = True
         single_use.note_training(self._runtime.settings)
+        self._job.report_lost_state(self._attributes.take_unrestored())
         scaling.report_untracked_splits(self.events)
         same_program.report(self._runtime.settings, self.events)
         return restored is not None
@@ -1133,6 +1136,8 @@ class Manager:
         for reduction in self.attached:
             reduction.caught_up()
         self._generators.caught_up(self._loop.core.head.step)
+        lost = self._job.lost_on_return if self._loop.core.head.step else []
+        self._job.report_lost_state([*lost, *self._attributes.take_unrestored()])
         self.events.emit(
             "caught_up", step=self._loop.core.head.step, recorded_steps=steps, size_bytes=size_bytes
         )

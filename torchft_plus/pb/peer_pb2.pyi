@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -104,6 +104,7 @@ class PeerHello(_message.Message):
     AWAITS_TRIAL_FIELD_NUMBER: _ClassVar[int]
     PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     GROWN_BUILD_MS_FIELD_NUMBER: _ClassVar[int]
+    MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -116,7 +117,8 @@ class PeerHello(_message.Message):
     awaits_trial: bool
     prepared_id: int
     grown_build_ms: int
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ...) -> None: ...
+    missed_steps: int
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ...) -> None: ...
 
 class SliceDigest(_message.Message):
     __slots__ = ("step", "quorum_id", "slice", "slices", "layout", "digest", "filled")
@@ -137,7 +139,7 @@ class SliceDigest(_message.Message):
     def __init__(self, step: _Optional[int] = ..., quorum_id: _Optional[int] = ..., slice: _Optional[int] = ..., slices: _Optional[int] = ..., layout: _Optional[int] = ..., digest: _Optional[int] = ..., filled: _Optional[int] = ...) -> None: ...
 
 class RankEvidence(_message.Message):
-    __slots__ = ("digests", "options", "names", "parts", "option_values")
+    __slots__ = ("digests", "options", "names", "parts", "option_values", "moved")
     class OptionValuesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -150,15 +152,27 @@ class RankEvidence(_message.Message):
     NAMES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     OPTION_VALUES_FIELD_NUMBER: _ClassVar[int]
+    MOVED_FIELD_NUMBER: _ClassVar[int]
     digests: _containers.RepeatedCompositeFieldContainer[SliceDigest]
     options: int
     names: _containers.RepeatedScalarFieldContainer[str]
     parts: _containers.RepeatedScalarFieldContainer[int]
     option_values: _containers.ScalarMap[str, str]
-    def __init__(self, digests: _Optional[_Iterable[_Union[SliceDigest, _Mapping]]] = ..., options: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ..., parts: _Optional[_Iterable[int]] = ..., option_values: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    moved: MovedDigest
+    def __init__(self, digests: _Optional[_Iterable[_Union[SliceDigest, _Mapping]]] = ..., options: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ..., parts: _Optional[_Iterable[int]] = ..., option_values: _Optional[_Mapping[str, str]] = ..., moved: _Optional[_Union[MovedDigest, _Mapping]] = ...) -> None: ...
+
+class MovedDigest(_message.Message):
+    __slots__ = ("latest", "known_names", "known")
+    LATEST_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_NAMES_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_FIELD_NUMBER: _ClassVar[int]
+    latest: int
+    known_names: int
+    known: int
+    def __init__(self, latest: _Optional[int] = ..., known_names: _Optional[int] = ..., known: _Optional[int] = ...) -> None: ...
 
 class ControlBlock(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked")
+    __slots__ = ("quorum_id", "step", "round", "head", "weight", "stale", "finite", "change_wanted", "scalars", "positions", "replaced", "abstains", "evidence", "digest_slices", "warns", "warned", "healed", "inspects", "nonfinite_too_often", "fetching", "fetch_failed", "reader_states", "ranks", "heaviest", "work", "unverified", "state", "returned", "on_trial", "balances", "speeds", "leaves", "loop_phase", "arriving", "canary", "version", "norms", "history", "spiked", "unproven")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -212,6 +226,7 @@ class ControlBlock(_message.Message):
     NORMS_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     SPIKED_FIELD_NUMBER: _ClassVar[int]
+    UNPROVEN_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
@@ -251,7 +266,8 @@ class ControlBlock(_message.Message):
     norms: _containers.RepeatedCompositeFieldContainer[GroupNorm]
     history: NormHistory
     spiked: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ...) -> None: ...
+    unproven: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., head: _Optional[_Union[PeerHead, _Mapping]] = ..., weight: _Optional[float] = ..., stale: bool = ..., finite: bool = ..., change_wanted: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., replaced: bool = ..., abstains: bool = ..., evidence: _Optional[_Iterable[_Union[RankEvidence, _Mapping]]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., warned: bool = ..., healed: _Optional[_Iterable[str]] = ..., inspects: bool = ..., nonfinite_too_often: bool = ..., fetching: _Optional[_Union[PeerHead, _Mapping]] = ..., fetch_failed: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., ranks: _Optional[_Iterable[int]] = ..., heaviest: _Optional[float] = ..., work: _Optional[_Iterable[_Union[ShardWork, _Mapping]]] = ..., unverified: bool = ..., state: _Optional[_Iterable[_Union[StateDigests, _Mapping]]] = ..., returned: bool = ..., on_trial: bool = ..., balances: bool = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., leaves: bool = ..., loop_phase: _Optional[int] = ..., arriving: bool = ..., canary: bool = ..., version: _Optional[int] = ..., norms: _Optional[_Iterable[_Union[GroupNorm, _Mapping]]] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., spiked: bool = ..., unproven: bool = ...) -> None: ...
 
 class GroupNorm(_message.Message):
     __slots__ = ("replica_rank", "norm", "weight", "added", "suspect")
@@ -298,7 +314,7 @@ class StateDigests(_message.Message):
     def __init__(self, digests: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BatchPolicy(_message.Message):
-    __slots__ = ("shards", "top_up", "max_micro_batches", "active_groups", "audit_every", "audit_tolerance", "balance", "wait")
+    __slots__ = ("shards", "top_up", "max_micro_batches", "active_groups", "audit_every", "audit_tolerance", "balance", "wait", "proves", "proves_idle")
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     TOP_UP_FIELD_NUMBER: _ClassVar[int]
     MAX_MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -307,6 +323,8 @@ class BatchPolicy(_message.Message):
     AUDIT_TOLERANCE_FIELD_NUMBER: _ClassVar[int]
     BALANCE_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
+    PROVES_FIELD_NUMBER: _ClassVar[int]
+    PROVES_IDLE_FIELD_NUMBER: _ClassVar[int]
     shards: int
     top_up: bool
     max_micro_batches: int
@@ -315,10 +333,12 @@ class BatchPolicy(_message.Message):
     audit_tolerance: float
     balance: bool
     wait: bool
-    def __init__(self, shards: _Optional[int] = ..., top_up: bool = ..., max_micro_batches: _Optional[int] = ..., active_groups: _Optional[int] = ..., audit_every: _Optional[int] = ..., audit_tolerance: _Optional[float] = ..., balance: bool = ..., wait: bool = ...) -> None: ...
+    proves: bool
+    proves_idle: bool
+    def __init__(self, shards: _Optional[int] = ..., top_up: bool = ..., max_micro_batches: _Optional[int] = ..., active_groups: _Optional[int] = ..., audit_every: _Optional[int] = ..., audit_tolerance: _Optional[float] = ..., balance: bool = ..., wait: bool = ..., proves: bool = ..., proves_idle: bool = ...) -> None: ...
 
 class ShardWork(_message.Message):
-    __slots__ = ("replica_rank", "shards", "abstains", "dropped", "fingerprints", "cost_us", "samples", "best_us", "retry", "opened")
+    __slots__ = ("replica_rank", "shards", "abstains", "dropped", "fingerprints", "cost_us", "samples", "best_us", "retry", "opened", "proof")
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     ABSTAINS_FIELD_NUMBER: _ClassVar[int]
@@ -329,6 +349,7 @@ class ShardWork(_message.Message):
     BEST_US_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
     replica_rank: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     abstains: bool
@@ -339,7 +360,58 @@ class ShardWork(_message.Message):
     best_us: int
     retry: bool
     opened: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ...) -> None: ...
+    proof: Proof
+    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ...) -> None: ...
+
+class Proof(_message.Message):
+    __slots__ = ("need", "tries", "shard", "results")
+    class Need(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[Proof.Need]
+        RESUMED: _ClassVar[Proof.Need]
+        RETURNED: _ClassVar[Proof.Need]
+        DIFFERED: _ClassVar[Proof.Need]
+    NONE: Proof.Need
+    RESUMED: Proof.Need
+    RETURNED: Proof.Need
+    DIFFERED: Proof.Need
+    NEED_FIELD_NUMBER: _ClassVar[int]
+    TRIES_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    need: Proof.Need
+    tries: int
+    shard: int
+    results: _containers.RepeatedCompositeFieldContainer[TurnResult]
+    def __init__(self, need: _Optional[_Union[Proof.Need, str]] = ..., tries: _Optional[int] = ..., shard: _Optional[int] = ..., results: _Optional[_Iterable[_Union[TurnResult, _Mapping]]] = ...) -> None: ...
+
+class TurnResult(_message.Message):
+    __slots__ = ("gradient", "buffers", "batches", "on_accelerator", "data", "loss", "norms")
+    GRADIENT_FIELD_NUMBER: _ClassVar[int]
+    BUFFERS_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    ON_ACCELERATOR_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    NORMS_FIELD_NUMBER: _ClassVar[int]
+    gradient: Sketch
+    buffers: Sketch
+    batches: int
+    on_accelerator: bool
+    data: int
+    loss: float
+    norms: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, gradient: _Optional[_Union[Sketch, _Mapping]] = ..., buffers: _Optional[_Union[Sketch, _Mapping]] = ..., batches: _Optional[int] = ..., on_accelerator: bool = ..., data: _Optional[int] = ..., loss: _Optional[float] = ..., norms: _Optional[_Iterable[float]] = ...) -> None: ...
+
+class Sketch(_message.Message):
+    __slots__ = ("bins", "norm", "resolution")
+    BINS_FIELD_NUMBER: _ClassVar[int]
+    NORM_FIELD_NUMBER: _ClassVar[int]
+    RESOLUTION_FIELD_NUMBER: _ClassVar[int]
+    bins: _containers.RepeatedScalarFieldContainer[float]
+    norm: float
+    resolution: float
+    def __init__(self, bins: _Optional[_Iterable[float]] = ..., norm: _Optional[float] = ..., resolution: _Optional[float] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
     __slots__ = ("digest", "norm", "sketch", "for_canary")
@@ -520,7 +592,7 @@ class RankReady(_message.Message):
     def __init__(self, initial_digest: _Optional[str] = ..., layout_digest: _Optional[str] = ..., state_address: _Optional[str] = ..., windowed: bool = ..., batch: _Optional[_Union[BatchPolicy, _Mapping]] = ...) -> None: ...
 
 class RankPosted(_message.Message):
-    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history")
+    __slots__ = ("attempt", "stale", "finite", "weight", "scalars", "positions", "abstains", "replaced", "reposts", "evidence", "digest_slices", "warns", "reader_states", "shards", "fingerprint", "state", "state_names", "own_us", "inner_steps", "compute_us", "opened", "loop_phase", "norm", "history", "proof", "proof_names", "shard_norms")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -559,6 +631,9 @@ class RankPosted(_message.Message):
     LOOP_PHASE_FIELD_NUMBER: _ClassVar[int]
     NORM_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
+    PROOF_NAMES_FIELD_NUMBER: _ClassVar[int]
+    SHARD_NORMS_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     stale: bool
     finite: bool
@@ -583,7 +658,20 @@ class RankPosted(_message.Message):
     loop_phase: int
     norm: float
     history: NormHistory
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ...) -> None: ...
+    proof: Proof
+    proof_names: _containers.RepeatedScalarFieldContainer[str]
+    shard_norms: _containers.RepeatedCompositeFieldContainer[ShardNorm]
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., stale: bool = ..., finite: bool = ..., weight: _Optional[float] = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., abstains: bool = ..., replaced: bool = ..., reposts: _Optional[int] = ..., evidence: _Optional[_Union[RankEvidence, _Mapping]] = ..., digest_slices: _Optional[int] = ..., warns: bool = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., shards: _Optional[_Iterable[int]] = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ..., state: _Optional[_Union[StateDigests, _Mapping]] = ..., state_names: _Optional[_Iterable[str]] = ..., own_us: _Optional[int] = ..., inner_steps: _Optional[int] = ..., compute_us: _Optional[int] = ..., opened: _Optional[_Iterable[int]] = ..., loop_phase: _Optional[int] = ..., norm: _Optional[float] = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., proof_names: _Optional[_Iterable[str]] = ..., shard_norms: _Optional[_Iterable[_Union[ShardNorm, _Mapping]]] = ...) -> None: ...
+
+class ShardNorm(_message.Message):
+    __slots__ = ("shard", "norm", "weight")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    NORM_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    norm: float
+    weight: float
+    def __init__(self, shard: _Optional[int] = ..., norm: _Optional[float] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class RankWaiting(_message.Message):
     __slots__ = ("attempt", "operations", "over")
@@ -764,7 +852,7 @@ class SaveCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms", "histories_differ")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -777,6 +865,7 @@ class ConfigureCommand(_message.Message):
     SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
     PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     BUILD_MS_FIELD_NUMBER: _ClassVar[int]
+    HISTORIES_DIFFER_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     replica_rank: int
     replica_world_size: int
@@ -789,7 +878,8 @@ class ConfigureCommand(_message.Message):
     successor: bool
     prepared_id: int
     build_ms: int
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ...) -> None: ...
+    histories_differ: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ..., histories_differ: bool = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")
@@ -828,7 +918,7 @@ class CheckCommand(_message.Message):
     def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., max_digests: _Optional[int] = ..., with_names: bool = ...) -> None: ...
 
 class CommitCommand(_message.Message):
-    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history")
+    __slots__ = ("head", "skip", "total_weight", "contributors", "contributed", "scalars", "positions", "leaving", "retries", "replaced", "digest_slices", "reader_states", "micro_batches", "shards", "joiners", "trial", "coming", "speeds", "audits_canary", "history", "proof")
     class ScalarsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -863,6 +953,7 @@ class CommitCommand(_message.Message):
     SPEEDS_FIELD_NUMBER: _ClassVar[int]
     AUDITS_CANARY_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     skip: bool
     total_weight: float
@@ -883,7 +974,16 @@ class CommitCommand(_message.Message):
     speeds: _containers.RepeatedCompositeFieldContainer[GroupSpeed]
     audits_canary: bool
     history: NormHistory
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ...) -> None: ...
+    proof: ProofOrder
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., skip: bool = ..., total_weight: _Optional[float] = ..., contributors: _Optional[int] = ..., contributed: bool = ..., scalars: _Optional[_Mapping[str, float]] = ..., positions: _Optional[_Mapping[str, int]] = ..., leaving: bool = ..., retries: _Optional[int] = ..., replaced: bool = ..., digest_slices: _Optional[int] = ..., reader_states: _Optional[_Iterable[_Union[ReaderState, _Mapping]]] = ..., micro_batches: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., joiners: bool = ..., trial: bool = ..., coming: _Optional[_Iterable[int]] = ..., speeds: _Optional[_Iterable[_Union[GroupSpeed, _Mapping]]] = ..., audits_canary: bool = ..., history: _Optional[_Union[NormHistory, _Mapping]] = ..., proof: _Optional[_Union[ProofOrder, _Mapping]] = ...) -> None: ...
+
+class ProofOrder(_message.Message):
+    __slots__ = ("shard", "repeats")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    REPEATS_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    repeats: int
+    def __init__(self, shard: _Optional[int] = ..., repeats: _Optional[int] = ...) -> None: ...
 
 class JoinCommand(_message.Message):
     __slots__ = ("head", "epoch")

@@ -15,7 +15,6 @@ from torch.distributed import ReduceOp
 from torchft_plus.communicators.base import Communicator
 from torchft_plus.device.threads import wait_for_stream
 from torchft_plus.reduce import fixed_point
-from torchft_plus.reduce.finite import norm_of
 from torchft_plus.reduce.layout import Bucket
 from torchft_plus.reduce.staging import StagedBucket
 from torchft_plus.reduce.two_stages import TwoStages
@@ -71,7 +70,6 @@ class ExactBucket(StagedBucket):
         self._rows = fixed_point.empty_rows(0, bucket.dtype, device)
         """Empty until it is used, since the bucket may be asleep. Rows after the flags are padding."""
         self._is_clear = True
-        self._norm_bound = torch.zeros((), dtype=torch.float64, device=device)
 
     @property
     def size_bytes(self) -> int:
@@ -85,21 +83,13 @@ class ExactBucket(StagedBucket):
                 fixed_point.add(self._rows_of(place), tensor.reshape(-1), factor)
                 tensor.zero_()
 
-    def measure(self, tensors: list[torch.Tensor | None], factor: float, sample: bool) -> None:
-        """Add ``factor`` times the norm of a turn's tensors to a bound on the norm of the sums. Call before ``take``."""
-        if parts := [norm_of(tensor, sample) for tensor in tensors if tensor is not None]:
-            norms = torch.stack([norm * scale for norm, scale in parts])
-            self._norm_bound.add_(norm_of(norms.double(), sample=False)[0], alpha=factor)
-
     def note_norm(self, sample: bool, divisor: float) -> None:
-        """Take the bound from ``measure``, because the sums are not floating-point numbers."""
-        self.norms = [(self._norm_bound, 1.0)]
+        """Do nothing, because the norm of a sum would depend on the turns of this replica."""
 
     def clear(self) -> None:
         """Drop the sums and the results. An abandoned reduction may still read the sums, but nothing reads its result."""
         if not self._is_clear:
             self._rows.zero_()
-            self._norm_bound.zero_()
         self._is_clear, self._views = True, []
         self._values = self._flags = torch.empty(0)
         self.operation = self._user

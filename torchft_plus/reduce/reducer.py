@@ -504,14 +504,20 @@ class GradientReducer:
             scaled_copy(list(zip(present, present, strict=True)), factor)
 
     @torch.no_grad()
-    def add_exactly(self, factor: float) -> None:
-        """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients."""
+    def add_exactly(self, factor: float) -> list[torch.Tensor]:
+        """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients.
+
+        Returns:
+            The norm of each gradient before that, on its device. Empty unless norms are measured.
+        """
+        norms: list[tuple[torch.Tensor, float]] = []
         for staged, listed in zip(self._buckets, self._lists, strict=True):
             assert isinstance(staged, ExactBucket)
             gradients = listed.read()
             if self._norms:
-                staged.measure(gradients, factor, self._norms == "sample")
+                norms += [norm_of(one, self._norms == "sample") for one in gradients if one is not None]
             staged.take(gradients, factor)
+        return [norm.double() * scale for norm, scale in norms]
 
     def measure_norms(self, values: Literal["all", "sample"] | None) -> None:
         """Post the gradient's norm from now on, computed from these values. See ``norm_of``.

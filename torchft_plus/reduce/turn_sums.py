@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any
 
 import torch
+from torch import nn
 
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.fingerprints import version
@@ -19,16 +21,24 @@ _CLEARED = (
 )
 
 
-class TurnBuffers:
-    """Starts every turn from the step's buffers, and keeps those that this group sends.
+class TurnSums(ABC):
+    """Keeps the weighted sum of a step's batches in ``.grad``, and starts every turn from the step's buffers.
 
     Args:
         reducers: the reducers of all wrapped models.
+        parameters: the named parameters whose gradients are summed.
         first_buffers: the buffers become those of virtual rank 0, as in torch's DDP. Otherwise they are averaged.
     """
 
-    def __init__(self, reducers: Sequence[GradientReducer], first_buffers: bool) -> None:
+    def __init__(
+        self, reducers: Sequence[GradientReducer], parameters: Sequence[tuple[str, Any]], first_buffers: bool
+    ) -> None:
         self._reducers, self._first_buffers = reducers, first_buffers
+        self.names = [name for name, _ in parameters]
+        self._parameters = [parameter for _, parameter in parameters]
+        self.unit = 1.0
+        """``.grad`` is the weighted sum divided by this, so a backward adds to the sum with this weight."""
+        self.in_batch = self.has_backward = False
         self._buffers_changed = False
         self._kept: tuple[int, list[torch.Tensor]] | None = None
         """The lowest shard that was computed in this step, and the buffers after its turn."""
@@ -37,11 +47,41 @@ class TurnBuffers:
         """Forget the last step."""
         self._kept, self._buffers_changed = None, False
 
-    def turn_begins(self) -> None:
+    def turn_begins(self, counts: bool) -> None:
         """Give the buffers the values that they had when the step began."""
         if self._buffers_changed:
             self.restore_buffers()
         self._buffers_changed = True
+
+    def batch_begins(self) -> None:
+        """Call before the script gets a batch."""
+        self.in_batch = True
+
+    def batch_ended(self) -> None:
+        """Call when the script asks for the next batch."""
+        self.in_batch = False
+
+    @abstractmethod
+    def set_unit(self, unit: float) -> None:
+        """Make the next backward count with the weight ``unit``."""
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Drop the gradients."""
+
+    def gradients(self) -> list[torch.Tensor]:
+        """Return the local part of each gradient, or an empty tensor where there is none."""
+        return [
+            torch.zeros(0) if parameter.grad is None else local_part(parameter.grad)
+            for parameter in self._parameters
+        ]
+
+    def reduced_buffers(self) -> list[torch.Tensor]:
+        """Return the buffers that all groups have in common after a step."""
+        return [buffer for reducer in self._reducers for buffer in reducer.reduced_buffers()]
+
+    def turn_dropped(self) -> None:  # noqa: B027
+        """Call when the result of a turn that does not count has been examined."""
 
     def turn_ended(self, shard: int) -> None:
         """Keep the buffers if they are the ones that this group sends. Call only for a turn that counts."""
@@ -58,6 +98,11 @@ class TurnBuffers:
             for reducer in self._reducers:
                 reducer.sends_buffers = self._kept is not None and self._kept[0] == 0
 
+    def step_was_short(self) -> None:
+        """Call after a step that lacked a shard. That may be shard 0, in which case no group has sent buffers."""
+        if self._first_buffers:
+            self.restore_buffers()
+
     def restore_buffers(self) -> None:
         """Undo the step's changes to the buffers."""
         for reducer in self._reducers:
@@ -67,29 +112,74 @@ class TurnBuffers:
         return [buffer for reducer in self._reducers for buffer in reducer.kept_buffers()]
 
 
-class TurnSums(TurnBuffers):
-    """Keeps the weighted sum of a step's batches in ``.grad``, and starts every turn from the step's buffers.
-
-    It takes over the reducers' gradient hooks, so that no backward ends a step.
+class ModelSums(TurnSums):
+    """The sums of a loop that belongs to us. ``.grad`` is the mean over the tokens so far, and keeps its memory.
 
     Args:
-        reducers, first_buffers: see ``TurnBuffers``.
+        reducers, first_buffers: see ``TurnSums``.
+        model: its gradients are zero or None when a step begins.
+    """
+
+    def __init__(self, reducers: Sequence[GradientReducer], model: nn.Module, first_buffers: bool) -> None:
+        super().__init__(reducers, list(model.named_parameters()), first_buffers)
+        self._model = model
+        self._had_none: list[bool] = []
+        self._saved: dict[str, torch.Tensor] = {}
+        """During a turn that does not count, all buffers as they were before it. An expert layer counts its tokens in one."""
+
+    def turn_begins(self, counts: bool) -> None:
+        """See ``TurnSums``."""
+        super().turn_begins(counts)
+        if not counts:
+            self._had_none = [parameter.grad is None for parameter in self._parameters]
+            self._saved = {name: local_part(buffer).clone() for name, buffer in self._model.named_buffers()}
+
+    def set_unit(self, unit: float) -> None:
+        """The caller scales the gradients, because only it knows whether there are any."""
+        self.unit = unit
+
+    @torch.no_grad()
+    def scale(self, factor: float) -> None:
+        """Multiply the gradients by ``factor``."""
+        for gradient in self.gradients():
+            gradient.mul_(factor)
+
+    def clear(self) -> None:
+        """Do nothing, because ``turn_dropped`` has left no gradient."""
+
+    @torch.no_grad()
+    def turn_dropped(self) -> None:
+        """Undo the turn."""
+        for parameter, had_none in zip(self._parameters, self._had_none, strict=False):
+            if had_none:
+                parameter.grad = None
+            elif parameter.grad is not None:
+                local_part(parameter.grad).zero_()  # A captured CUDA graph writes to this very tensor.
+        for name, buffer in self._model.named_buffers():
+            if name in self._saved and not torch.equal(local_part(buffer), self._saved[name]):
+                local_part(buffer).copy_(self._saved[name])
+        self._had_none, self._saved = [], {}
+
+
+class ScriptSums(TurnSums):
+    """The sums of a script's loop, which they check.
+
+    They take over the reducers' gradient hooks, so that no backward ends a step.
+
+    Args:
+        reducers, first_buffers: see ``TurnSums``.
         misuse: the type of the errors about the script's loop.
     """
 
     def __init__(
         self, reducers: Sequence[GradientReducer], first_buffers: bool, misuse: type[Exception]
     ) -> None:
-        super().__init__(reducers, first_buffers)
+        super().__init__(
+            reducers, [named for reducer in reducers for named in reducer.held_parameters()], first_buffers
+        )
         self._misuse = misuse
-        self._parameters: list[Any] = [
-            parameter for reducer in reducers for _, parameter in reducer.held_parameters()
-        ]
         self.fsdp = FsdpSync(self._parameters)
         self._watch = BackwardWatch(self._backward_ended)
-        self.unit = 1.0
-        """``.grad`` is the weighted sum divided by this, so a backward adds to the sum with this weight."""
-        self.in_batch = self.has_backward = False
         self._before: list[torch.Tensor | None] = []
         """The gradients when the running batch began."""
         self._after: list[object] = []
@@ -118,13 +208,6 @@ class TurnSums(TurnBuffers):
         """Drop the gradients."""
         for parameter in self._parameters:
             parameter.grad = None
-
-    def gradients(self) -> list[torch.Tensor]:
-        """Return the local part of each gradient, or an empty tensor where there is none."""
-        return [
-            torch.zeros(0) if parameter.grad is None else local_part(parameter.grad)
-            for parameter in self._parameters
-        ]
 
     def set_unit(self, unit: float) -> None:
         """Make the next backward count with the weight ``unit``. Equal weights cost no pass over the gradients."""

@@ -22,11 +22,12 @@ from lighthouse.common.messages import Head
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.sentinel.cadence import Cadence
 from torchft_plus.sentinel.hasher import Hasher
+from torchft_plus.sentinel.moved import moved_digest
 from torchft_plus.sentinel.options import OptionsDigest, compared_optimizers, option_values, options_digest
 from torchft_plus.sentinel.pending import Pending, part_digest
 from torchft_plus.sentinel.shared import Bytes, SharedState
 from torchft_plus.sentinel.slices import Layout, Part, slice_of, units_of
-from torchft_plus.sentinel.verdict import LAYOUT, label_of
+from torchft_plus.sentinel.verdict import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.registry import StateRegistry
 
@@ -78,6 +79,8 @@ class Sentinel:
         """The optimizer is applying a step, or an exception has left it half applied."""
         self._inspected: pb.RankEvidence | None = None
         self._options = OptionsDigest()
+        self._moved: pb.MovedDigest | None = None
+        """Of the running step's head, if it was taken."""
         self._proposal = 0
         self._evidence: pb.RankEvidence | None = None
         """Cached evidence for ``_recent``, which rarely changes."""
@@ -104,6 +107,16 @@ class Sentinel:
         except Exception as error:  # noqa: BLE001 - A user's callable failed: training continues without the sentinel.
             self._disable(error)
 
+    def digest_moves(self) -> None:
+        """Digest the tensors that change outside the optimizer's step. Call at a boundary, after they were looked for."""
+        if self._off or self._torn:
+            return
+        movement = self._registry.movement
+        try:
+            self._moved = moved_digest(self._shared, movement.outside, movement.latest)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._disable(error)
+
     def evidence(self) -> pb.RankEvidence:
         """Return this rank's evidence for the round, valid until the next call. Never blocks."""
         if self._off:
@@ -126,6 +139,8 @@ class Sentinel:
             size_bytes, units = (layout.size_bytes, len(layout.units)) if layout is not None else (0, 0)
             self._proposal = self._cadence.proposal(size_bytes, units)
         report.evidence.CopyFrom(self.evidence())
+        if self._moved is not None:
+            report.evidence.moved.CopyFrom(self._moved)
         report.digest_slices = self._proposal
         report.warns = self._warns
 
@@ -137,7 +152,7 @@ class Sentinel:
 
     def before_update(self) -> None:
         """Wait for the digests in progress, because the state is about to change."""
-        self._inspected = None
+        self._inspected = self._moved = None
         if self._pending and not self._hasher.drain(DRAIN_S):
             self._disable(TimeoutError(f"a digest did not finish within {DRAIN_S:g} s"))
         self._collect()
@@ -268,10 +283,12 @@ class Sentinel:
         evidence.options = options_digest(dict(evidence.option_values))
         if label.slices == 0:
             return evidence
-        layout = self._shared.layout or self._lay_out()
+        # A layout of the whole state may be older in one group than in another.
+        layout = self._lay_out() if label == WHOLE_STATE else self._shared.layout or self._lay_out()
         parts = {LAYOUT: layout.digest}
         for number in units_of(layout, label.slice, label.slices):
             parts |= self._digests_of(layout.units[number], kept)
+        self._shared.forget_fresh()
         evidence.names.extend(parts)
         evidence.parts.extend(parts.values())
         return evidence

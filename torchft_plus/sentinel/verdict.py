@@ -3,13 +3,16 @@
 All members have the same blocks, so they reach the same verdict before they vote. If digests or options differ, the round
 is repeated with one digest per part of the slice, and with the values of all options. The verdict can thus name tensors
 and options, and a digest of weights that a script was modifying blames no group.
+
+The majority is right. Without one, the *seniors* are: the members that have missed the fewest steps. They also decide about
+tensors that change outside the optimizer's step, where a restarted process is likely to lack some state (rule M30).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from torchft_plus.pb import peer_pb2 as pb
@@ -23,6 +26,8 @@ ADVICE = (
     "any other state that its update depends on (a GradScaler, a counter: manager.state.register_values), or, if it "
     "is meant to differ, register it with local_buffers=[...] or shared=False"
 )
+WHOLE_STATE = pb.SliceDigest(slices=1)
+"""Asks for the parts of the whole state. No digest has this label, because none is taken at step 0."""
 Label = tuple[int, int, int, int, int]
 """Step and quorum of the head, slice, number of slices, layout."""
 
@@ -33,6 +38,7 @@ class Action(Enum):
     GO_ON = "go on"
     INSPECT = "inspect"  # repeat the round and post the parts
     HEAL = "heal"  # the diverged groups fetch the majority's state
+    EXPEL = "expel"  # the diverged groups have a shorter history than the others, and end
     END = "end"
     WARN = "warn"  # continue although replicas differ
 
@@ -48,7 +54,7 @@ class Difference:
     values: tuple[tuple[int, str], ...]
     """(replica rank, value)."""
     condemned: tuple[int, ...]
-    """Replica ranks of the minority; empty: there is no majority."""
+    """Replica ranks of the members that are wrong; empty: that cannot be decided."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,17 +69,22 @@ class Finding:
     """At least two members sent a digest for each of these labels, and those digests are equal."""
     relapsed: tuple[str, ...] = ()
     """Items that differ again on a replica on which they were healed."""
+    group_rank: int | None = None
+    """The only group rank to inspect, or None for all."""
 
 
-def judge(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Finding:
+def judge(
+    blocks: Sequence[pb.ControlBlock], names: Sequence[str], missed_steps: Sequence[int] = ()
+) -> Finding:
     """Return the verdict of one round.
 
     Args:
         blocks: The blocks of all members, by replica rank. Those of joiners have no evidence.
         names: The members' replica ids.
+        missed_steps: How many steps each has missed. Empty if all have the same history.
     """
     if any(block.inspects for block in blocks):
-        return _judge_parts(blocks, names)
+        return _judge_parts(blocks, names, _seniors(blocks, missed_steps))
     first: pb.SliceDigest | None = None
     equal: list[Label] = []
     for group_rank in range(max(len(block.evidence) for block in blocks)):
@@ -85,6 +96,8 @@ def judge(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Finding:
         if first is None and len(_options(blocks, group_rank)) > 1:
             first = pb.SliceDigest()
     tolerated = all(block.warned for block in blocks if block.evidence)
+    if not tolerated and (moved_rank := _rank_with_other_moves(blocks)) is not None:
+        return Finding(Action.INSPECT, inspect=WHOLE_STATE, group_rank=moved_rank)
     if first is None or tolerated:
         return Finding(Action.GO_ON, equal=() if first is not None else tuple(equal))
     return Finding(Action.INSPECT, inspect=first)
@@ -114,7 +127,30 @@ def _options(blocks: Sequence[pb.ControlBlock], group_rank: int) -> set[int]:
     return {options for options in reported if options}
 
 
-def _judge_parts(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Finding:
+def _rank_with_other_moves(blocks: Sequence[pb.ControlBlock]) -> int | None:
+    """Return the first group rank in which the tensors that change outside the optimizer's step may differ."""
+    for group_rank in range(max(len(block.evidence) for block in blocks)):
+        reported = [block.evidence[group_rank] for block in blocks if group_rank < len(block.evidence)]
+        moved = [evidence.moved for evidence in reported if evidence.HasField("moved")]
+        # Groups may know of different tensors. The contents are comparable only where the names are equal.
+        known = {(digest.known_names, digest.known) for digest in moved}
+        if len({digest.latest for digest in moved}) > 1 or len(known) > len(dict(known)):
+            return group_rank
+    return None
+
+
+def _seniors(blocks: Sequence[pb.ControlBlock], missed_steps: Sequence[int]) -> Collection[int]:
+    """Return the replica ranks with the longest history. A run that only warns treats all members alike."""
+    members = [rank for rank, block in enumerate(blocks) if block.evidence]
+    if not missed_steps or all(blocks[rank].warns for rank in members):
+        return members
+    fewest = min(missed_steps[rank] for rank in members)
+    return [rank for rank in members if missed_steps[rank] == fewest]
+
+
+def _judge_parts(
+    blocks: Sequence[pb.ControlBlock], names: Sequence[str], seniors: Collection[int]
+) -> Finding:
     differences: list[Difference] = []
     for group_rank in range(max(len(block.evidence) for block in blocks)):
         reported = {
@@ -136,6 +172,11 @@ def _judge_parts(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Fin
         differences += _differences(group_rank, options, is_option=True, missing="missing")
     if not differences:
         return Finding(Action.GO_ON)
+    has_other_moves = _rank_with_other_moves(blocks) is not None
+    differences = [
+        _by_history(difference, seniors) if has_other_moves or not difference.condemned else difference
+        for difference in differences
+    ]
     members = {rank for rank, block in enumerate(blocks) if block.evidence}
     condemned = frozenset(rank for difference in differences for rank in difference.condemned)
     healed = {entry for block in blocks for entry in block.healed}
@@ -151,7 +192,9 @@ def _judge_parts(blocks: Sequence[pb.ControlBlock], names: Sequence[str]) -> Fin
     )
     undecided = any(not difference.condemned for difference in differences)
     action = Action.HEAL
-    if undecided or relapsed or condemned >= members:
+    if (has_other_moves or relapsed) and not undecided and condemned.isdisjoint(seniors):
+        action = Action.EXPEL
+    elif undecided or relapsed or condemned >= members:
         warns = all(block.warns for block in blocks if block.evidence)
         action = Action.WARN if warns else Action.END
     return Finding(action, condemned=condemned, differences=tuple(differences), relapsed=relapsed)
@@ -175,6 +218,16 @@ def _differences(
         )
         found.append(Difference(group_rank, item, is_option, tuple(sorted(reported.items())), minority))
     return found
+
+
+def _by_history(difference: Difference, seniors: Collection[int]) -> Difference:
+    """Condemn the members that differ from the seniors, if those agree."""
+    right = {value for rank, value in difference.values if rank in seniors}
+    if len(right) != 1:
+        return difference
+    return replace(
+        difference, condemned=tuple(rank for rank, value in difference.values if value not in right)
+    )
 
 
 def healed_entry(replica_id: str, group_rank: int, item: str) -> str:
@@ -203,7 +256,13 @@ def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int 
     since = "" if equal_step is None else f"; they were equal until step {equal_step}"
     if finding.action is Action.HEAL:
         parts = [f"{names[rank]} in {_list(items_of(finding, rank))}" for rank in sorted(finding.condemned)]
-        return f"at step {step} {' and '.join(parts)} differs from the majority{since}: fetching the majority's state"
+        has_majority = all(2 * len(one.condemned) < len(one.values) for one in finding.differences)
+        right, whose = (
+            ("the majority", "the majority's")
+            if has_majority
+            else ("the groups that have run longest", "their")
+        )
+        return f"at step {step} {' and '.join(parts)} differs from {right}{since}: fetching {whose} state"
     difference = min(
         finding.differences, key=lambda d: (bool(d.condemned) and not finding.relapsed, not d.is_option)
     )
@@ -221,6 +280,16 @@ def describe(finding: Finding, names: Sequence[str], step: int, equal_step: int 
     if finding.relapsed:
         return f"replicas differ at step {step} {what}, again after it was healed{since}: {advice}"
     return f"replicas {members} differ at step {step} {what}, and there is no majority to decide which is correct{since}: {advice}"
+
+
+def explain_expulsion(finding: Finding, rank: int, step: int) -> str:
+    """Return the error message for the member ``rank``, which ``finding`` expels."""
+    again = ", again after it was healed" if finding.relapsed else ""
+    return (
+        f"after step {step}, this group differs in {_list(items_of(finding, rank))} from the groups that have run longer{again}."
+        " It stays out, and those continue. The script changes the model by something that a restarted process does not"
+        ' have, such as a counter or running scores: add manager.state.register_values("name", get_values, set_values)'
+    )
 
 
 def _list(items: Sequence[str]) -> str:

@@ -30,6 +30,8 @@ class Watch:
         """The last step at which each (slice, number of slices) was equal."""
         self._suspect = pb.SliceDigest()
         """The label of the slice being inspected."""
+        self._suspect_rank: int | None = None
+        """The only group rank being inspected, or None for all."""
         self._cycle: set[int] = set()
         self._cycle_key: tuple[int, int, int] | None = None
         """The cycle's index, its number of slices, and its number of non-empty slices."""
@@ -51,7 +53,9 @@ class Watch:
             inspects: Whether this round carries one digest per part.
         """
         evidence = [report.evidence for report in reports]
-        if any(entry.options or entry.digests or entry.names for entry in evidence):
+        if any(
+            entry.options or entry.digests or entry.names or entry.HasField("moved") for entry in evidence
+        ):
             block.evidence.extend(evidence)
         block.digest_slices = max(report.digest_slices for report in reports)
         block.warns = all(report.warns for report in reports)
@@ -59,13 +63,22 @@ class Watch:
         block.inspects = inspects
         if inspects:
             block.healed.extend(self._healed)
+            for group_rank, entry in enumerate(block.evidence):
+                # All names of all ranks might not fit into a frame.
+                if self._suspect_rank not in (None, group_rank):
+                    entry.ClearField("names")
+                    entry.ClearField("parts")
 
     def fenced(self, quorum_id: int) -> pb.PeerFenced:
         """Build the fence that this group sends when it stops acting under a quorum."""
         return pb.PeerFenced(quorum_id=quorum_id, ends=self.ends, condemned=self.condemned)
 
     def examine(
-        self, blocks: Sequence[pb.ControlBlock], names: Sequence[str], step: int
+        self,
+        blocks: Sequence[pb.ControlBlock],
+        names: Sequence[str],
+        step: int,
+        missed_steps: Sequence[int] = (),
     ) -> tuple[Finding, list[tuple[str, dict[str, Any]]]]:
         """Judge the blocks of a round.
 
@@ -73,6 +86,7 @@ class Watch:
             blocks: The blocks by replica rank.
             names: Replica ids by replica rank.
             step: The head's step.
+            missed_steps: See ``judge``.
 
         Returns:
             The verdict, and the events to log.
@@ -82,11 +96,13 @@ class Watch:
         if digests is not None and digests == judged:
             self._judged = digests
             return _NOTHING_NEW, []
-        finding = judge(blocks, names)
+        finding = judge(blocks, names, missed_steps)
         if finding.action is Action.GO_ON:
             self._judged = digests
         if finding.inspect is not None:
-            self._suspect = finding.inspect
+            self._suspect, self._suspect_rank = finding.inspect, finding.group_rank
+        if finding.action is Action.EXPEL:
+            return finding, []  # The expelled groups report that, and the state of the run is intact.
         if finding.differences:
             return finding, [("divergence", self._record_divergence(finding, names, step))]
         events: list[tuple[str, dict[str, Any]]] = []

@@ -5,7 +5,8 @@ python -m torchft_plus.simulator --seed 17 --trace   # replay one seed, event by
 
 The faults are partitions, delays and broken connections; deaths, pauses, hangs and duplicates of ranks, groups and the
 Lighthouse; lost stores; wrong exit reports; orders during a stall; collectives that succeed at only some members;
-and bad transfers and replays. Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
+bad transfers and replays; and restarted groups that compute other gradients.
+Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
 ``manager/survivor.py`` and its retained shard are not simulated. At the end, all groups must commit three steps
 together within 60 s.
 

@@ -10,6 +10,8 @@ TORN = "torn"
 """The content of tensors that a fetch has partly overwritten."""
 WRONG = "wrong "
 """Prefix of the content after an incorrect replay."""
+FORGETFUL = "lost state"
+"""The flaw of a gradient from a restarted process that lacks state which the script has not registered."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -23,7 +25,7 @@ class Gradient:
     fragment: int = 0
     """Index of the model fragment (DiLoCo)."""
     flaw: str = ""
-    """Why the gradient must not be committed: "stale", "not finite", "spike" or "changed code". Empty if it is valid."""
+    """Why the gradient must not be committed: "stale", "not finite", "spike", "changed code" or FORGETFUL. Empty if it is valid."""
 
     @property
     def positions(self) -> dict[str, int]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 from lighthouse.common.messages import Process
 from torchft_plus.simulator.cluster import Cluster
 from torchft_plus.simulator.group import Group, Processes
@@ -52,6 +54,9 @@ class Launcher:
         world = self._world
         if world.settings.canaries and replica_id in self.groups and not world.calm and world.chance(0.6):
             self._cluster.steps.canaries[process] = world.chance(0.5)
+        may_forget = world.settings.batch.proves and not world.settings.canaries and replica_id in self.groups
+        if may_forget and Random(f"{world.settings.seed} {process}").random() < 0.3:
+            self._cluster.steps.forgetful.add(process)
         return process
 
     def _plan_standby(self, replica_id: str) -> None:

@@ -231,6 +231,7 @@ def _with_constant_batch(settings: Settings) -> Settings:
         audit_every=random.choice((0, 1, 4)),
     )
     batch.balance = random.random() < 0.8
+    batch.proves, batch.proves_idle = settings.seed % 5 > 0, settings.seed % 5 == 1
     if random.random() < 0.5:
         first = random.randint(1, 12)
         slow = (f"replica_{random.randrange(settings.groups)}", first, first + random.randint(5, 40), 4.0)

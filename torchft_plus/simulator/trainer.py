@@ -13,7 +13,7 @@ from torchft_plus.manager.training.outcome import Left, StepOutcome
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.semi_sync.schedule import Schedule
 from torchft_plus.simulator.cluster import Cluster
-from torchft_plus.simulator.content import Gradient, State, next_content
+from torchft_plus.simulator.content import FORGETFUL, Gradient, State, next_content
 from torchft_plus.simulator.doubles.gradients import Gradients
 from torchft_plus.simulator.doubles.replica import Fetched
 from torchft_plus.simulator.network import Life
@@ -46,6 +46,8 @@ class Trainer:
         """The digest that this rank reports in an audit. The correct one is 0."""
         self._cluster, self._world, self._life, self._meet = cluster, cluster.world, life, meet
         self._flaw = "changed code" if cluster.steps.canaries.get(view.group.process) else ""
+        self._is_forgetful: bool | None = None
+        """Whether this process lacks state that the script has not registered. None before it is first in sync."""
         self._loop, self._core, self._replica = runtime.loop, view.core, view.replica
         settings = self._settings = cluster.world.settings
         self._schedule = Schedule(settings.fragments * max(1, settings.window), settings.fragments)
@@ -63,6 +65,7 @@ class Trainer:
         runtime, windowed = self.runtime, self._settings.window > 0
         if disk_head is not None:
             self._core.restore(disk_head)
+            self.view.took_every_step = False
             if isinstance(runtime.agent, LeaderAgent):
                 runtime.agent.set_head(disk_head, disk_head)
         runtime.healing.start(windowed=windowed)
@@ -97,6 +100,7 @@ class Trainer:
         self._gradients.own, self._gradients.spikes = None, 0
         if self._settings.batch.shards:
             self._audit()
+            self._compare()
             self._compute_shards(self._core.shards)
         elif not self._core.catching_up:
             self._compute(caught_up)
@@ -138,8 +142,28 @@ class Trainer:
     def _audit(self) -> None:
         if self._core.audit_is_due:
             self._forward()
-            digest = 1 if self._flaw else 0 if self._world.calm else self.wrong_digest
+            digest = 1 if self._flaw == "changed code" else 0 if self._world.calm else self.wrong_digest
             self._core.audited(pb.Fingerprint(digest=digest))
+
+    def _compare(self) -> None:
+        """Take part in a proof. Results have some noise, and a process that has lost hidden state computes others."""
+        core, world = self._core, self._world
+        if self._is_forgetful is None and not core.catching_up:
+            self._is_forgetful = (
+                core.head.step > 0 and self.view.group.process in self._cluster.steps.forgetful
+            )
+        if self._is_forgetful:
+            self._flaw = "" if world.calm else FORGETFUL
+        if core.proof is None:
+            return
+        results: list[pb.TurnResult] = []
+        for repeat in range(core.proof.repeats or 1):
+            if core.proof.repeats:
+                self.runtime.touch("compute")
+                self._forward()
+            value = core.proof.shard + (self._flaw == FORGETFUL) + repeat / 1000
+            results.append(pb.TurnResult(gradient=pb.Sketch(bins=[value], norm=10.0), batches=1))
+        core.compared(results, ())
 
     def _compute_shards(self, shards: tuple[int, ...]) -> None:
         """Compute the micro-batches of ``shards`` as ``ConstantBatch`` does, with one token in each."""
@@ -165,6 +189,7 @@ class Trainer:
         """Begin a step. Return True if the group has just caught up."""
         core, healing, since_ms = self._core, self.runtime.healing, self._life.now_ms
         healing.raise_if_failing_repeatedly()
+        self.view.took_every_step &= not core.catching_up
         if core.leaving and self._loop.try_to_leave(self._settings.timeouts.shutdown_ms):
             self._cluster.steps.leaves(self.view, self._life.now_ms - since_ms)
             raise Left

@@ -142,11 +142,9 @@ def for_group(config: TitanConfig) -> TitanConfig:
     if not config.fault_tolerance.enable:
         return config
     _check_enabled(config)
-    if (batching := config.fault_tolerance.batching).batch == "wait" or batching.virtual_groups:
-        key = "virtual_groups" if batching.virtual_groups else 'batch = "wait"'
+    if config.fault_tolerance.batching.batch == "wait":
         raise ConfigError(
-            f'fault_tolerance.{key} applies only to the loader of a script. TorchTitan takes batch = "constant", and '
-            "derives the number of shards from its global batch size: remove the key."
+            'fault_tolerance.batch = "wait" applies only to the loader of a script: TorchTitan takes batch = "constant".'
         )
     if config.group_size == 1:
         return config

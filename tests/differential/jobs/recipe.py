@@ -87,7 +87,7 @@ class Classifier(nn.Module):
         self.norm = nn.BatchNorm1d(_WIDTH) if job.case.buffers else nn.Identity()
         self.head = nn.Linear(_WIDTH, 4)
         self.temperature = 1.0
-        self._hook = job.case.hook
+        self._hook, self._has_hidden_state = job.case.hook, job.case.hidden_state
         self._report = lambda ids: job.report(steps_done() + 1, ids.tolist())
 
     def forward(self, ids, inputs, labels):
@@ -106,6 +106,8 @@ class Classifier(nn.Module):
             self.first.requires_grad_(True)
         if step == HOOK_STEP and self._hook == "attribute":
             self.temperature = 0.25
+        if step == HOOK_STEP and self._has_hidden_state:
+            self.head.register_forward_hook(lambda module, inputs, logits: 2 * logits)
 
 
 def make_optimizer(model):

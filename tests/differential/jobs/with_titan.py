@@ -83,6 +83,8 @@ def add_hooks(job):
         norm = optim_step(engine)
         if engine.num_completed_steps == HOOK_STEP and job.case.hook == "attribute":
             engine.model_parts[0].norm.eps = 1000.0
+        if engine.num_completed_steps == HOOK_STEP and job.case.hidden_state:
+            engine.model_parts[0].norm.register_forward_hook(lambda module, inputs, output: 2 * output)
         return norm
 
     TrainingEngine.forward_backward = reporting

@@ -142,7 +142,11 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     assert summary["digests"]["compared"] and not summary["divergences"], said
     # Step times on a busy machine are not under test here.
     reservations = [one for one in summary["reservations"] if "stalled for" not in one]
-    assert reservations == (["steps were skipped", "batches were lost"] if row.not_finite else []), said
+    short = [one for one in reservations if one.startswith("steps lacked a part of the global batch")]
+    is_elastic = summary["steps_per_commit"] == 1 and "batch constant" not in row.arguments
+    assert bool(short) == is_elastic, said
+    others = [one for one in reservations if one not in short]
+    assert others == (["steps were skipped", "batches were lost"] if row.not_finite else []), said
     spawns = [
         one["replica_id"] for one in lines(folder / "events" / "launcher.jsonl") if one["kind"] == "spawn"
     ]

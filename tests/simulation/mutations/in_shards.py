@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from mutations.registry import mutation
-from torchft_plus.manager.core import voting
+from torchft_plus.manager.core import proof, voting
 from torchft_plus.manager.core.audit import AuditVerdict
 from torchft_plus.manager.core.rank_core import RankCore
 from torchft_plus.manager.core.shards import cover
@@ -21,9 +21,9 @@ def nothing_is_topped_up(m: pytest.MonkeyPatch) -> None:
 
 @mutation("F44: of two groups with the same shard one takes its contribution back", "shards")
 def shard_counts_twice(m: pytest.MonkeyPatch) -> None:
-    def lenient(policy, work, distrusted, by_speed):
-        found = cover(policy, work, distrusted, by_speed)
-        return replace(found, excluded=found.excluded.intersection(distrusted))
+    def lenient(policy, work, distrusted, *more):
+        found = cover(policy, work, distrusted, *more)
+        return replace(found, excluded=found.excluded.intersection([*distrusted, *more[1]]))
 
     m.setattr(voting, "cover", lenient)
 
@@ -50,10 +50,15 @@ def first_group_decides_the_audit(m: pytest.MonkeyPatch) -> None:
     m.setattr(voting, "judge", judge)
 
 
+@mutation("F101: a returning group's gradient counts only once it agrees with another's", "shards")
+def returning_group_is_trusted(m: pytest.MonkeyPatch) -> None:
+    m.setattr(proof, "kept_out", lambda findings: set())
+
+
 @mutation("M13: a batch that waits is not voted on without a joiner's shard", "shards")
 def vote_is_not_held(m: pytest.MonkeyPatch) -> None:
-    def impatient(policy, work, distrusted, by_speed):
-        found = cover(policy, work, distrusted, by_speed)
+    def impatient(policy, work, distrusted, *more):
+        found = cover(policy, work, distrusted, *more)
         return replace(found, awaited=(), excluded=frozenset()) if found.awaited else found
 
     m.setattr(voting, "cover", impatient)

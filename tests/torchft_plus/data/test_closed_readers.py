@@ -123,9 +123,9 @@ def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, worke
         build_loader=lambda share: StatefulDataLoader(Stream(), 2, **options),
         batches_per_step=1,
     )
-    readers = ShardReaders(context, 2)
+    readers = ShardReaders(context, lambda: 2)
     for shard, position in (0, 2), (1, 0), (0, 0):
-        assert readers.load(shard, position)[0].tolist() == [2 * position, 2 * position + 1]
+        assert readers.load(shard, position, 1)[0][0].tolist() == [2 * position, 2 * position + 1]
     assert len(workers()) == 2
     readers.step_begins([1])
     assert len(workers()) == 1

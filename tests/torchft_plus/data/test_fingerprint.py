@@ -1,34 +1,13 @@
-"""An audit's gradient has no side effects, and its sketch approximates the distance that the tolerance bounds."""
+"""A gradient's sketch approximates the distance that the tolerance bounds."""
 
 from __future__ import annotations
 
-import copy
 import math
 
 import pytest
 import torch
-from torch import nn
 
-from torchft_plus.data.fingerprint import fingerprint, probe
-
-
-def test_a_probe_has_no_side_effects_and_does_not_depend_on_how_gradients_were_cleared() -> None:
-    model, rows = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout()), torch.randn(8, 4)
-    model.unused = nn.Parameter(torch.ones(2))
-    state, generator = copy.deepcopy(model.state_dict()), torch.get_rng_state()
-
-    def found(seed: int):
-        return probe(model, lambda: model(rows).square().sum().backward(), seed, sketch=True)
-
-    first = found(1)
-    assert all(one.grad is None for one in model.parameters()) and torch.equal(
-        generator, torch.get_rng_state()
-    )
-    torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
-    for parameter in model.parameters():
-        parameter.grad = torch.zeros_like(parameter)
-    assert found(1) == first != found(2)
-    assert not any(one.grad.any() for one in model.parameters())
+from torchft_plus.data.fingerprint import fingerprint
 
 
 @pytest.mark.parametrize("error", [torch.ones(1_001), torch.eye(1_001)[7], torch.arange(1_001).cos()])

@@ -51,8 +51,8 @@ def test_an_error_reaches_the_training_thread() -> None:
 def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
     """The slow group dies while its shard is being opened here. Opening it again would rewind a reader that is in use."""
     manager, died, calls = MagicMock(positions={}), threading.Event(), []
-    manager.use_shards.return_value.coming, manager._loop.exact = (1,), None
-    manager._loop.core.audit_is_due, manager._runtime.settings.version = False, 0
+    manager._loop.core.configure_mock(coming=(1,), audit_is_due=False, proof=None)
+    manager._loop.exact, manager._runtime.settings.version = None, 0
     outcomes = iter([StepOutcome(Head(0, 0), top_up=(1,)), StepOutcome(Head(1, 1))])
     manager.finish_step = lambda *_: died.set() or next(outcomes)
     batch = ConstantBatch(

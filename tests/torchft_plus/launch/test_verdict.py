@@ -6,11 +6,12 @@ import pickle
 from dataclasses import replace
 
 import pytest
-from test_summary import KILLED, commit, digest, event, judge
+from test_summary import KILLED, commit, digest, event, judge, summary_of
 
 from lighthouse.history.event import Event
 from lighthouse.history.progress import ReplicaProgress, RunProgress
 from lighthouse.history.record import RunRecord
+from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
 
 GOOD = [*KILLED, digest("replica_0.0", 1, "a"), digest("replica_1.0", 1, "a")]
@@ -52,6 +53,24 @@ def test_only_an_exact_resume_repairs_a_total_loss(base, exact, status) -> None:
     assert any("beside its checkpoint of step 2 (checkpoint-2)" in one for one in summary_lines(summary)) == (
         not base
     )
+
+
+@pytest.mark.parametrize(
+    ("status", "batch", "expected"),
+    [(80, {"micro_batches": 2}, 0), (80, {}, 1), (75, {"micro_batches": 2}, 1)],
+)
+def test_a_group_that_stays_out_of_a_constant_batch_is_a_reservation_and_no_failure(
+    status, batch, expected
+) -> None:
+    events = [
+        commit("replica_0.0", 1, 1, **batch),
+        event("replica_1.0", 2, "fatal", reason="why", status=status),
+    ]
+    summary = summary_of(
+        events, End(True, "", abandoned="replica_1"), steps_wanted=1, digests_expected=False, signal=0
+    )
+    assert summary.exit_code == expected
+    assert any("replica_1 stayed out" in one for one in summary.reservations) == (status == 80)
 
 
 def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:

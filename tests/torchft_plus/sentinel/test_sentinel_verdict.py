@@ -350,3 +350,39 @@ def test_a_difference_is_found_after_rounds_that_repeat_their_digests() -> None:
         blocks = [same, same, block(said(digest(1)), differing)]
         for _ in range(2):
             assert watch.examine(blocks, NAMES, 7)[0].action is Action.INSPECT
+
+
+def inspected(*values, moved=None, **fields):
+    """Return the blocks of a round that inspects, in which each member has a value of the tensor "w"."""
+    blocks = [block(parts(w=value), inspects=True, **fields) for value in values]
+    for one, digest in zip(blocks, moved or (), strict=False):
+        one.evidence[0].moved.latest = digest
+    return blocks
+
+
+def test_without_a_majority_the_longest_history_wins_and_a_relapse_ends_only_the_other() -> None:
+    first = judge(inspected(1, 2), NAMES, [5, 0])
+    assert (first.action, first.condemned) == (Action.HEAL, {0})
+    assert "the groups that have run longest" in describe(first, NAMES, 7, None)
+    again = judge(inspected(1, 2, healed=["a 0 w"]), NAMES, [5, 0])
+    assert (again.action, again.condemned) == (Action.EXPEL, {0})
+    assert judge(inspected(1, 2), NAMES, [5, 5]).action is Action.END
+    assert judge(inspected(1, 2, 3), NAMES, [0, 0, 5]).action is Action.END
+    assert judge(inspected(1, 2, warns=True), NAMES, [5, 0]).action is Action.WARN
+
+
+def test_the_longest_history_outvotes_a_majority_only_in_tensors_that_change_outside_the_optimizer() -> None:
+    assert judge(inspected(1, 2, 2), NAMES, [0, 5, 9]).condemned == {0}
+    moved = judge(inspected(1, 2, 2, moved=[1, 2, 2]), NAMES, [0, 5, 9])
+    assert (moved.action, moved.condemned) == (Action.EXPEL, {1, 2})
+    assert judge(inspected(1, 1, moved=[1, 2]), NAMES, [0, 5]).action is Action.GO_ON
+
+
+def test_moved_tensors_are_compared_where_the_groups_know_of_the_same() -> None:
+    def action(**moved):
+        other = pb.RankEvidence(moved={"latest": 1, "known_names": 1, "known": 1})
+        own = pb.RankEvidence(moved={"latest": 1, "known_names": 1, "known": 1} | moved)
+        return judge([block(other), block(own), block(pb.RankEvidence())], NAMES).action
+
+    assert action() is action(known_names=2, known=2) is Action.GO_ON
+    assert action(latest=2) is action(known=2) is Action.INSPECT

@@ -15,9 +15,17 @@ if importlib.util.find_spec("torchtitan") is None:
 
 from titan_runs import Runs
 
+from torchft_plus.config.batch import BatchOptions
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.titan.training.constant_batch import shares_of_new_run
+
 pytestmark = [pytest.mark.titan, pytest.mark.timeout(900)]
 
-CONSTANT = ("--fault_tolerance.batch=constant", "--training.global_batch_size=3")
+CONSTANT = (
+    "--fault_tolerance.batch=constant",
+    "--training.global_batch_size=3",
+    "--fault_tolerance.virtual_groups=3",
+)
 
 
 @pytest.fixture
@@ -57,12 +65,31 @@ def assert_same_training(runs: Runs, one: str, other: str) -> None:
     assert runs.result(one) | {"parameters": ""} == runs.result(other) | {"parameters": ""}
 
 
+@pytest.mark.parametrize(
+    ("options", "groups", "shares"),
+    [
+        ({}, 3, 3),
+        ({}, 5, 12),
+        ({"active_groups": 2}, 3, 2),
+        ({"virtual_groups": 6}, 3, 6),
+        ({"max_micro_batches": 2}, 3, 12),
+    ],
+)
+def test_the_data_of_a_new_run_is_split_as_in_the_stock_job_if_there_is_one(options, groups, shares) -> None:
+    assert shares_of_new_run(BatchOptions(**options), 12, groups) == shares
+
+
+def test_virtual_groups_must_divide_the_batch() -> None:
+    with pytest.raises(ConfigError, match="virtual_groups is 5, but the global batch has 12"):
+        shares_of_new_run(BatchOptions(virtual_groups=5), 12, 3)
+
+
 @pytest.mark.feature("Failures do not change the result", "titan")
 @pytest.mark.e2e
 def test_neither_a_death_nor_audits_change_the_result(runs: Runs) -> None:
-    train(runs, "calm", 6, *CONSTANT)
+    train(runs, "calm", 6, *CONSTANT, TITAN_DROPOUT="1")
     more = ("--fault_tolerance.audit_every=2", "--fault_tolerance.reader_state_every=2")
-    train(runs, "struck", 6, *CONSTANT, *more, groups=2, dies_in_step=4)
+    train(runs, "struck", 6, *CONSTANT, *more, groups=2, dies_in_step=4, TITAN_DROPOUT="1")
     assert {one["step"] for one in runs.events("replica_0", "top_up")} == {4}
     assert runs.events("replica_0", "audit")[0]["distrusted"] == []
     assert runs.result("struck")["tokens"] == 6 * 3 * 32
@@ -90,7 +117,8 @@ def test_a_checkpoint_resumes_with_any_number_of_groups_and_spares(runs: Runs) -
     disk = ("--checkpoint.enable", "--checkpoint.interval=3", "--fault_tolerance.reader_state_every=2")
     train(runs, "calm", 8, *CONSTANT)
     train(runs, "first", 8, *CONSTANT, *disk, dies_in_step=5)
-    train(runs, "resumed", 8, *CONSTANT, *disk, "--fault_tolerance.active_groups=2", groups=3)
+    # Without the checkpoint, this run would have one virtual group.
+    train(runs, "resumed", 8, *CONSTANT[:2], *disk, "--fault_tolerance.active_groups=1", groups=3)
     assert "Training starts at step 4" in runs.log("resumed")
     assert runs.events("replica_2", "commit")[0]["spare"]
     assert_same_training(runs, "resumed", "calm")
@@ -122,8 +150,10 @@ def test_half_batches_take_twice_the_steps_at_half_the_rate(runs: Runs) -> None:
 @pytest.mark.feature("Bit for bit (`exact_sums`)", "titan")
 @pytest.mark.long
 def test_with_exact_sums_a_death_changes_no_bit(runs: Runs) -> None:
-    exact = (*CONSTANT, "--fault_tolerance.exact_sums=true")
-    train(runs, "rounded", 6, *CONSTANT)
+    """The three micro-batches come from one dataloader."""
+    accumulated = (*CONSTANT[:2], "--fault_tolerance.virtual_groups=1")
+    exact = (*accumulated, "--fault_tolerance.exact_sums=true")
+    train(runs, "rounded", 6, *accumulated)
     train(runs, "calm", 6, *exact)
     train(runs, "struck", 6, *exact, groups=2, dies_in_step=4)
     assert runs.events("replica_0", "top_up") and runs.result("struck") == runs.result("calm")

@@ -190,6 +190,19 @@ def die_in_step(deadly: int, awaited: list[str]) -> None:
     wrap_micro_batch(die)
 
 
+def add_dropout() -> None:
+    """No debug model has dropout."""
+
+    def with_dropout(engine: Any, step: int, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        norm = engine.model_parts[0].norm
+        with norm.register_forward_hook(
+            lambda module, inputs, output: torch.nn.functional.dropout(output, 0.2)
+        ):
+            return compute()
+
+    wrap_micro_batch(with_dropout)
+
+
 def mark_step(marked: int, path: Path) -> None:
     """Create the file in the forward of that step."""
 
@@ -331,6 +344,8 @@ if __name__ == "__main__":
         die_in_sync(int(sync))
     if step := os.environ.get("TITAN_DIE_IN_STEP"):
         die_in_step(int(step), json.loads(os.environ.get("TITAN_DIE_AFTER", "[]")))
+    if "TITAN_DROPOUT" in os.environ:
+        add_dropout()
     if step := os.environ.get("TITAN_MARK_STEP"):
         mark_step(int(step), Path(os.environ["TITAN_RESULT"]).with_suffix(".mark"))
     if step := os.environ.get("TITAN_SLOW_FROM"):

@@ -637,6 +637,7 @@ class LeaderAgent(Agent):
             awaits_trial=core.awaits_trial,
             prepared_id=prepared_id,
             grown_build_ms=core.grown_build_ms,
+            missed_steps=core.missed_steps,
         )
 
     async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:

@@ -222,7 +222,7 @@ def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]
                 hand_over(shard, taker, moved)
     for taker in takers:
         # A group that has just joined starts at once, and that is not a move because of speed.
-        is_new = not taker.measured_us and not taker.held
+        is_new = not taker.measured_us and (not taker.held or taker.work.proof.need != pb.Proof.NONE)
         while excess[taker.rank]:
             hand_over(next(iter(surplus)), taker, [] if is_new else announced)
     return moved, announced

@@ -106,10 +106,10 @@ def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
 
 
 def has_staying_holder(blocks: Sequence[pb.ControlBlock], successors: Collection[int] = ()) -> bool:
-    """Return True if a member that is not about to leave has computed its part of the step (rule M21)."""
+    """Return True if a proven member that is not about to leave has computed its part of the step (rule M21)."""
     return any(
         (block.weight > 0 or any(entry.replica_rank not in successors for entry in block.work))
-        and not block.leaves
+        and not (block.leaves or block.unproven)
         for block in blocks
     )
 

@@ -66,6 +66,8 @@ class Membership:
         self.names = [member.name for member in quorum.members]
         self.succession = Succession(quorum, rank)
         self.hellos: Mapping[int, pb.PeerHello] = {}
+        self.missed_steps = [0] * len(quorum.members)
+        """By replica rank, how many steps each member had missed when it sent its hello."""
         self.unconfigured = set(range(self.group.group_world_size))
         """Group ranks that have not built their communicator yet."""
         self.configuring_since_ms: int | None = None
@@ -122,6 +124,7 @@ class Membership:
                 self._refuse_layout(rank, hello)
                 return
         self.hellos, quorum = hellos, self.quorum
+        self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
         # No step can be committed without the joiner's shard, so there would be nothing to record.
         self._replica.exact_recovery |= self.group.batch.wait
         self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
@@ -140,6 +143,7 @@ class Membership:
             successor=self.succession.is_successor,
             prepared_id=_agreed_preparation(hellos),
             build_ms=build_ms,
+            histories_differ=len(set(self.missed_steps)) > 1,
         )
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:

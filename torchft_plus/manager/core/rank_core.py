@@ -67,6 +67,8 @@ class _Step:
     """Shards assigned to this group in addition to those of its plan."""
     opened: Sequence[int] = ()
     fingerprint: pb.Fingerprint | None = None
+    proof: pb.RankPosted | None = None
+    """The fields of the report that hold this rank's results for the step's comparison."""
     abstention: str | None = None
     finite: bool = True
     begun_on: int = 0
@@ -113,6 +115,8 @@ class RankCore:
         """With a constant batch, this group's shards for the step after the head (rule M13)."""
         self.coming: tuple[int, ...] = ()
         """Shards that this group gets once all its ranks have opened their readers."""
+        self.proof: pb.ProofOrder | None = None
+        """This group's part in the comparison of the step after the head, if it has one (rule M29)."""
         self._pinned: int | None = None
         self._audits_canary = False
         self._patience_ms = patience_ms
@@ -146,6 +150,11 @@ class RankCore:
         """Whether this group's predecessor is in its quorum, and computes the same share of the data (rule M26)."""
         return self.quorum is not None and self.quorum.successor
 
+    @property
+    def compares_moves(self) -> bool:
+        """Whether the groups compare the tensors that change outside the optimizer's step (rule M30)."""
+        return self.quorum is not None and self.quorum.histories_differ
+
     def deadline_ms(self) -> int | None:
         """Return when to call ``waits`` again, or None."""
         return self._step.look_ms if self.phase is RankPhase.COMPUTING else None
@@ -172,6 +181,7 @@ class RankCore:
             if self.batch.shards:
                 self.shards, self.coming = tuple(command.commit.shards[:]), tuple(command.commit.coming[:])
                 self._audits_canary = command.commit.audits_canary
+                self.proof = command.commit.proof if command.commit.HasField("proof") else None
             self.unverified, self.check_may_come = False, command.commit.joiners
             self.check_comes = command.commit.trial
             self.phase = RankPhase.BETWEEN_STEPS
@@ -211,7 +221,7 @@ class RankCore:
                 command.join.epoch,
             )
             self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
-            self.coming, self._audits_canary = (), False
+            self.coming, self.proof, self._audits_canary = (), None, False
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
@@ -282,6 +292,12 @@ class RankCore:
         """Record this rank's gradient fingerprint for the step's audit."""
         fingerprint.for_canary = self._audits_canary and not self._has_regular_audit()
         self._step.fingerprint = fingerprint
+
+    def compared(self, results: Sequence[pb.TurnResult], names: Sequence[str]) -> None:
+        """Record this rank's results for the shard of ``proof``. ``names`` are the parameters of their norms."""
+        assert self.proof is not None
+        proof = pb.Proof(shard=self.proof.shard, results=results)
+        self._step.proof = pb.RankPosted(proof=proof, proof_names=names)
 
     def opened(self, shards: Sequence[int]) -> None:
         """Record the coming shards whose readers are ready on this rank."""
@@ -367,6 +383,8 @@ class RankCore:
         if self.batch.shards:
             report.MergeFrom(pb.RankPosted(shards=self.shards + step.top_up, fingerprint=step.fingerprint))
             report.opened.extend(step.opened)
+            if step.proof is not None:
+                report.MergeFrom(step.proof)
         step.report = report
         return [pb.RankFrame(posted=report)]
 

@@ -1,4 +1,4 @@
-"""The state that a group holds: its head, its vote, and its recovery (rules M2, M6, M15, M17). Pure."""
+"""The state that a group holds: its head, its vote, and its recovery (rules M2, M6, M15, M17, M29). Pure."""
 
 from __future__ import annotations
 
@@ -54,6 +54,10 @@ class Replica:
         """The step of an exact recovery, until the result of the group's first own update has been compared."""
         self.arriving = True
         """The group has committed no step since it started or joined, so its loop may be out of phase (rule M22)."""
+        self.missed_steps = head.step
+        """The run's steps that this process has not taken itself. Those that it spends on a repair do not count."""
+        self.proof_need = pb.Proof.RESUMED if head.step else pb.Proof.NONE
+        """NONE unless ``missed_steps`` has grown since the group last showed that it computes what the others do."""
         self._condemned = False
         """The sentinel has found this group to diverge, and handles a repeated divergence itself."""
         self._rejected = False
@@ -85,11 +89,24 @@ class Replica:
     def join(self, base: Head) -> None:
         """Become a joiner at ``base``: the ranks drop their step and their saved gradients."""
         self._out.note(f"joins at step {base.step} of quorum {base.quorum_id}, was at {self.head}")
+        self._miss(base.step - self.head.step)
         self.sync, self.head, self.base = Sync.FETCHING, base, base
         self.at_boundary, self.returned_at, self.arriving = {}, None, True
         self._joins += 1
         self._out.tell(pb.Command(join=pb.JoinCommand(head=from_head(base), epoch=self._joins)))
         self._out.emit("catching_up", base_step=base.step)
+
+    def advance(self, head: Head) -> None:
+        """Move to ``head``, whose step was committed with this group's vote."""
+        if not self.computes:
+            self._miss(1)
+        self.head, self.open_vote, self.arriving = head, None, False
+
+    def _miss(self, steps: int) -> None:
+        if steps > 0 and not self._condemned:
+            self.missed_steps += steps
+            if self.proof_need != pb.Proof.DIFFERED:
+                self.proof_need = pb.Proof.RETURNED
 
     def fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> None:
         """Record that a rank failed to fetch the state. Reports about an earlier fetch are ignored."""

@@ -10,9 +10,10 @@ quorum. If a member abstains, all do. With ``exact_sums`` a short step is skippe
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torchft_plus.manager.core import balance
+from torchft_plus.manager.core.proof import Finding, Order
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -38,6 +39,9 @@ class Coverage:
     """Whether the next step has an audit, because a canary waits for one."""
     postponed: frozenset[int] = frozenset()
     """The shards that no member has computed. If the round is final, their batches may come in the next step."""
+    proofs: Mapping[int, Finding] = field(default_factory=dict[int, Finding])
+    """What the round shows about each unproven member (rule M29)."""
+    next_proof: Order | None = None
 
     @property
     def is_final(self) -> bool:
@@ -84,6 +88,7 @@ def cover(
     work: Sequence[pb.ShardWork],
     distrusted: Collection[int] = (),
     by_speed: bool = False,
+    unproven: Collection[int] = (),
 ) -> Coverage:
     """Compare the shards that the members have computed with the whole batch.
 
@@ -93,12 +98,16 @@ def cover(
             excluded (F44).
         distrusted: Members to exclude regardless of their shards.
         by_speed: All members of the quorum assign shards by speed. Otherwise all spread them evenly.
+        unproven: Members that get no top-up, and are excluded if they have shards.
     """
     counted: dict[int, Sequence[int]] = {}
     taken, excluded, dropped = set[int](), set[int](), set[int]()
     for entry in work:
         if entry.abstains:
             dropped.update(entry.shards if entry.dropped else ())
+        elif entry.replica_rank in unproven:
+            if entry.shards:
+                excluded.add(entry.replica_rank)
         elif entry.replica_rank in distrusted or not taken.isdisjoint(entry.shards):
             excluded.add(entry.replica_rank)
         else:
@@ -114,11 +123,12 @@ def cover(
         return Coverage(frozenset(excluded), {}, len(taken), own, awaited=awaited)
     postponed = frozenset(range(policy.shards)) - taken - dropped
     missing = set(postponed) if policy.top_up else set[int]()
+    takers = [entry for entry in work if not (policy.proves_idle and entry.replica_rank in unproven)]
     if by_speed and any(entry.cost_us for entry in work):
         helpers = [entry for entry in work if entry.replica_rank in counted] if missing else []
         top_ups = balance.top_ups(policy, helpers, missing) if helpers else {}
         return Coverage(
-            frozenset(excluded), top_ups, len(taken), *balance.deal(policy, work), postponed=postponed
+            frozenset(excluded), top_ups, len(taken), *balance.deal(policy, takers), postponed=postponed
         )
     shares = assign(policy, counted, dropped - taken) if missing else {}
     top_ups = {
@@ -126,5 +136,5 @@ def cover(
         for rank, share in shares.items()
         if (more := [shard for shard in share if shard not in taken])
     }
-    next_step = assign(policy, {entry.replica_rank: entry.shards for entry in work})
+    next_step = assign(policy, {entry.replica_rank: entry.shards for entry in takers})
     return Coverage(frozenset(excluded), top_ups, len(taken), next_step, postponed=postponed)

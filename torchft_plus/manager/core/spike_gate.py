@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 
 from torchft_plus.manager.core.control_blocks import NOT_DATA, to_dict
@@ -30,12 +31,14 @@ class SpikeGate:
         """Consecutive steps in which this group's batch was dropped."""
         self._first: tuple[float, float] | None = None
         """The norm and the weight in this group's first block of the step, before any top-up."""
+        self._first_shards: frozenset[int] | None = None
+        """With exact sums, the shards in that block."""
         self._left_out: Verdict | None = None
         """The verdict that made this group abstain. It is the only outlier in it."""
 
     def forget_step(self) -> None:
         """Call when the step is committed or abandoned."""
-        self._first = self._left_out = None
+        self._first = self._first_shards = self._left_out = None
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], rank: int) -> None:
         """Add the history and the norm of this group, whose replica rank is ``rank``, to its ``block``."""
@@ -49,6 +52,8 @@ class SpikeGate:
             else:
                 own = left_out.outliers[0]
                 block.norms.add(replica_rank=rank, norm=own.norm, weight=own.weight, suspect=True)
+        elif self._group.exact_sums:
+            self._fill_by_shard(block, reports, rank)
         elif self._group.on_spike != "off":
             weight = block.weight
             norm = math.hypot(
@@ -57,6 +62,21 @@ class SpikeGate:
             first_norm, first_weight = self._first = self._first or (norm, weight)
             if norm > 0:
                 added = 0.0 if weight == first_weight else norm * weight + first_norm * first_weight
+                block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
+
+    def _fill_by_shard(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], rank: int) -> None:
+        """Add a norm for each shard, so that the verdict does not depend on which group has computed it."""
+        shards: defaultdict[int, list[pb.ShardNorm]] = defaultdict(list)
+        for report in reports:
+            for measured in report.shard_norms:
+                shards[measured.shard].append(measured)
+        if self._first_shards is None:
+            self._first_shards = frozenset(shards)
+        for shard, ranks in shards.items() if block.weight else ():
+            weight = math.fsum(one.weight for one in ranks) / len(reports)
+            norm = math.hypot(*[one.norm * (one.weight / weight) for one in ranks]) if weight > 0 else 0.0
+            if norm > 0:
+                added = 0.0 if shard in self._first_shards else norm * weight
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 
     def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> Verdict | None:

@@ -98,7 +98,8 @@ def judge_norms(
         action, outliers = Action.RECOMPUTED if is_host else Action.SKIPPED, suspects
     elif recomputes:
         helpers = sum(not entry.abstains for block in blocks for entry in block.work) - 1
-        action = Action.SUSPECTED if len(outliers) == 1 and helpers > 0 else Action.SKIPPED
+        is_one_group = len({outlier.replica_rank for outlier in outliers}) == 1
+        action = Action.SUSPECTED if is_one_group and helpers > 0 else Action.SKIPPED
     else:
         action = Action.DROPPED if alone else Action.SKIPPED
     alone = action is not Action.SKIPPED and (alone or skips)

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M28 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M30 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch    the learned limit, and whether the group is overdue
@@ -114,6 +114,11 @@ class StepCore:
     def grown_build_ms(self) -> int:
         """See ``BuildLimit.grown_ms``. Also sent in the hellos."""
         return self._build_limit.grown_ms
+
+    @property
+    def missed_steps(self) -> int:
+        """See ``Replica.missed_steps``. Also sent in the hellos."""
+        return self._replica.missed_steps
 
     @property
     def voted(self) -> Vote | None:

@@ -52,7 +52,7 @@ class Succession:
 def is_ready(block: pb.ControlBlock) -> bool:
     """Return True if the successor that sent ``block`` holds a checked state, has its data, and stays."""
     lacks_state = block.HasField("fetching") or block.fetch_failed or block.returned
-    return not (lacks_state or block.abstains or block.leaves or block.canary)
+    return not (lacks_state or block.abstains or block.leaves or block.canary or block.unproven)
 
 
 def _block(blocks: Sequence[pb.ControlBlock], rank: int) -> pb.ControlBlock:

@@ -1,4 +1,4 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23). Pure."""
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23, M29). Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Vote
-from torchft_plus.manager.core import spikes
+from torchft_plus.manager.core import proof, spikes
 from torchft_plus.manager.core.attempt import Attempt, Phase, Round
 from torchft_plus.manager.core.attendance import Attendance
 from torchft_plus.manager.core.audit import judge, suspect_ranks
@@ -38,6 +38,7 @@ from torchft_plus.manager.core.control_blocks import (
 from torchft_plus.manager.core.effects import Outbox, Tell, TellEach, commits
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
+from torchft_plus.manager.core.proof_gate import ProofGate
 from torchft_plus.manager.core.replica import OpenVote, Replica, Sync
 from torchft_plus.manager.core.shards import Coverage, cover
 from torchft_plus.manager.core.speeds import Speedometer
@@ -54,7 +55,7 @@ from torchft_plus.manager.core.verification import (
 )
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.scale import next_exponent
-from torchft_plus.sentinel.verdict import Action
+from torchft_plus.sentinel.verdict import Action, explain_expulsion
 from torchft_plus.sentinel.watch import Watch
 
 
@@ -79,6 +80,7 @@ class Voting:
         self._out = out
         self._speed = Speedometer(member.group)
         self._gate = SpikeGate(member.group, out)
+        self._proof = ProofGate(replica, out)
         self.scale_exponent = 0
         """See ``reduce/scale.py``."""
         self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
@@ -268,6 +270,8 @@ class Voting:
                 dropped=not finite,
                 fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
             )
+            if self._group.batch.proves and not self._is_canary:
+                self._proof.fill(block, reports)
         self._speed.fill(block, reports, member.topology.members)
         self._gate.fill(block, reports, member.rank)
         attempt.phase, attempt.since_ms = Phase.POSTED, now_ms
@@ -435,10 +439,43 @@ class Voting:
                 exit_status.FAILED_AUDIT,
             )
         untried = self._try_canaries(blocks, work, verdict.distrusted) if canaries else set[int]()
+        compared = self._compared_members(blocks, verdict.distrusted)
+        findings = proof.judge_proofs(compared, policy.audit_tolerance)
+        own = findings.get(member.rank)
+        if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
+            member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
         work = [entry for entry in work if entry.replica_rank not in member.succession.successors]
         excluded = [entry.replica_rank for entry in work if entry.replica_rank in untried and entry.shards]
-        coverage = cover(policy, work, verdict.distrusted + excluded, all(block.balances for block in blocks))
+        by_speed = all(block.balances for block in blocks)
+        coverage = cover(policy, work, verdict.distrusted + excluded, by_speed, proof.kept_out(findings))
+        if findings:
+            order = proof.order_proof(policy, compared, findings, coverage.next_step)
+            shares = coverage.next_step if order is None else order.shares
+            coverage = replace(coverage, next_step=shares, proofs=findings, next_proof=order)
         return replace(coverage, audits_canary=True) if untried else coverage
+
+    def _compared_members(self, blocks: list[pb.ControlBlock], distrusted: list[int]) -> list[proof.Member]:
+        """Return the in-sync members in rank order, or nothing if all are proven (rule M29)."""
+        if not any(block.unproven for block in blocks):
+            return []
+        missed = self._member.missed_steps
+        members = [
+            proof.Member(
+                entry,
+                block.version,
+                missed[entry.replica_rank],
+                may_witness=not block.canary and entry.replica_rank not in distrusted,
+            )
+            for block in blocks
+            for entry in block.work
+        ]
+        return sorted(members, key=lambda one: one.rank)
+
+    def _own_proof(self, finding: proof.Finding) -> tuple[pb.Proof, Sequence[str], str]:
+        """Return this group's results, the names of its parameters, and the name of its witness."""
+        attempt, member = self.attempt, self._member
+        witness = "" if finding.witness is None else member.names[finding.witness.replica_rank]
+        return attempt.heard.blocks[member.rank].work[0].proof, attempt.posted[0].proof_names, witness
 
     def _try_canaries(
         self, blocks: list[pb.ControlBlock], work: list[pb.ShardWork], distrusted: list[int]
@@ -451,7 +488,7 @@ class Voting:
         )
         own = trials.get(self._member.rank)
         if own is Trial.PASSED:
-            self._is_canary = False
+            self._is_canary, self._replica.proof_need = False, pb.Proof.NONE
             self._out.emit(
                 "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
             )
@@ -507,7 +544,7 @@ class Voting:
     def _compare_replicas(self, blocks: list[pb.ControlBlock]) -> Action:
         """Get the sentinel's verdict on a complete round, and act on it (P11)."""
         member, step = self._member, self._replica.head.step
-        finding, events = self._watch.examine(for_verdict(blocks), member.names, step)
+        finding, events = self._watch.examine(for_verdict(blocks), member.names, step, member.missed_steps)
         for kind, fields in events:
             self._out.emit(kind, **fields)
         if finding.action is Action.INSPECT and must_yield(blocks, self.attempt.heard.blocks[member.rank]):
@@ -524,6 +561,10 @@ class Voting:
                 f"replicas differ at step {step}: repeating the round to find the tensors that differ"
             )
             self._retry(keep_recorded=True, inspect=finding.inspect)
+        elif finding.action is Action.EXPEL and member.rank in finding.condemned:
+            member.end_fatally(explain_expulsion(finding, member.rank, step), exit_status.NOT_REPRODUCIBLE)
+        elif finding.action is Action.EXPEL:
+            self._retry(keep_recorded=True)  # That round lasts until the expelled groups have fenced.
         elif finding.action is Action.END:
             member.end_fatally(self._watch.ends, exit_status.REPLICAS_DIFFER)
         elif finding.action is Action.HEAL:
@@ -580,7 +621,7 @@ class Voting:
             self._attendance.change_wanted = True  # Another group holds the state now (F35).
         if summary.skip and self._replica.returned_at == self._replica.head.step:
             self._replica.returned_at = head.step  # There was no update to check.
-        self._replica.head, self._replica.open_vote, self._replica.arriving = head, None, False
+        self._replica.advance(head)
         command = pb.CommitCommand(
             head=from_head(head),
             skip=summary.skip,
@@ -605,12 +646,15 @@ class Voting:
             if not coverage.postponed.isdisjoint(command.shards):
                 self._attendance.stalled_batches.taken_over(head.step, head.step + 1)
             self._follow_moves(coverage, command)
+            self._follow_proofs(coverage, command)
             if self._replica.in_sync:
                 self._member.succession.inherit(attempt.heard.complete or (), shares, command)
             spare = shares.get(self._member.rank) == [] and not command.coming
+            spare &= self._member.rank not in proof.kept_out(coverage.proofs)
             sharing = {"micro_batches": coverage.covered, "spare": spare}
         if self._group.version:
             on_trial = self._is_canary or self._replica.returned_at is not None or not self._replica.in_sync
+            on_trial |= self._group.batch.proves and self._replica.proof_need != pb.Proof.NONE
             sharing |= {"version": self._group.version, "on_trial": on_trial}
         self._follow_fetches(head, summary)
         states, ranks = summary.reader_states, self._group.group_world_size
@@ -647,6 +691,14 @@ class Voting:
             sources = sorted({names[move.source] for move in moves})
             shards = sorted(move.shard for move in moves)
             self._out.emit("shards_moved", step=command.head.step, shards=shards, source=sources)
+
+    def _follow_proofs(self, coverage: Coverage, command: pb.CommitCommand) -> None:
+        """Conclude this group's proof, and tell its ranks about their part in the next one."""
+        rank, order = self._member.rank, coverage.next_proof
+        if (finding := coverage.proofs.get(rank)) is not None:
+            self._proof.committed(finding, *self._own_proof(finding))
+        if order is not None and (rank == order.witness or rank in order.repeats):
+            command.proof.CopyFrom(pb.ProofOrder(shard=order.shard, repeats=order.repeats.get(rank, 0)))
 
     def _follow_fetches(self, head: Head, summary: Summary) -> None:
         """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""

@@ -6,7 +6,7 @@ import contextlib
 import logging
 import math
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
@@ -79,6 +79,8 @@ class JobServices:
         self._is_in_step = False
         self.step_on_disk = 0
         """The step of the last checkpoint that this process has written, and from which training can resume."""
+        self.lost_on_return: list[str] = []
+        """Describes the state that is known not to reach a returning group."""
         self.expected_positions: Mapping[str, int] = {}
         """The data positions of an autosave that is loaded only when the first step begins."""
         self._left = False
@@ -189,6 +191,13 @@ class JobServices:
         if self.settings.group_rank == 0:
             fields = {"reservation": reservation} if reservation else {}
             self.emit("warning", text=text, **fields)
+
+    def report_lost_state(self, names: Sequence[str]) -> None:
+        """Give the verdict a reservation, because this group continues without these parts of the run's state."""
+        for name in names:
+            self.warn(
+                f"{self.settings.replica_id} continues without {name}", f"a restarted group lacked {name}"
+            )
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Log an event, also after the Manager has shut down."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
@@ -35,6 +36,8 @@ class ExactStep:
     def __init__(self, attached: Sequence[AttachedReduction], ranks: int) -> None:
         self._attached, self._ranks = attached, ranks
         self._weights: list[float] = []
+        self._norms: dict[int, tuple[torch.Tensor, float]] = {}
+        """The norm of this rank's mean gradient, and its weight, for each shard of the running step."""
         self.numbers: dict[str, list[float | torch.Tensor]] = {}
         """The addends of those scalars of the running step that must be exact. The loop also passes their rounded sums."""
 
@@ -44,7 +47,7 @@ class ExactStep:
         Raises:
             UnsupportedLoopError: failures could change the result of this run.
         """
-        self._weights, self.numbers = [], {}
+        self._weights, self._norms, self.numbers = [], {}, {}
         if not policy.shards:
             raise UnsupportedLoopError(f"exact_sums needs a constant batch: {_LOOPS}")
         if policy.max_micro_batches or not (policy.top_up or policy.wait):
@@ -62,11 +65,21 @@ class ExactStep:
                 "set TorchTitan's debug.deterministic"
             )
 
-    def add_turn(self, unit: float, weight: float) -> None:
+    def add_turn(self, shard: int, unit: float, weight: float) -> None:
         """Move ``unit`` times the gradients into the sums, and add the turn's ``weight``, which must be positive."""
-        for reducer in self._reducers():
-            reducer.add_exactly(unit)
+        if norms := [norm for reducer in self._reducers() for norm in reducer.add_exactly(unit)]:
+            together = torch.stack([norm.to(norms[0].device) for norm in norms])
+            self._norms[shard] = together.square().sum().sqrt() * (unit / weight), weight
         self._weights.append(weight)
+
+    def shard_norms(self) -> list[pb.ShardNorm]:
+        """Return the norm of each turn. An overflow is no spike if a ``GradScaler`` handles it."""
+        is_checked = all(reducer.check_finite for reducer in self._reducers())
+        return [
+            pb.ShardNorm(shard=shard, norm=math.inf if math.isnan(number) else number, weight=weight)
+            for shard, (norm, weight) in self._norms.items()
+            if math.isfinite(number := float(norm)) or is_checked
+        ]
 
     def check(self, weight: float, has_own_reductions: bool) -> None:
         """Check a step before its vote, in which this rank has ``weight``.

@@ -47,7 +47,7 @@ class ShardStep:
 
 
 class TurnCalls(ShardStep):
-    """The further calls that a ``StepLoader`` needs. It has one whether or not the quorum assigns its shards."""
+    """The further calls that a ``Step`` needs. A ``StepLoader`` has one whether or not the quorum assigns its shards."""
 
     def use(self, policy: pb.BatchPolicy, pinned: int | None) -> None:
         """Follow ``policy`` from the first step on. Several loaders may do so if their policies are equal.
@@ -101,6 +101,15 @@ class TurnCalls(ShardStep):
     def audit_has_tolerance(self) -> bool:
         """Whether an audit's fingerprint needs a sketch."""
         return self._loop.core.batch.audit_tolerance > 0
+
+    @property
+    def proof(self) -> pb.ProofOrder | None:
+        """This group's part in the running step's comparison with a returning group, if it has one."""
+        return self._loop.core.proof
+
+    def compared(self, results: Sequence[pb.TurnResult], names: Sequence[str]) -> None:
+        """Record this rank's results for ``proof``. ``names`` are the parameters of their norms."""
+        self._loop.core.compared(results, names)
 
     @property
     def has_own_reductions(self) -> bool:

@@ -12,7 +12,11 @@ from torchft_plus.manager.training.step_loop import StepLoop
 from torchft_plus.pb import peer_pb2 as pb
 
 SAME_DATA = "groups trained on the same data"
-"""A reservation of the verdict."""
+OTHER_ORDER = "the order of the samples may differ from the stock job's"
+OTHER_SCALE = "the loss may be scaled differently than in the stock job"
+"""Reservations of the verdict."""
+HIDDEN = 2 * NOT_DATA
+"""``Manager.positions`` leaves out the names that begin with this, because loops over ``ConstantBatch`` expect only shards."""
 MAX_LOOP_PHASE = 256
 """A loop that has taken this many steps since its last draw is taken to have left its loader."""
 

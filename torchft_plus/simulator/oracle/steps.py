@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from lighthouse.common.messages import Head, Process, Quorum
 from lighthouse.pb import torchft_pb2
 from torchft_plus.manager.training.outcome import StepOutcome
-from torchft_plus.simulator.content import WRONG, Gradient, number_of
+from torchft_plus.simulator.content import FORGETFUL, WRONG, Gradient, number_of
 from torchft_plus.simulator.doubles.collective import Operation
 from torchft_plus.simulator.oracle.batches import check_batch
 from torchft_plus.simulator.oracle.lineage import Key, key_of
@@ -40,6 +40,8 @@ class StepOracle:
         self.miscomputing: set[Process] = set()
         self.canaries: dict[Process, bool] = {}
         """The canaries of updates, each with whether its code computes other gradients."""
+        self.forgetful: set[Process] = set()
+        """Restarted processes that compute other gradients if they have missed a step."""
         self.bad_batches: dict[tuple[str, int], bool] = {}
         """By the position after it, whether a batch gives a spike in every group."""
         self.spiked_steps: set[int] = set()
@@ -134,6 +136,10 @@ class StepOracle:
                 self.world.fail("M14", f"{rank.name} computed correctly but failed the audit: {reason}")
         if "the canary computed" in (reason or ""):
             self.world.hit("an audit ends a canary")
+        if "has returned with the right weights" in (reason or ""):
+            self.world.hit("a proof ends a group")
+            if not self.forgetful:
+                self.world.fail("M29", f"{rank.name} computed correctly but failed its proof: {reason}")
         if "this host is at fault" in (reason or ""):
             self.world.hit("a spike ends a group")
             if rank.group.process not in self.miscomputing:
@@ -167,11 +173,13 @@ class StepOracle:
             self.world.fail("M15", f"a wrongly replayed state is kept: {what}")
         if any(gradient.flaw == "changed code" for gradient in result):
             self.world.fail("M14", f"the gradient of a canary that computes otherwise is committed: {what}")
+        if rank.took_every_step and any(gradient.flaw == FORGETFUL for gradient in result):
+            self.world.fail("M29", f"the gradient of a group that has lost state is committed: {what}")
         if outcome.contributed and rank.group.process in self.canaries:
             self.world.hit("a canary's gradient counts")
         if outcome.applied and any(gradient.flaw == "spike" for gradient in result):
             self.world.fail("M23", f"a spike is applied: {what}")
-        if any(gradient.flaw not in ("", "spike") for gradient in result):
+        if any(gradient.flaw not in ("", "spike", FORGETFUL) for gradient in result):
             self.world.fail("M1", f"a stale or non-finite gradient is committed: {what}")
         if (
             outcome.skipped

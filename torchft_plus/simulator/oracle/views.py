@@ -24,6 +24,8 @@ class RankView:
     outcomes: int = 0
     replayed: bool = False
     """True if the current step is the first after a replay."""
+    took_every_step: bool = True
+    """False once it has loaded a checkpoint or fetched the state."""
     unheeded_commits: int = 0
     """Commits since a bit flipped here, in which at least two other groups that are in sync took part."""
 

@@ -129,6 +129,7 @@ class ChangedAttributes:
         self._times_changed: Counter[str] = Counter()
         self._restless: set[str] = set()
         self._warned_of: set[str] = set()
+        self._unreported: list[str] = []
 
     # --- set-up ---
 
@@ -390,13 +391,20 @@ class ChangedAttributes:
         new = sorted(set(keys) - self._warned_of)
         self._warned_of.update(new)
         if new:
+            named = ", ".join(repr(key.partition(".")[2]) for key in new[:_NAMED])
+            named += f" and {len(new) - _NAMED} more" if len(new) > _NAMED else ""
+            self._unreported.append(f"the changes to {named}")
             logger.warning(
-                "these attributes of the model have changed in training, but are not restored, because %s: %s%s. If the "
+                "these attributes of the model have changed in training, but are not restored, because %s: %s. If the "
                 "result depends on them, register them with manager.state.register_values",
                 reason,
-                ", ".join(repr(key.partition(".")[2]) for key in new[:_NAMED]),
-                f" and {len(new) - _NAMED} more" if len(new) > _NAMED else "",
+                named,
             )
+
+    def take_unrestored(self) -> list[str]:
+        """Return a description of the changes that could not be restored since the last call."""
+        unreported, self._unreported = self._unreported, []
+        return unreported
 
     # --- one attribute ---
 

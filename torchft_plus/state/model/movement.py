@@ -10,7 +10,7 @@ and later ones get it ever more rarely.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from operator import attrgetter
@@ -210,6 +210,8 @@ class Movement:
         """Tensors that were seen modified in the middle of a step. A donor must copy them at the boundary."""
         self.outside: dict[str, str] = {}
         """Maps the names of tensors whose changes replay cannot reproduce to where in the step they change."""
+        self.latest: Collection[str] = ()
+        """Those of them that the last boundary has found changed."""
 
     @property
     def began(self) -> bool:
@@ -235,6 +237,7 @@ class Movement:
                 self._find(self._start, now, (Kind.STEPPED,), how, found)
             for index in self._start.differs(now, self._constant):
                 found.setdefault(self._names[index][0], "in the training loop")
+        self.latest = found.keys()
         return self._note(found)
 
     def begin(self, *, catching_up: bool, replayed: bool) -> None:

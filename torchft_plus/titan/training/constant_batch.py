@@ -3,6 +3,9 @@
 The stock ``train_step`` reads all its batches before it computes, but here they are only known during the step. It
 therefore gets a placeholder batch, and the real micro-batches are computed when the trainer reports the end
 of its backward.
+
+The data is split into *shares* as in the stock job: one for each virtual group, which gives a step as many consecutive
+micro-batches as that job accumulates. The quorum deals the single micro-batches, so several groups may read one share.
 """
 
 from __future__ import annotations
@@ -12,14 +15,19 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import fields
 from itertools import islice, repeat
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from torchft_plus.config.batch import ShardOptions
+from torchft_plus.config.batch import BatchOptions, ShardOptions
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.constant_batch import ConstantBatch
+from torchft_plus.data.terms import JobTerms
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.manager.training.step_data import HIDDEN
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, Share
 from torchft_plus.titan.training.reader import ShareReader
@@ -27,91 +35,159 @@ from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = logging.getLogger(__name__)
 
+_SHARES = f"{HIDDEN}data shares"
+"""The position that tells a joiner the number of shares, which the run may have taken from a checkpoint."""
+
+
+def shares_of_new_run(options: BatchOptions, micro_batches: int, groups: int) -> int:
+    """Return the number of shares for a run that starts with ``groups`` groups, and has ``micro_batches`` in a step.
+
+    Raises:
+        ConfigError: ``virtual_groups`` does not divide the step.
+    """
+    if options.virtual_groups and micro_batches % options.virtual_groups:
+        raise ConfigError(
+            f"fault_tolerance.virtual_groups is {options.virtual_groups}, but the global batch has {micro_batches}"
+            " micro-batches: choose a divisor of that, or change the global batch size."
+        )
+    shares = options.virtual_groups or options.active_groups or groups
+    # The micro-batch that a short step lacks can wait for the next step only if it has a share of its own.
+    may_be_short = options.on_death != "top_up" or options.max_micro_batches
+    return (
+        micro_batches if micro_batches % shares or (may_be_short and not options.virtual_groups) else shares
+    )
+
 
 class ShardReaders:
-    """One of torchtitan's dataloaders for each shard that this group holds. It is a ``Reader`` of the Manager."""
+    """One of torchtitan's dataloaders for each share that this group reads. It is a ``Reader`` of the Manager."""
 
-    def __init__(self, context: Context, shards: int) -> None:
-        self._context, self._shards = context, shards
+    def __init__(self, context: Context, shares: Callable[[], int]) -> None:
+        self._context, self._shares = context, shares
         self._open: dict[int, ShareReader] = {}
-        self._used: list[ShareReader] = []
+        self._used: dict[int, ShareReader] = {}
         self._opening: tuple[int, ...] = ()
         self.handover_expected = False
-        """If True, each step carries the readers' states, so that a group that takes over a shard rereads nothing."""
+        """If True, each step carries the readers' states, so that a group that takes over a share rereads nothing."""
 
-    def step_begins(self, shards: Collection[int]) -> None:
-        """Close the readers of the shards that are not in ``shards``."""
-        for shard in set(self._open).difference(shards):
-            self._open.pop(shard).close()
-        self._used = []
+    def step_begins(self, shares: Collection[int]) -> None:
+        """Close the readers of the shares that are not in ``shares``."""
+        for share in set(self._open).difference(shares):
+            self._open.pop(share).close()
+        self._used = {}
 
     def close(self) -> None:
         """Close all readers, except one that the helper thread is opening."""
         self.step_begins(self._opening)
 
-    def open_shard(self, shard: int, position: int) -> None:
-        """Open the reader of a shard that another group still holds. Called on a helper thread."""
-        self._opening = (shard,)
+    def open_shard(self, share: int, position: int) -> None:
+        """Open the reader of a share that another group still holds. Called on a helper thread."""
+        self._opening = (share,)
         try:
-            self._reader(shard).prepare(position)
+            self._reader(share).prepare(position)
         finally:
             self._opening = ()
 
-    def _reader(self, shard: int) -> ShareReader:
-        if shard not in self._open:
-            loader = self._context.build_loader(Share(shard, self._shards))
-            self._open[shard] = ShareReader(self._context, loader, str(shard))
-        return self._open[shard]
+    def _reader(self, share: int) -> ShareReader:
+        if share not in self._open:
+            loader = self._context.build_loader(Share(share, self._shares()))
+            self._open[share] = ShareReader(self._context, loader, str(share))
+        return self._open[share]
 
-    def load(self, shard: int, position: int) -> list[Batch]:
-        """Return the batches of one micro-batch: several with a pipeline."""
-        reader = self._reader(shard)
+    def load(self, share: int, position: int, micro_batches: int) -> list[list[Batch]]:
+        """Return consecutive micro-batches. Each is a list of batches: several with a pipeline."""
+        reader = self._used[share] = self._reader(share)
         if position == reader.batches.position:
             reader.batches.commit()
         reader.seek(position)
-        self._used.append(reader)
-        return list(islice(reader.batches.step(), self._context.batches_per_step))
-
-    def given(self) -> list[Batch]:
-        """Return the batches of the current step."""
-        return [batch for reader in self._used for batch in reader.batches.given]
+        batches = reader.batches.step()
+        return [list(islice(batches, self._context.batches_per_step)) for _ in range(micro_batches)]
 
     def plan_seek(self) -> Callable[[], None] | None:
         """See ``Reader``. A joiner does not know its shards before it is in sync."""
 
     def states(self) -> Mapping[str, ReaderState]:
         """See ``Reader``."""
-        return dict(item for reader in self._used for item in reader.states(self.handover_expected).items())
+        return dict(
+            item for reader in self._used.values() for item in reader.states(self.handover_expected).items()
+        )
+
+
+class _SharedBatch(ConstantBatch[list[Batch]]):
+    """A ``ConstantBatch`` whose shards are torchtitan's shares. The other arguments are those of that class."""
+
+    _scalars_count_all_loads = False
+
+    def __init__(self, readers: ShardReaders, *arguments: Any, **named: Any) -> None:
+        super().__init__(*arguments, open_shard=readers.open_shard, **named)
+        self._readers = readers
+
+    def begin(self, plan: StepPlan, shares: int) -> None:
+        """Close the readers that the step of ``plan`` does not need."""
+        self._turns.parts = self._policy.shards // shares
+        self._readers.step_begins({*self._turns.by_shard(plan.shards), *self.opening})
+
+    def counted(self) -> list[Batch]:
+        """Return the batches that count in the running step."""
+        return [batch for batches in self._counted for batch in batches]
+
+    def _load_turn(self, shard: int, start: int) -> list[list[Batch]]:
+        return self._readers.load(shard, start, self._turns.parts)
 
 
 class ConstantSteps(GradientSteps):
-    """A ``StepMode`` in which the quorum determines which data shards this group computes."""
+    """A ``StepMode`` in which the quorum determines which micro-batches this group computes."""
 
     def __init__(self, context: Context, reader: ShareReader) -> None:
         super().__init__(context, reader)
-        if context.port.has_global_batch:
-            self.shares = context.port.accumulation_steps
-        context.port.accumulation_steps = 1
-        self._readers = ShardReaders(context, self.shares)
+        port = context.port
+        self._full_shares = self._options.virtual_groups or self.shares
+        if port.has_global_batch:
+            self._full_shares = port.accumulation_steps
+        port.accumulation_steps = 1
+        groups = context.plugin.batch_groups if port.has_global_batch else self._full_shares
+        self.shares = shares_of_new_run(self._options, self._full_shares, groups)
+        self._readers = ShardReaders(context, lambda: self.shares)
         logger.info(
-            "the global batch is constant: %d micro-batches, divided among the live groups", self.shares
+            "the global batch is constant: %d micro-batches, divided among the live groups", self._full_shares
         )
+
+    def follow_checkpoint(self, shares: int) -> None:
+        """See ``StepMode``."""
+        if shares and not self._full_shares % shares and not self._options.virtual_groups:
+            self.shares = shares
+
+    @property
+    def batches_per_share(self) -> int:
+        """See ``StepMode``."""
+        return self._full_shares // self.shares * self._context.batches_per_step
 
     def _join_data(self) -> None:
         context = self._context
-        if (text := self._options.unread_shards(self.shares, context.share.size)) and dist.get_rank() == 0:
+        if (
+            text := self._options.unread_shards(self._full_shares, context.share.size)
+        ) and dist.get_rank() == 0:
             logger.warning("%s", text)
             context.warn(text)
         context.manager.add_reader(self._readers)
-        self._stand_in = self._readers.load(0, 0)[0]
-        self._batch = ConstantBatch[list[Batch]](
+        context.all_positions[_SHARES] = self.shares
+        job_of(context.manager).held_values.register(context.manager.state)  # It carries the terms.
+        terms = JobTerms(context.manager, "torchtitan")
+        terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
+        terms.add_end("the number of steps", self._port.total_steps)
+        context.manager._observe(terms)  # pyright: ignore[reportPrivateUsage]
+        # An audit's batch must not depend on the number of shares, which a joiner does not know yet.
+        first = ShardReaders(context, lambda: self._full_shares)
+        [audited] = first.load(0, 0, 1)
+        first.close()
+        self._stand_in = audited[0]
+        self._batch = _SharedBatch(
+            self._readers,
             context.manager,
             torch.nn.ModuleList(self._port.model_parts),
-            self.shares,
-            load=self._readers.load,
+            self._full_shares,
+            load=lambda shard, position: audited,
             count=lambda loaded: context.valid_tokens_of([batch for batches in loaded for batch in batches]),
             backward=self._backward,
-            open_shard=self._readers.open_shard,
             stride=context.batches_per_step,
             attach=False,
             **{field.name: getattr(self._options, field.name) for field in fields(ShardOptions)},
@@ -120,7 +196,8 @@ class ConstantSteps(GradientSteps):
     def _start_step(self) -> StepPlan:
         manager = self._context.manager
         self._plan = manager.start_step()
-        self._readers.step_begins({*self._plan.shards, *self._batch.opening})
+        self.shares = self._context.all_positions[_SHARES]
+        self._batch.begin(self._plan, self.shares)
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
         return self._plan
 
@@ -129,7 +206,7 @@ class ConstantSteps(GradientSteps):
         return repeat(self._stand_in, self._context.batches_per_step)
 
     def _finish_step(self) -> StepOutcome:
-        return self._batch.run(self._plan, lambda positions: self._scalars(self._readers.given(), positions))
+        return self._batch.run(self._plan, lambda _: self._scalars(self._batch.counted()))
 
     def _backward(self, batches: list[Batch], tokens: float) -> torch.Tensor:
         with self._context.computing():

@@ -42,6 +42,11 @@ class Context:
         return self.joined
 
     @property
+    def all_positions(self) -> dict[str, int]:
+        """The Manager's committed positions themselves, with the entries that ``Manager.positions`` leaves out."""
+        return self.manager._data.positions  # pyright: ignore[reportPrivateUsage]
+
+    @property
     def batches_per_step(self) -> int:
         """The number of batches that one rank reads per step."""
         return self.port.accumulation_steps * self.port.pipeline_batches
@@ -69,7 +74,9 @@ class Context:
         """Return what this rank adds to its group's mean loss."""
         return float(torch.sum(torch.stack(list(losses)))) * self.port.layout.loss_share if losses else 0.0
 
-    def warn(self, text: str) -> None:
-        """Write a warning to the group's event log. Only rank 0 does."""
+    def warn(self, text: str, reservation: str = "") -> None:
+        """Write a warning to the group's event log, with a ``reservation`` for the verdict. Only rank 0 does."""
         if dist.get_rank() == 0:
-            self.manager.events.emit("warning", text=text)
+            self.manager.events.emit(
+                "warning", text=text, **({"reservation": reservation} if reservation else {})
+            )

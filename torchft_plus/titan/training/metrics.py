@@ -82,7 +82,7 @@ class FaultToleranceMetrics:
             self._unsent |= {HEALS: 1.0, HEAL_SECONDS: now - self._catching_up_since}
             self._catching_up_since = None
 
-    def with_report(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> dict[str, float]:
+    def with_report(self, scalars: Mapping[str, float], batches: int) -> dict[str, float]:
         """Return ``scalars`` plus this rank's metrics, for ``finish_step``.
 
         Call when this rank has finished computing. It may be called again for the same step.
@@ -90,13 +90,11 @@ class FaultToleranceMetrics:
         Args:
             scalars: The step's scalars, including this rank's "tokens" as ``tokens_of`` counts them, if it
                 processed any.
-            positions: The data positions, as for ``finish_step``.
+            batches: The number of batches by which this group advances the data positions.
         """
-        manager = self._context.manager
         self._own_tokens = scalars.get("tokens", 0.0) * self._ranks / self._copies
-        before = manager.positions
         report = dict(self._unsent)
-        report[BATCHES] = sum(position - before.get(name, 0) for name, position in positions.items())
+        report[BATCHES] = batches
         if not self._ledger.start_id:
             report[CLOCK] = time.time()
         # The run's reports read "data_tokens".

@@ -77,6 +77,14 @@ class Windows:
 
     # --- set-up ------------------------------------------------------------------------------------------------------
 
+    def follow_checkpoint(self, shares: int) -> None:
+        """Do nothing, because each group has one share."""
+
+    @property
+    def batches_per_share(self) -> int:
+        """See ``StepMode``."""
+        return self._context.batches_per_step
+
     def prepare(self) -> None:
         """Create the global copy of the weights, so that torchtitan can load a checkpoint into it."""
         table = self._context.plugin.fault_tolerance.windows
@@ -202,7 +210,9 @@ class Windows:
 
     def _scalars(self, positions: Mapping[str, int]) -> Mapping[str, float]:
         loss = self._context.rank_loss(self._losses) / max(self._steps, 1)
-        return self.metrics.with_report({"loss": loss, "tokens": float(self._own_tokens)}, positions)
+        before = self._context.manager.positions
+        batches = sum(position - before.get(name, 0) for name, position in positions.items())
+        return self.metrics.with_report({"loss": loss, "tokens": float(self._own_tokens)}, batches)
 
     def _clear_losses(self) -> None:
         self._losses.clear()

@@ -18,6 +18,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
+from torchft_plus.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.reader_state import from_stored, stored_attributes, to_stored
 from torchft_plus.manager import survivor
@@ -95,6 +96,12 @@ class Session:
             compiles: Whether the configuration asks for ``torch.compile``.
             may_warm_up: False if the trainer's step may need the Manager. Only a waiting standby warms up then.
         """
+        if (
+            device.type != "cpu"
+            and self.share.size > 1
+            and self.plugin.fault_tolerance.process_group == "gloo"
+        ):
+            logger.warning("%s", GLOO_BETWEEN_GPUS)
         standby.wait_before_building()
         self.relies_on_peers = standby.was_one() or (
             trains and by_leader(lambda: peers_hold_state(self.plugin), device)
@@ -326,7 +333,7 @@ class Session:
             return {}
         head, manager = self._mode.head(), self.context.joined
         self._checkpoints.note_saved()
-        positions = {} if manager is None else dict(manager.positions)
+        positions = {} if manager is None else dict(self.context.all_positions)
         saved = SavedHead(head.step, head.quorum_id, self._shares, positions, self._mode.steps_per_commit)
         norms = {} if manager is None else manager._loop.norms.get_values()  # pyright: ignore[reportPrivateUsage]
         state = {KEY: replace(saved, metrics=self._mode.metrics.to_save(), norms=norms).to_text()}
@@ -343,7 +350,9 @@ class Session:
         if text is None:
             self._load_stock_head(step, may_restart)
             return
-        saved = SavedHead.from_text(text).for_shares(self._shares, may_restart)
+        saved = SavedHead.from_text(text)
+        self._follow_checkpoint(saved.shares)
+        saved = saved.for_shares(self._shares, may_restart)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         of_rank = state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]")
         layout, readers = from_stored(of_rank)
@@ -364,12 +373,13 @@ class Session:
     def _load_stock_head(self, step: int, restarts_data: bool) -> None:
         """Continue from a checkpoint of the stock trainer, each of whose ranks has read the same number of batches."""
         ranks = data_ranks_of(self._disk.source) if self._disk.source else 0
+        self._follow_checkpoint(ranks)
         # A dataloader that does not name its ranks is taken to match, unless this run has to split its data further.
         is_same_split = ranks == self._shares or (not ranks and self._mode.shares == 1)
         positions: dict[str, int] = {}
         if not restarts_data and (is_same_split or self._mode.shares == 1):
             positions = {
-                str(share): step * self.context.batches_per_step for share in range(self._mode.shares)
+                str(share): step * self._mode.batches_per_share for share in range(self._mode.shares)
             }
         saved = SavedHead(step, 0, self._shares, positions)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
@@ -383,8 +393,13 @@ class Session:
             self._data_doubt = (
                 f"the stock trainer's checkpoint of step {step} holds the data positions of {ranks} data-parallel ranks, but"
                 f" this run has {self._shares} shares: each {effect}, so samples may be repeated. To continue the data, use"
-                ' as many data-parallel ranks in all groups together and, with gradient accumulation, batch = "elastic"'
+                ' batch = "constant" with the same global batch size, or as many data-parallel ranks in all groups together'
             )
+
+    def _follow_checkpoint(self, data_ranks: int) -> None:
+        groups, rest = divmod(data_ranks, self.port.layout.dp_replicate * self.port.layout.dp_shard)
+        if not rest:
+            self._mode.follow_checkpoint(groups)
 
     @property
     def _data_layout(self) -> list[int | str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, cast
 
 import torch
@@ -39,6 +39,15 @@ class StepMode(Protocol):
 
     def prepare(self) -> None:
         """Called after the trainer is built and before any checkpoint is loaded."""
+        ...
+
+    def follow_checkpoint(self, shares: int) -> None:
+        """Split the data into as many shares as a checkpoint has, if that is possible. 0 stands for an unknown number."""
+        ...
+
+    @property
+    def batches_per_share(self) -> int:
+        """The number of batches that one of torchtitan's steps takes from each share."""
         ...
 
     def join(self) -> None:
@@ -135,11 +144,17 @@ class GradientSteps:
         self._budget: TokenBudget | None = None
         self._schedule_steps = 1
         """The number of scheduler steps for the committed step."""
+        self._full_shares = context.plugin.batch_groups
+        """The number of contributions to a full batch: groups, or with a constant batch micro-batches."""
+        self._was_short = False
+
+    def follow_checkpoint(self, shares: int) -> None:
+        """Do nothing, because each group has one share."""
 
     @property
-    def _full_shares(self) -> int:
-        """The number of shares in a full batch. A run that was scaled up may have larger ones."""
-        return self.shares if self._options.is_constant else self._context.plugin.batch_groups
+    def batches_per_share(self) -> int:
+        """See ``StepMode``."""
+        return self._context.batches_per_step
 
     def prepare(self) -> None:
         """See ``StepMode``."""
@@ -226,23 +241,38 @@ class GradientSteps:
             self._head, self._catching_up = outcome.head, outcome.catching_up
         # All ranks of all groups advance by the same amount, which includes the tokens of every group.
         self._add_tokens(round(outcome.scalars.get("tokens", 0.0) / dist.get_world_size()), outcome.head.step)
+        if outcome.contributed:
+            self._report_short_step(outcome)
         self.metrics.finished(outcome, self._context.manager.quorum_id())
 
     def _finish_step(self) -> StepOutcome:
         context, batches = self._context, self._reader.batches
         if self._catching_up:
-            return context.manager.finish_step(scalars=self._scalars((), {}), positions={})
+            return context.manager.finish_step(scalars=self._scalars(()), positions={})
         positions = {self._reader.name: batches.position}
         # Reading the loss waits for the device, which the metrics count as computing.
-        scalars = {"loss": context.rank_loss(context.losses)} | self._scalars(batches.given, positions)
+        scalars = {"loss": context.rank_loss(context.losses)} | self._scalars(batches.given)
         outcome = context.manager.finish_step(scalars=scalars, positions=positions)
         if not outcome.refused:
             batches.commit()
         return outcome
 
-    def _scalars(self, batches: Sequence[Batch], positions: Mapping[str, int]) -> dict[str, float]:
+    def _scalars(self, batches: Sequence[Batch]) -> dict[str, float]:
         tokens = float(self._context.tokens_of(batches))
-        return self.metrics.with_report({"tokens": tokens}, positions)
+        return self.metrics.with_report({"tokens": tokens}, len(batches))
+
+    def _report_short_step(self, outcome: StepOutcome) -> None:
+        """Give the verdict a reservation at the first step that this process applies with a part of the batch."""
+        present = outcome.micro_batches or outcome.contributors
+        if self._was_short or not outcome.applied or present >= self._full_shares:
+            return
+        self._was_short = True
+        advice = "" if self._options.is_constant else ' (fault_tolerance.batch = "constant" keeps it whole)'
+        self._context.warn(
+            f"step {outcome.head.step} had only {present} of the {self._full_shares} parts of the global batch, so the "
+            f"model differs from that of an undisturbed run{advice}",
+            reservation=f"steps lacked a part of the global batch{advice}",
+        )
 
     def _add_tokens(self, tokens: int, step: int) -> None:
         """Add to the token count. With a token budget, also move torchtitan's final step to match the tokens left."""

@@ -1,0 +1,131 @@
+"""The proof of a returning group in the step core (rule M29)."""
+
+import math
+
+import pytest
+from step_driver import Driver
+
+from lighthouse.common import exit_status
+from torchft_plus.manager.core.proof import MAX_TRIES, Member, Outcome, judge_proofs, order_proof
+from torchft_plus.pb import peer_pb2 as pb
+
+POLICY = pb.BatchPolicy(shards=4, top_up=True, proves=True)
+RESUMED, RETURNED, DIFFERED = pb.Proof.RESUMED, pb.Proof.RETURNED, pb.Proof.DIFFERED
+
+
+def results(*values, **fields):
+    return [{"gradient": {"bins": [value], "norm": abs(value)}, "batches": 1} | fields for value in values]
+
+
+def member(rank, *values, need=0, shards=(), missed=None, version=0, tries=0, may_witness=True, **fields):
+    proof = {"need": need, "tries": tries, "results": results(*values, **fields)}
+    work = pb.ShardWork(replica_rank=rank, shards=shards, proof=proof)
+    return Member(work, version, 9 * bool(need) if missed is None else missed, may_witness)
+
+
+def outcomes(*members, tolerance=0.0):
+    return [finding.outcome for finding in judge_proofs(members, tolerance).values()]
+
+
+@pytest.mark.parametrize(
+    ("own", "theirs", "expected"),
+    [
+        (member(1, 1, 1, need=RETURNED), member(0, 1 + 1e-6), Outcome.PASSED),
+        (member(1, 1, 1, need=RETURNED), member(0, 1.001), Outcome.DIFFERS),
+        (member(1, 1, 1.001, need=RETURNED), member(0, 1.004), Outcome.PASSED),
+        (member(1, 1, 1.001, need=RETURNED), member(0, 1.006), Outcome.DIFFERS),
+        (member(1, 1, 1.1, need=RETURNED), member(0, 1.2), Outcome.NOISY),
+        (member(1, 1, 1, need=RETURNED), member(0, 1.02, on_accelerator=True), Outcome.NEAR),
+        (member(1, 1, 1, need=DIFFERED), member(0, 1.05, on_accelerator=True), Outcome.FAILED),
+        (member(1, 1, 1, need=DIFFERED), member(0, 2, missed=10), Outcome.DISPUTED),
+        (member(1, 1, math.nan, need=DIFFERED), member(0, 1), Outcome.FAILED),
+        (member(1, 1, 1, need=DIFFERED), member(0, math.inf), Outcome.PENDING),
+        (member(1, 1, 1, need=RETURNED), member(0, 1, batches=0), Outcome.PENDING),
+        (member(1, 1, 1, need=RETURNED, tries=MAX_TRIES), member(0, math.inf), Outcome.UNTESTED),
+        (member(1, need=RETURNED), member(0), Outcome.PENDING),
+        (member(1, need=RESUMED), member(0), Outcome.PENDING),
+        (member(1, need=RETURNED, version=2), member(0, version=1), Outcome.EXEMPT),
+    ],
+)
+def test_the_outcome(own, theirs, expected):
+    assert outcomes(theirs, own) == [expected]
+
+
+def test_audit_tolerance_admits_a_difference_without_a_reservation():
+    assert outcomes(member(0, 1.2), member(1, 1, 1.1, need=RETURNED), tolerance=0.5) == [Outcome.PASSED]
+
+
+def test_without_a_proven_group_the_longest_history_is_admitted():
+    returned = member(0, need=RETURNED, missed=5)
+    assert outcomes(returned, member(1, need=RETURNED, missed=6)) == [Outcome.UNTESTED, Outcome.PENDING]
+    assert outcomes(returned, member(1, need=RESUMED, missed=5)) == [Outcome.PENDING, Outcome.EXEMPT]
+
+
+def test_an_outvoted_group_is_no_witness():
+    group = member(0, 5, may_witness=False), member(1), member(2, 1, 1, need=DIFFERED)
+    assert outcomes(*group) == [Outcome.PENDING]
+
+
+@pytest.mark.parametrize(
+    ("shares", "most", "shard", "witness", "after"),
+    [
+        ({0: [0], 1: [2], 2: [1, 3]}, 0, 3, 1, {0: [0], 1: [2, 3], 2: [1]}),
+        ({0: [0], 1: [2], 2: [1]}, 0, 1, 0, {0: [0, 1], 1: [2], 2: []}),
+        ({0: [0], 1: [2], 2: [1]}, 1, 2, 1, {0: [0], 1: [2], 2: [1]}),
+        ({0: [0, 1], 1: [2, 3], 2: []}, 0, 3, 1, {0: [0, 1], 1: [2, 3], 2: []}),
+    ],
+)
+def test_the_witness_is_the_oldest_group_that_has_the_reader_open(shares, most, shard, witness, after):
+    members = [member(0, shards=[0, 1], missed=3), member(1, shards=[2, 3]), member(2, need=RETURNED)]
+    policy = pb.BatchPolicy(shards=4, max_micro_batches=most)
+    assert order_proof(policy, members, judge_proofs(members, 0), shares) == (shard, witness, {2: 2}, after)
+
+
+def block(rank, *shards, values=(), need=0, shard=2):
+    proof = {"need": need, "shard": shard, "results": results(*values)}
+    work = {"replica_rank": rank, "shards": shards, "proof": proof}
+    return {"work": [work], "weight": float(bool(shards)), "unproven": bool(need)}
+
+
+def own(*shards, values, shard=2):
+    return {"shards": shards, "proof": {"shard": shard, "results": results(*values)}}
+
+
+def returned():
+    """Return a group that has fetched the state, and has taken the step in which it gets its order."""
+    driver = Driver("bA", batch=POLICY)
+    driver.boundary(fetched=True)
+    effects = driver.step(block(0, 0, 1, 2, 3), weight=0, warns=True)
+    commit = effects.of["commit"]
+    assert (commit.proof.shard, commit.proof.repeats, commit.shards) == (2, 2, [3])
+    assert not effects.of["log commit"]["spare"]
+    return driver
+
+
+def test_a_group_counts_from_the_step_in_which_it_passes():
+    driver = returned()
+    effects = driver.step(block(0, 0, 1, 2, values=[1]), **own(3, values=[1, 1]))
+    assert effects.of["commit"].contributed and effects.of["log proof"]["outcome"] == "passed"
+    assert not effects.of["commit"].HasField("proof") and not driver.post().of["block"].unproven
+
+
+def test_a_group_ends_at_its_second_difference():
+    driver = returned()
+    theirs = block(0, 0, 1, 2, values=[2])
+    assert driver.reduce(theirs, **own(3, values=[1, 1])).of["retry"].abstains
+    commit = driver.step(block(0, 0, 1, 2, 3, values=[2]), weight=0, abstains=True, **own(3, values=[1, 1]))
+    assert commit.of["commit"].proof.repeats == 8
+    fatal = driver.reduce(theirs, **own(3, values=[1] * 8)).of["fatal"]
+    assert fatal.status == exit_status.NOT_REPRODUCIBLE and "host" not in fatal.reason
+
+
+def test_an_unproven_group_drops_no_batch():
+    sent = returned().post(finite=False, **own(3, values=[1, 1])).of["block"]
+    assert sent.abstains and sent.finite and not sent.work[0].dropped
+
+
+def test_the_others_compute_the_shards_of_an_unproven_group_and_give_it_no_top_up():
+    driver = Driver("ab", batch=POLICY)
+    driver.step(block(1, 2, 3, need=RESUMED), shards=[0, 1])
+    assert driver.reduce(block(1, 3, need=RETURNED), shards=[0, 1, 2]).of["retry"].top_up == [3]
+    assert driver.reduce(block(1, need=RETURNED), shards=[0, 1]).of["retry"].top_up == [2, 3]
