@@ -156,10 +156,13 @@ class EpochLoop(ABC):
                 "`for epoch in loader.epochs(n)`"
             )
         if (unclosed := self._unclosed_epoch()) is not None:
-            logger.warning(
-                "the checkpoint was saved before the code that follows the batches of epoch %d, and this loop skips that "
-                "code. To run it, write the loop as `for epoch in loader.epochs(n)`",
-                unclosed,
+            text = (
+                f"the checkpoint was saved before the code that follows the batches of epoch {unclosed}, and this loop skips "
+                "that code. To run it, write the loop as `for epoch in loader.epochs(n)`"
+            )
+            logger.warning("%s", text)
+            self._manager.events.emit(
+                "warning", text=text, reservation="the end of an epoch was skipped when the job resumed"
             )
         while (draw := self._draw or self._start_draw(epoch)) is not None:
             self._held.begun[self._inside], self._phase.steps = epoch, 0
@@ -303,4 +306,4 @@ class EpochLoop(ABC):
                 "samples are repeated or skipped: use the same batch_size, accumulate and epochs in all groups"
             )
             logger.warning("%s", text)
-            self._manager.events.emit("warning", text=text)
+            self._manager.events.emit("warning", text=text, reservation="samples were repeated or skipped")

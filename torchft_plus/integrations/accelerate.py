@@ -37,6 +37,7 @@ from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.manager.training.step_data import OTHER_SCALE
 from torchft_plus.manager.training.warm_up import without_trace
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.joiner.fsdp import reshard_all
@@ -170,8 +171,7 @@ class Accelerator(_Accelerator):
                 "the training step uses accelerator.num_processes, which counts all groups, and gather() or reduce(), "
                 "which cover one group. To scale a loss by their result, use accelerator.state.num_processes"
             )
-            logger.warning("%s", text)
-            self._job.manager.events.emit("warning", text=text)
+            self._job.storage.warn(text, OTHER_SCALE)
 
     @contextmanager
     def _within_group(self) -> Generator[None]:

@@ -32,6 +32,7 @@ from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.manager.training.step_data import OTHER_SCALE
 from torchft_plus.torchft_api.manager import Manager
 
 _PACKAGE = default_package()
@@ -166,7 +167,8 @@ class _Replicated(Convertible, Checkpointing):
         if len(self._used_in_steps) == 2 and self.world_size > super().world_size:
             self._job.storage.warn(
                 "the training step uses fabric.world_size, which counts all groups, and all_reduce() or all_gather(), "
-                "which cover one group. To scale a loss by their result, use torch.distributed.get_world_size()"
+                "which cover one group. To scale a loss by their result, use torch.distributed.get_world_size()",
+                OTHER_SCALE,
             )
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:

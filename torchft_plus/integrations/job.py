@@ -32,6 +32,7 @@ from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.step_data import OTHER_ORDER
 from torchft_plus.process.scaling import starting_groups
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
@@ -247,7 +248,8 @@ class Job:
         if not loader._follows_entry():  # pyright: ignore[reportPrivateUsage]
             self.storage.warn(
                 "the checkpoint is the stock job's, but this run splits the data as DistributedSampler does, so the rest "
-                f"of epoch {entry.epoch} may have other samples than it would have had there"
+                f"of epoch {entry.epoch} may have other samples than it would have had there",
+                OTHER_ORDER,
             )
         elif repetition := entry.repetition():
             self.storage.warn(
@@ -300,6 +302,7 @@ class Job:
         try:
             self.register_object(name, lambda: save(weak()), lambda values: load(weak(), values))
         except StateError as error:
+            self.services.lost_on_return.append(f"the state of {name}")
             self.storage.warn(
                 f"a restarted group keeps the state that {name} had in the last checkpoint: {error}"
             )

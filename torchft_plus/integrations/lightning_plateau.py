@@ -76,7 +76,8 @@ class Monitors:
             else:
                 self._job.storage.warn(
                     f"the checkpoint was saved before {config.monitor!r} was computed, so a run that continues from it "
-                    f"misses one step of {type(config.scheduler).__name__}. To avoid that, save after validation"
+                    f"misses one step of {type(config.scheduler).__name__}. To avoid that, save after validation",
+                    "a scheduler missed a step when the job resumed",
                 )
 
 

@@ -28,6 +28,7 @@ from torchft_plus.integrations.lightning_progress import TrainingLoader
 from torchft_plus.integrations.lightning_turns import Turns, obstacle_in, takes_iterator
 from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.integrations.turns import FrameworkLoader
+from torchft_plus.manager.training.step_data import OTHER_ORDER
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
@@ -252,7 +253,8 @@ class FaultTolerant(Checkpointing):
             if not can_be_split(dataloader):
                 raise
             self._job.storage.warn(
-                f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {error}"
+                f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {error}",
+                OTHER_ORDER,
             )
             return None
         return self._virtual.build
@@ -294,7 +296,8 @@ class FaultTolerant(Checkpointing):
                 job.storage.warn(
                     "the checkpoint was saved after an epoch's last batch, so a run that continues from it skips that "
                     "epoch's on_train_epoch_end. If the hook changes what is trained, save with "
-                    "ModelCheckpoint(save_on_train_epoch_end=True)"
+                    "ModelCheckpoint(save_on_train_epoch_end=True)",
+                    "an on_train_epoch_end was skipped when the job resumed",
                 )
         self._resumed = None
         loader.locate()
@@ -325,6 +328,8 @@ class FaultTolerant(Checkpointing):
         ]
         if hooked and self._job.autosave is not None:
             self._job.autosave.write_no_states("they would lack what on_load_checkpoint restores")
+        if hooked:
+            self._job.services.lost_on_return.append("what on_load_checkpoint restores")
         if hooked and self.manager.data_rank() == 0:
             self._job.storage.warn(
                 f"what on_load_checkpoint of {', '.join(type(part).__name__ for part in hooked)} restores does not reach a "

@@ -240,7 +240,8 @@ class FaultTolerantMixin(HubUploads):
             self._job.storage.warn(
                 f"max_steps={args.max_steps} is {args.max_steps / steps_per_epoch:.1f} epochs of the {groups} groups, "
                 f"although num_train_epochs is {args.num_train_epochs:g}. If it was computed from WORLD_SIZE, which covers "
-                f"one group, set max_steps to {math.ceil(steps)}"
+                f"one group, set max_steps to {math.ceil(steps)}",
+                "max_steps may have been computed for one group",
             )
 
     def _take_over_batches(self) -> None:

@@ -20,6 +20,7 @@ from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.integrations.job import Job
 from torchft_plus.integrations.turns import FrameworkLoader
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.step_data import OTHER_ORDER
 
 _SEED = "shuffle_seed"
 _SHARED_OPTIONS = ("collate_fn", "worker_init_fn", "multiprocessing_context")
@@ -104,7 +105,9 @@ class VirtualLoaders:
             problem = f"the training data's sampler or stream cannot be copied for each rank ({error})"
             if not can_split(loader):
                 raise SettingsError(f"{problem}: open files and create iterators in its __iter__") from error
-            self._job.storage.warn(f"{problem}, so its order differs from that of the framework's DDP")
+            self._job.storage.warn(
+                f"{problem}, so its order differs from that of the framework's DDP", OTHER_ORDER
+            )
             return None
         self._choose_seed(loader)
 

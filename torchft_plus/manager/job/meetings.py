@@ -161,7 +161,8 @@ class Meetings:
             self._writer_is_absent = True
             self._warn(
                 "continues past a barrier although the group of index 0, which is the main process before the first"
-                " step, has not started: what that group prepares may be missing or out of date"
+                " step, has not started: what that group prepares may be missing or out of date",
+                reservation="a group did not wait for what the main process prepares",
             )
 
     def meet_leavers(self) -> bool:
@@ -307,6 +308,6 @@ class Meetings:
             "waits_for": waits_for,
         }
 
-    def _warn(self, text: str) -> None:
+    def _warn(self, text: str, **reservation: str) -> None:
         logger.warning("%s %s", self._settings.replica_id, text)
-        self._emit("warning", text=f"{self._settings.replica_id} {text}")
+        self._emit("warning", text=f"{self._settings.replica_id} {text}", **reservation)
