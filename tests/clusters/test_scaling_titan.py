@@ -63,6 +63,7 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
     (tmp_path / "recorder.py").write_text(RECORDER)
     text = (ROOT / "configs/llama3_debug_cpu.toml").read_text().partition("[launch]")[0]
     text = text.replace("steps = 120", "steps = 100000").replace("seq_len = 64", "seq_len = 32")
+    text = text.replace('batch = "constant"', "")
     keys = 'semi_sync_method = "diloco"\nsync_steps = 2' if batch == "diloco" else f'batch = "{batch}"'
     if batch == "constant":  # Under load, balancing could leave a group without a shard.
         keys += "\nbalance = false"

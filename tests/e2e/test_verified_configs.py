@@ -12,7 +12,7 @@ from test_configs import assets  # noqa: F401
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 SAVING = "--training.steps 36 --training.seq_len 16 --checkpoint.enable true --checkpoint.interval 17"
-CONSTANT = "--fault_tolerance.batch constant --training.global_batch_size 4"
+CONSTANT = "--training.global_batch_size 4"
 
 
 def verify(config: str, folder: Path, *options: str) -> tuple[int, str]:
@@ -34,7 +34,9 @@ def verify(config: str, folder: Path, *options: str) -> tuple[int, str]:
     [
         pytest.param("llama3_debug_cpu.toml", CONSTANT, 0, "Safe", id="constant"),
         pytest.param("llama3_debug_cpu_fsdp.toml", CONSTANT, 0, "Safe", id="fsdp"),
-        pytest.param("llama3_debug_cpu.toml", "", 4, 'batch="elastic"', id="elastic"),
+        pytest.param(
+            "llama3_debug_cpu.toml", "--fault_tolerance.batch elastic", 4, 'batch="elastic"', id="elastic"
+        ),
         pytest.param(
             "llama3_debug_cpu_diloco.toml",
             "--fault_tolerance.sync_steps 2 --training.steps 48 --checkpoint.interval 24",

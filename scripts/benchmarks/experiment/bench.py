@@ -98,6 +98,7 @@ def _run(slurm: Any, options: Namespace, sync_every: int, fault: str, every_s: f
     """Submit the demo's run file as a user would, wait for the job, and return its run folder."""
     scratch, name = Path(options.scratch), f"sync-{sync_every}-{fault}"
     text = (ROOT / "configs" / "llama3_debug_cpu.toml").read_text().partition("[[chaos]]")[0]
+    text = text.replace('batch = "constant"', 'batch = "elastic"')
     if every_s is not None:
         text += f"[[chaos]]\nevery_s = {every_s}\njitter = 0\n{FAULTS[fault]}\nseed = 1\n"
     (scratch / f"{name}.toml").write_text(text)

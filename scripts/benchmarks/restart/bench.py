@@ -84,6 +84,7 @@ def _titan(config: str, scratch: Path) -> list[str]:
     settings = {key: scratch / name for key, name in places.items()} | {"training.steps": FOR_EVER}
     return [
         _without_chaos(config, scratch),
+        "--fault_tolerance.batch=elastic",
         *(f"--{key}={value}" for key, value in settings.items()),
     ]
 

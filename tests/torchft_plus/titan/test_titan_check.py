@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import shutil
 from pathlib import Path
 
 import pytest
@@ -74,7 +73,7 @@ def test_a_mistake_is_found_without_starting(
 ) -> None:
     for name in VISIBLE:
         monkeypatch.delenv(name, raising=False)
-    shutil.copy(DEMO, "run.toml")
+    Path("run.toml").write_text(Path(DEMO).read_text().replace('batch = "constant"', ""))
     assert main([*command.split(), "run.toml", *mistake.split()]) == 2
     said = capsys.readouterr()
     assert MISTAKES[mistake] in said.err and said.err.count("\n") == 1 and not said.out
@@ -122,7 +121,14 @@ def test_the_global_batch_is_split_between_groups_and_overrides_are_reported(tmp
 
 def test_a_pipeline_of_torchtitan_0_3_is_refused_on_torch_2_13(monkeypatch: pytest.MonkeyPatch) -> None:
     config = read(
-        ["--job.config_file", DEMO, "--parallelism.pipeline_parallel_degree", "2"],
+        [
+            "--job.config_file",
+            DEMO,
+            "--parallelism.pipeline_parallel_degree",
+            "2",
+            "--fault_tolerance.batch",
+            "elastic",
+        ],
         {"TORCHFT_LIGHTHOUSE": "a:1"},
     )
     monkeypatch.setattr(check, "installed", lambda _: "2.13.0")
