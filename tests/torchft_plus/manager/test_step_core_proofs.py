@@ -6,7 +6,7 @@ import pytest
 from step_driver import Driver
 
 from lighthouse.common import exit_status
-from torchft_plus.manager.core.proof import MAX_TRIES, Member, Outcome, judge_proofs, order_proof
+from torchft_plus.manager.core.proof import MAX_TRIES, Member, Outcome, Trust, judge_proofs, order_proof
 from torchft_plus.pb import peer_pb2 as pb
 
 POLICY = pb.BatchPolicy(shards=4, top_up=True, proves=True)
@@ -17,10 +17,10 @@ def results(*values, **fields):
     return [{"gradient": {"bins": [value], "norm": abs(value)}, "batches": 1} | fields for value in values]
 
 
-def member(rank, *values, need=0, shards=(), missed=None, version=0, tries=0, may_witness=True, **fields):
+def member(rank, *values, need=0, shards=(), missed=None, version=0, tries=0, trust=Trust.FULL, **fields):
     proof = {"need": need, "tries": tries, "results": results(*values, **fields)}
     work = pb.ShardWork(replica_rank=rank, shards=shards, proof=proof)
-    return Member(work, version, 9 * bool(need) if missed is None else missed, may_witness)
+    return Member(work, version, 9 * bool(need) if missed is None else missed, trust)
 
 
 def outcomes(*members, tolerance=0.0):
@@ -62,8 +62,13 @@ def test_without_a_proven_group_the_longest_history_is_admitted():
 
 
 def test_an_outvoted_group_is_no_witness():
-    group = member(0, 5, may_witness=False), member(1), member(2, 1, 1, need=DIFFERED)
+    group = member(0, 5, trust=Trust.DOUBTED), member(1), member(2, 1, 1, need=DIFFERED)
     assert outcomes(*group) == [Outcome.PENDING]
+
+
+@pytest.mark.parametrize("own", [Trust.FULL, Trust.DOUBTED])
+def test_an_audit_that_doubts_the_only_witness_admits_nobody(own):
+    assert outcomes(member(0, trust=Trust.DOUBTED), member(1, need=RETURNED, trust=own)) == [Outcome.PENDING]
 
 
 @pytest.mark.parametrize(

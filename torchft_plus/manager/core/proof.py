@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from enum import Enum
+from enum import Enum, auto
 from itertools import combinations
 from typing import NamedTuple
 
@@ -77,14 +77,27 @@ class Finding(NamedTuple):
     buffers: Gap = Gap(0.0, 0.0, 0.0)
 
 
+class Trust(Enum):
+    """Whether a member's results can serve as the standard."""
+
+    FULL = auto()
+    CANARY = auto()
+    DOUBTED = auto()
+    """The audit of this round has outvoted it, or found no majority. It then ends, or is trusted in the next round."""
+
+
 class Member(NamedTuple):
     """An in-sync member of the round."""
 
     work: pb.ShardWork
     version: int
     missed_steps: int
-    may_witness: bool
-    """False for a canary, and for a member that an audit has outvoted."""
+    trust: Trust
+
+    @property
+    def may_witness(self) -> bool:
+        """Whether others may be compared with it."""
+        return self.trust is Trust.FULL
 
     @property
     def rank(self) -> int:
@@ -114,9 +127,12 @@ def judge_proofs(members: Sequence[Member], tolerance: float) -> dict[int, Findi
 
 
 def _finding(own: Member, members: Sequence[Member], tolerance: float) -> Finding:
-    peers = [member for member in members if member.version == own.version and member.may_witness]
+    same_version = [member for member in members if member.version == own.version]
+    peers = [member for member in same_version if member.may_witness]
     proven = [member for member in peers if member.is_proven]
     if not proven:
+        if any(member.trust is Trust.DOUBTED for member in same_version):
+            return Finding(Outcome.PENDING)
         return Finding(_without_witness(own, peers, any(member.is_proven for member in members)))
     proof = own.work.proof
     for witness in proven:

@@ -458,13 +458,19 @@ class Voting:
         """Return the in-sync members in rank order, or nothing if all are proven (rule M29)."""
         if not any(block.unproven for block in blocks):
             return []
+
+        def trust(block: pb.ControlBlock, entry: pb.ShardWork) -> proof.Trust:
+            if entry.replica_rank in distrusted:
+                return proof.Trust.DOUBTED
+            return proof.Trust.CANARY if block.canary else proof.Trust.FULL
+
         missed = self._member.missed_steps
         members = [
             proof.Member(
                 entry,
                 block.version,
                 missed[entry.replica_rank],
-                may_witness=not block.canary and entry.replica_rank not in distrusted,
+                trust(block, entry),
             )
             for block in blocks
             for entry in block.work
