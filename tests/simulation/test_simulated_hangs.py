@@ -77,6 +77,20 @@ def test_busy_suspends_the_limit() -> None:
     assert run.stalls_ms(0, 40_000) and not run.events("overdue") and not run.events("lighthouse lost")
 
 
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_group_that_left_to_save_is_overdue_if_it_hangs_afterwards(hangs: bool, rank: int) -> None:
+    run = Scripted(ranks=2, batch=CONSTANT, **STEPS)
+    for saver in range(2):
+        run.once(1, "commit", lambda saver=saver: setattr(run.trainer(1, saver), "busy_ms", 20_000), step=8)
+    if hangs:
+        run.hang(1, rank, "loader", after_step=8)
+    run.play(45_000)
+    assert len(run.events("away", 1)) == 1
+    overdue = [(one.fields["ranks"], one.fields["phase"]) for one in run.events("overdue", 1)]
+    assert overdue == [([rank], "apply")] * hangs
+
+
 @pytest.mark.parametrize("groups", [1, 2])
 def test_if_all_groups_hang_every_rank_is_told_at_the_limit(groups: int) -> None:
     run, told = Scripted(groups, ranks=2, **STEPS), []

@@ -88,6 +88,11 @@ class Attendance:
         """True if the other groups are to wait for this one beyond their deadlines."""
         return bool(self.phases or self.slow_work) and not self.ranks.silent
 
+    @property
+    def is_on_its_way_back(self) -> bool:
+        """True if the group is still away after its last activity, because a rank is computing the next step."""
+        return self.away and not (self.activities or self.extends_step) and bool(self.ranks.working())
+
     def progress(self, in_force: bool) -> Progress:
         """Return the progress to report to the Lighthouse (rule M19).
 

@@ -51,7 +51,8 @@ class StallWatch:
         member, replica, ranks = self._member, self._replica, self._attendance.ranks
         self._watch_slow_work(attempt, timeouts, now_ms)
         progress = member.position().progress
-        excused = progress.phase in (BUSY, AWAY, FINISHED) and not self._is_in_stalled_batch()
+        is_in_step = self._is_in_stalled_batch() or self._attendance.is_on_its_way_back
+        excused = progress.phase in (BUSY, AWAY, FINISHED) and not is_in_step
         works = not excused and progress.phase not in WAITING_PHASES
         waits = not excused and member.standing is Standing.READY and attempt.since_ms is not None
         place = (progress.counter, works or attempt.moved_ms)
@@ -112,9 +113,9 @@ class StallWatch:
         step, behind = self._replica.head.step, self._attendance.ranks.furthest_behind()
         what = f"{_named(behind)} made no progress" if behind else "this group has waited for other groups"
         reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
-        phase = progress.phase
+        is_masked = progress.phase in (BUSY, AWAY) and bool(behind)
+        phase = self._attendance.ranks.threads[behind[0]].phase if is_masked else progress.phase
         if self._is_in_stalled_batch():
-            phase = self._attendance.ranks.threads[behind[0]].phase
             reason += ", in a batch that has stalled another group too, so it may take up to busy_timeout_ms"
         self._out.emit(
             "overdue", step=step, ranks=behind, phase=phase, limit_s=limit_ms / 1000, reason=reason
