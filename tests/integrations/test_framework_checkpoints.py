@@ -22,9 +22,9 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError, StateError
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.common.staging import Staging
+from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
-from torchft_plus.integrations.staging import Staging
-from torchft_plus.integrations.storage import Storage
 from torchft_plus.integrations.transformers import Trainer
 from torchft_plus.manager.job import loading
 

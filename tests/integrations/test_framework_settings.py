@@ -16,8 +16,8 @@ from trl.trainer.utils import RepeatSampler
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
-from torchft_plus.integrations import support
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.integrations.common import support
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.transformers import FaultTolerantMixin, Trainer
 

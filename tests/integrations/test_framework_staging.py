@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from torchft_plus import SettingsError
-from torchft_plus.integrations import checkpoint_folder
-from torchft_plus.integrations.staging import (
+from torchft_plus.integrations.common.staging import (
     Staging,
     complete_update,
     files_in,
@@ -17,6 +16,7 @@ from torchft_plus.integrations.staging import (
     local_path,
     standing_in,
 )
+from torchft_plus.integrations.hf import checkpoint_folder
 
 NAMES = ("model", "optimizer", "shards/0", "shards/1")
 

@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 from framework_runs import HERE, run
 
-from torchft_plus.integrations.staging import leftovers
+from torchft_plus.integrations.common.staging import leftovers
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400), pytest.mark.xdist_group("hub")]
 PRELOAD = (

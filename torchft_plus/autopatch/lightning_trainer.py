@@ -37,8 +37,8 @@ def patch(module: Any) -> None:
 
 def _replace(strategy: Any, strategies: Any) -> Any:
     # These import Lightning, which is still being imported when this module is.
+    from torchft_plus.integrations.common.support import refuse
     from torchft_plus.integrations.lightning import FaultTolerantModelParallelStrategy, FaultTolerantStrategy
-    from torchft_plus.integrations.support import refuse
 
     kind: Any = type(strategy)
     name, options = kind.__name__, None

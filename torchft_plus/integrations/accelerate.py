@@ -19,20 +19,20 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
-from torchft_plus.integrations import checkpoint_folder, deepspeed
-from torchft_plus.integrations.accelerate_loader import DeviceStep
-from torchft_plus.integrations.accelerate_loader import TrainingLoader as TrainingLoader
-from torchft_plus.integrations.accelerate_trackers import SilentTracker, TrackerArguments
-from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.late_writer import LateWriter
-from torchft_plus.integrations.sharding import failing_together, plain_optimizers
-from torchft_plus.integrations.snapshot import snapshot
-from torchft_plus.integrations.staging import Staging, files_in, local_path, move_files, remove
-from torchft_plus.integrations.step_counter import StepCounterGuard
-from torchft_plus.integrations.storage import unchanged
-from torchft_plus.integrations.support import check_hooks, refuse
-from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
+from torchft_plus.integrations.common.accelerate_loader import DeviceStep
+from torchft_plus.integrations.common.accelerate_loader import TrainingLoader as TrainingLoader
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.late_writer import LateWriter
+from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
+from torchft_plus.integrations.common.staging import Staging, files_in, local_path, move_files, remove
+from torchft_plus.integrations.common.step_counter import StepCounterGuard
+from torchft_plus.integrations.common.storage import unchanged
+from torchft_plus.integrations.common.support import check_hooks, refuse
+from torchft_plus.integrations.hf import checkpoint_folder, deepspeed
+from torchft_plus.integrations.hf.accelerate_trackers import SilentTracker, TrackerArguments
+from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
+from torchft_plus.integrations.hf.snapshot import snapshot
+from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from torchft_plus.integrations.support import refuse
+from torchft_plus.integrations.common.support import refuse
 from torchft_plus.manager.settings import SettingsError
 
 _SECTIONS = {

@@ -11,13 +11,15 @@ from typing import Any
 import torch
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
-from torchft_plus.integrations.accelerate_loader import TrainingLoader
-from torchft_plus.integrations.fabric_checkpoints import Checkpointing
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.late_writer import LateWriter
-from torchft_plus.integrations.lightning_loaders import fabric_loaders
-from torchft_plus.integrations.lightning_logs import LOG_VERSION, continue_csv
-from torchft_plus.integrations.lightning_package import (
+from torchft_plus.integrations.common.accelerate_loader import TrainingLoader
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.late_writer import LateWriter
+from torchft_plus.integrations.common.step_counter import StepCounterGuard
+from torchft_plus.integrations.common.support import check_version, refuse
+from torchft_plus.integrations.pl.fabric_checkpoints import Checkpointing
+from torchft_plus.integrations.pl.loaders import fabric_loaders
+from torchft_plus.integrations.pl.logs import LOG_VERSION, continue_csv
+from torchft_plus.integrations.pl.package import (
     ROOTS,
     Convertible,
     Launcher,
@@ -26,8 +28,6 @@ from torchft_plus.integrations.lightning_package import (
     environment_of_group,
     refuse_ddp_settings,
 )
-from torchft_plus.integrations.step_counter import StepCounterGuard
-from torchft_plus.integrations.support import check_version, refuse
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.settings import SettingsError

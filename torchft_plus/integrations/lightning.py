@@ -8,7 +8,9 @@ from typing import Any
 
 from torchft_plus.config.batch import BatchMode
 from torchft_plus.integrations import fabric
-from torchft_plus.integrations.lightning_package import (
+from torchft_plus.integrations.common.staging import local_path
+from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.pl.package import (
     ROOTS,
     Convertible,
     Package,
@@ -16,9 +18,7 @@ from torchft_plus.integrations.lightning_package import (
     offer_to_imported,
     refuse_ddp_settings,
 )
-from torchft_plus.integrations.lightning_strategy import FaultTolerant
-from torchft_plus.integrations.staging import local_path
-from torchft_plus.integrations.support import refuse
+from torchft_plus.integrations.pl.strategy import FaultTolerant
 from torchft_plus.torchft_api.manager import Manager
 
 _PACKAGE = default_package()

@@ -23,21 +23,22 @@ from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.data.step_loader import StepLoader
-from torchft_plus.integrations import checkpoint_folder, deepspeed, one_turn_code
-from torchft_plus.integrations.checkpoint_folder import PROGRESS_FILE
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.sharding import failing_together, plain_optimizers
-from torchft_plus.integrations.staging import complete_update, local_path, standing_in
-from torchft_plus.integrations.support import check_hooks, refuse
-from torchft_plus.integrations.token_weights import TokenWeights
-from torchft_plus.integrations.trainer_data import TrainerLoaders
-from torchft_plus.integrations.trainer_entry import stock_entry
-from torchft_plus.integrations.trainer_hub import HubUploads
-from torchft_plus.integrations.trainer_loss import RunningLoss
-from torchft_plus.integrations.trainer_schedule import SharedSchedule
-from torchft_plus.integrations.trainer_totals import JobTotals
-from torchft_plus.integrations.trainer_turns import TrainerTurns
-from torchft_plus.integrations.virtual_loaders import ShuffleSeed, VirtualLoaders
+from torchft_plus.integrations.common import one_turn_code
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
+from torchft_plus.integrations.common.staging import complete_update, local_path, standing_in
+from torchft_plus.integrations.common.support import check_hooks, refuse
+from torchft_plus.integrations.hf import checkpoint_folder, deepspeed
+from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
+from torchft_plus.integrations.hf.token_weights import TokenWeights
+from torchft_plus.integrations.hf.trainer_data import TrainerLoaders
+from torchft_plus.integrations.hf.trainer_entry import stock_entry
+from torchft_plus.integrations.hf.trainer_hub import HubUploads
+from torchft_plus.integrations.hf.trainer_loss import RunningLoss
+from torchft_plus.integrations.hf.trainer_schedule import SharedSchedule
+from torchft_plus.integrations.hf.trainer_totals import JobTotals
+from torchft_plus.integrations.hf.trainer_turns import TrainerTurns
+from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError

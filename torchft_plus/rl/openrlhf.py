@@ -15,8 +15,8 @@ from torch import nn
 
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.integrations.support import check_version
-from torchft_plus.integrations.zero_partitions import ZeroPartitions
+from torchft_plus.integrations.common.support import check_version
+from torchft_plus.integrations.hf.zero_partitions import ZeroPartitions
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.torchft_api.manager import Manager

@@ -11,7 +11,7 @@ import trl
 import xxhash
 from trl.trainer.utils import RepeatSampler
 
-from torchft_plus.integrations.support import check_version, refuse
+from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.transformers import FaultTolerantMixin
 
 _GRPOTrainer: Any = trl.GRPOTrainer

@@ -15,7 +15,7 @@ from torchft_plus import Manager, ProcessGroupGloo, prepare
 from torchft_plus.data import run_seed
 from torchft_plus.data.run_seed import SEED_POSITION
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
-from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.common.job import Job
 
 
 class Noisy(Numbers):

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from torchft_plus import DistributedDataParallel, Manager, Optimizer
-from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.common.job import Job
 from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.state.errors import StateError
 

@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader
 
 from torchft_plus import ManagerError, prepare
 from torchft_plus.config.options import variable_of
-from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.common.job import Job
 from torchft_plus.manager.job.services import job_of
 
 

@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 from torch.distributed import checkpoint
 from torch.utils.tensorboard import SummaryWriter
 
-from torchft_plus.integrations.staging import Staging
+from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.process.verify_orders import Kill
 from torchft_plus.verify.names import Mask, is_output, is_timing, matches
 from torchft_plus.verify.outputs import Output, compare_outputs

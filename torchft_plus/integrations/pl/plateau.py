@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.integrations.job import Job
+from torchft_plus.integrations.common.job import Job
 
 _KEY = "plateau"
 

@@ -15,11 +15,11 @@ from typing import Any
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
-from torchft_plus.integrations.lightning_entry import is_within_last_batch, stock_entry
-from torchft_plus.integrations.lightning_manual import COPY
-from torchft_plus.integrations.lightning_plateau import Monitors
-from torchft_plus.integrations.state_copy import with_own_containers
-from torchft_plus.integrations.storage import unchanged
+from torchft_plus.integrations.common.state_copy import with_own_containers
+from torchft_plus.integrations.common.storage import unchanged
+from torchft_plus.integrations.pl.entry import is_within_last_batch, stock_entry
+from torchft_plus.integrations.pl.manual import COPY
+from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import recognizing_mismatch
 from torchft_plus.manager.settings import SettingsError

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from torchft_plus.integrations.lightning_checkpoints import PROGRESS_KEY
-from torchft_plus.integrations.staging import local_path
+from torchft_plus.integrations.common.staging import local_path
+from torchft_plus.integrations.pl.checkpoints import PROGRESS_KEY
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError

@@ -19,11 +19,11 @@ from lightning_utilities import apply_to_collection
 from torchft_plus.data.epochs import Draw
 from torchft_plus.data.run_seed import SEED_POSITION
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.lightning_progress import TrainingLoader
-from torchft_plus.integrations.state_copy import copy_state, restore_state
-from torchft_plus.integrations.support import refuse
-from torchft_plus.integrations.turns import FrameworkLoader
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.state_copy import copy_state, restore_state
+from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.common.turns import FrameworkLoader
+from torchft_plus.integrations.pl.progress import TrainingLoader
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.process.patching import replaced
 from torchft_plus.torchft_api.manager import GracefulExit

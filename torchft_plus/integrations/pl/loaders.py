@@ -14,8 +14,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.seeding import generator_states, restore_generators
-from torchft_plus.integrations.lightning_package import package_of
-from torchft_plus.integrations.support import refuse
+from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators
-from torchft_plus.integrations.staging import UPDATE, Staging, complete_update, files_in, leftovers
+from torchft_plus.integrations.common.staging import UPDATE, Staging, complete_update, files_in, leftovers
 from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave

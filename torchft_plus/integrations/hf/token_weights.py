@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import torch
 
-from torchft_plus.integrations.world_size_factor import WorldSizeFactor
+from torchft_plus.integrations.hf.world_size_factor import WorldSizeFactor
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.reduce.backward import untraced
 

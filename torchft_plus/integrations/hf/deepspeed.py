@@ -18,12 +18,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.state_copy import with_own_containers
+from torchft_plus.integrations.common.step_counter import only_stops
+from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.deepspeed_config import for_one_group
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.state_copy import with_own_containers
-from torchft_plus.integrations.step_counter import only_stops
-from torchft_plus.integrations.support import check_version, refuse
-from torchft_plus.integrations.zero_partitions import ZeroPartitions
+from torchft_plus.integrations.hf.zero_partitions import ZeroPartitions
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.job.observers import StepObserver

@@ -11,8 +11,8 @@ import torch
 from torchft_plus.data.epochs import DataLoopError
 from torchft_plus.data.step import Step
 from torchft_plus.data.step_loader import StepLoader
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.step_counter import StepCounterGuard
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.manager.settings import SettingsError
 
 

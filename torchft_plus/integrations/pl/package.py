@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Self, cast
 
-from torchft_plus.integrations.support import refuse
+from torchft_plus.integrations.common.support import refuse
 
 _Base: Any = object
 """A placeholder for the strategy class that follows the mixin in the MRO."""

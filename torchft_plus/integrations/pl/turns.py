@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves  # pyright: ignore[reportPrivateImportUsage]
 
-from torchft_plus.integrations.frozen_weights import FrozenWeights
-from torchft_plus.integrations.lightning_logs import JobLogs
-from torchft_plus.integrations.lightning_package import package_of
-from torchft_plus.integrations.turns import FrameworkStep
+from torchft_plus.integrations.common.turns import FrameworkStep
+from torchft_plus.integrations.pl.frozen_weights import FrozenWeights
+from torchft_plus.integrations.pl.logs import JobLogs
+from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.state.joiner.fsdp import reshard_all
 

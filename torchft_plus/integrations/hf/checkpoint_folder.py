@@ -10,7 +10,7 @@ from typing import Any
 
 import safetensors
 
-from torchft_plus.integrations.staging import UPDATE, files_in
+from torchft_plus.integrations.common.staging import UPDATE, files_in
 from torchft_plus.state.errors import StateError
 
 PROGRESS_FILE = "torchft_plus.json"

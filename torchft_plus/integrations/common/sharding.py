@@ -10,8 +10,8 @@ from typing import Any
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from torchft_plus.integrations.storage import Storage
-from torchft_plus.integrations.support import refuse
+from torchft_plus.integrations.common.storage import Storage
+from torchft_plus.integrations.common.support import refuse
 from torchft_plus.process.patching import replaced
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.torchft_api.ddp import DistributedDataParallel

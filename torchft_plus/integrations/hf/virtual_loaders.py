@@ -17,8 +17,8 @@ from torchft_plus.data.by_index import options_of
 from torchft_plus.data.closing import keeps_workers
 from torchft_plus.data.epoch_source import split_of
 from torchft_plus.data.function_source import LoaderFunction
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.turns import FrameworkLoader
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER
 

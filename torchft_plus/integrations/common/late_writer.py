@@ -9,9 +9,9 @@ import logging
 import re
 from pathlib import Path
 
-from torchft_plus.integrations import checkpoint_folder
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.step_counter import StepCounterGuard
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.step_counter import StepCounterGuard
+from torchft_plus.integrations.hf import checkpoint_folder
 
 logger = logging.getLogger(__name__)
 

@@ -16,18 +16,18 @@ import torch
 from torchft_plus.config.batch import BatchMode
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.seeding import generators_kept
-from torchft_plus.integrations import one_turn_code
-from torchft_plus.integrations.job import Job, can_be_split
-from torchft_plus.integrations.lightning_checkpoints import Checkpointing, refuse_unsafe_path
-from torchft_plus.integrations.lightning_loaders import VirtualLoaders
-from torchft_plus.integrations.lightning_logs import LOG_VERSION, continue_csv
-from torchft_plus.integrations.lightning_manual import BatchLoader, ManualLoop
-from torchft_plus.integrations.lightning_package import Launcher, Package, environment_of_group
-from torchft_plus.integrations.lightning_plateau import Monitors
-from torchft_plus.integrations.lightning_progress import TrainingLoader
-from torchft_plus.integrations.lightning_turns import Turns, obstacle_in, takes_iterator
-from torchft_plus.integrations.support import check_version, refuse
-from torchft_plus.integrations.turns import FrameworkLoader
+from torchft_plus.integrations.common import one_turn_code
+from torchft_plus.integrations.common.job import Job, can_be_split
+from torchft_plus.integrations.common.support import check_version, refuse
+from torchft_plus.integrations.common.turns import FrameworkLoader
+from torchft_plus.integrations.pl.checkpoints import Checkpointing, refuse_unsafe_path
+from torchft_plus.integrations.pl.loaders import VirtualLoaders
+from torchft_plus.integrations.pl.logs import LOG_VERSION, continue_csv
+from torchft_plus.integrations.pl.manual import BatchLoader, ManualLoop
+from torchft_plus.integrations.pl.package import Launcher, Package, environment_of_group
+from torchft_plus.integrations.pl.plateau import Monitors
+from torchft_plus.integrations.pl.progress import TrainingLoader
+from torchft_plus.integrations.pl.turns import Turns, obstacle_in, takes_iterator
 from torchft_plus.manager.training.step_data import OTHER_ORDER
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager

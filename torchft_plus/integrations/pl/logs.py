@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from torchft_plus.integrations.lightning_package import package_of
-from torchft_plus.integrations.turns import FrameworkStep
+from torchft_plus.integrations.common.turns import FrameworkStep
+from torchft_plus.integrations.pl.package import package_of
 
 LOG_VERSION = "torchft_plus"
 """For loggers whose version would depend on which folders exist, and so differ between the groups."""

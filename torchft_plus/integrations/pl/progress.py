@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from torchft_plus.data.step_loader import StepLoader
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.lightning_package import package_of
-from torchft_plus.integrations.lightning_turns import Turns, takes_iterator
-from torchft_plus.integrations.support import refuse
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.pl.package import package_of
+from torchft_plus.integrations.pl.turns import Turns, takes_iterator
 
 
 class TrainingLoader:

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS  # pyright: ignore[reportPrivateImportUsage]
 
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.staging import HIDDEN_FILES
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.staging import HIDDEN_FILES
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.storage_errors import cause_of
 from torchft_plus.manager.settings import SettingsError

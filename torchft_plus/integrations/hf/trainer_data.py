@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from torchft_plus.integrations.ranked_sampler import SplitBySampler, has_batch_sampler
-from torchft_plus.integrations.virtual_loaders import VirtualLoaders, can_split
+from torchft_plus.integrations.hf.ranked_sampler import SplitBySampler, has_batch_sampler
+from torchft_plus.integrations.hf.virtual_loaders import VirtualLoaders, can_split
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from torchft_plus.integrations.gradient_reads import noting_gradient_reads
-from torchft_plus.integrations.job import Job
-from torchft_plus.integrations.turns import FrameworkStep
+from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.turns import FrameworkStep
+from torchft_plus.integrations.hf.gradient_reads import noting_gradient_reads
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 _FIX = (

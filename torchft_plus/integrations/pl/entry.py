@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from torchft_plus.data.entry import Entry
-from torchft_plus.integrations.job import SAME_LAYOUT
+from torchft_plus.integrations.common.job import SAME_LAYOUT
 from torchft_plus.manager.job.loading import CheckpointMismatch
 
 

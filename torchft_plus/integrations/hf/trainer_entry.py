@@ -12,7 +12,7 @@ from transformers.trainer_utils import has_length
 
 from torchft_plus.data.entry import Entry
 from torchft_plus.data.step_loader import StepLoader
-from torchft_plus.integrations.job import SAME_LAYOUT
+from torchft_plus.integrations.common.job import SAME_LAYOUT
 from torchft_plus.manager.job.loading import CheckpointMismatch
 
 

@@ -23,11 +23,11 @@ from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.data.epoch_source import Split, split_of
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.step_loader import StepLoader
-from torchft_plus.integrations.plateau import Plateaus
-from torchft_plus.integrations.sharding import ShardedModel, refuse_offloaded_with_buffers
-from torchft_plus.integrations.storage import Storage
-from torchft_plus.integrations.support import refuse
-from torchft_plus.integrations.turns import FrameworkLoader, FrameworkStep, LoaderHooks
+from torchft_plus.integrations.common.plateau import Plateaus
+from torchft_plus.integrations.common.sharding import ShardedModel, refuse_offloaded_with_buffers
+from torchft_plus.integrations.common.storage import Storage
+from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep, LoaderHooks
 from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of

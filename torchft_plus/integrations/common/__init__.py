@@ -1,0 +1,1 @@
+"""What the integrations of all frameworks share. Nothing here is public."""

@@ -1,0 +1,1 @@
+"""The parts of the integrations with Trainer, Accelerate and DeepSpeed. Nothing here is public."""

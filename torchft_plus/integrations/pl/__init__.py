@@ -1,0 +1,1 @@
+"""The parts of the integrations with Lightning's Trainer and Fabric. Nothing here is public."""
