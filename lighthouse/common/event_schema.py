@@ -134,6 +134,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "saving": _SAVE,
     "saved": {**_SAVE, "resumable": bool | None},
     "not_saved": {**_SAVE, "text": str},
+    "schedule": {"steps": int | None, "batches": int, "batch_size": int | None},
     "own_counter": {"text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},
     "stacks": _STACKS,

@@ -138,3 +138,22 @@ def test_a_url_is_no_local_path(url):
     with pytest.raises(SettingsError, match="output_dir is the URL"):
         local_path(url, "output_dir")
     assert local_path("runs/12:30/a", "output_dir") == Path("runs/12:30/a")
+
+
+@pytest.mark.parametrize("successor", ["replica_0", "replica_1"])
+def test_the_preview_of_a_dead_writer_is_no_checkpoint_and_is_replaced(successor, tmp_path):
+    target = tmp_path / "checkpoint-5"
+    dead = Staging(target, "replica_0", "1")
+    write(dead.path / target.name, "dead")
+    preview = dead.previewed(dead.path / target.name)
+    preview.__enter__()
+    assert (target / "model").read_text() == "dead"
+    assert checkpoint_folder.numbered(tmp_path, "checkpoint-") == {}
+
+    staging = Staging(target, successor, "2")
+    staging.sweep(1000)
+    assert os.path.lexists(target) == target.exists()
+    write(staging.path / target.name, "new")
+    staging.commit(staging.path / target.name)
+    preview.__exit__(None, None, None)
+    assert not target.is_symlink() and {(target / name).read_text() for name in NAMES} == {"new"}

@@ -7,7 +7,10 @@ import sys
 import types
 from typing import Any
 
-from torchft_plus.autopatch.training_process import announce, claim_rank
+from torchft_plus.autopatch.training_process import announce, claim_rank, refuse_command
+from torchft_plus.manager.job import single_use
+
+_Base: Any = object
 
 
 def patch(module: Any) -> None:
@@ -15,9 +18,26 @@ def patch(module: Any) -> None:
 
     @functools.wraps(module.Trainer.__init__)  # inspect.signature of a class reads __new__.
     def new(cls: type, *_: Any, **__: Any) -> object:
-        return object.__new__(_fault_tolerant(cls))
+        is_ours = any(base.__module__.startswith("torchft_plus.") for base in cls.__mro__)
+        if single_use.has_trained() and not is_ours:
+            return object.__new__(_with_first(_AfterTraining, cls))
+        return object.__new__(cls if issubclass(cls, _AfterTraining) else _fault_tolerant(cls))
 
     module.Trainer.__new__ = staticmethod(new)
+
+
+class _AfterTraining(_Base):
+    """A stock trainer that is created once training has begun. It may evaluate and predict, and saves in one group."""
+
+    def train(self, *args: Any, **kwargs: Any) -> None:
+        refuse_command(single_use.SECOND_TRAINING)
+
+    def is_world_process_zero(self) -> bool:
+        return super().is_world_process_zero() and single_use.is_writer_group()
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        if single_use.is_writer_group():
+            super().save_model(*args, **kwargs)
 
 
 @functools.cache
@@ -35,6 +55,11 @@ def _fault_tolerant(cls: type) -> type:
 
         first = GRPOTrainer
     announce(f"{cls.__module__}.{cls.__qualname__} is made fault tolerant")
+    return _with_first(first, cls)
+
+
+@functools.cache
+def _with_first(first: type, cls: type) -> type:
     # Trainer writes the class's name into model cards, and subclasses look their own up.
     names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__doc__": cls.__doc__}
     return types.new_class(cls.__name__, (first, cls), exec_body=lambda namespace: namespace.update(names))

@@ -9,30 +9,69 @@ import os
 from typing import Any
 
 from torchft_plus.autopatch.training_process import announce, claim_rank, refuse_command
+from torchft_plus.manager.job import single_use
+
+_OBSTACLE = "_torchft_plus_obstacle"
+"""On the connector of a ``Trainer`` that was left alone: why it cannot ``fit``."""
+_OTHER_SIZE = (
+    "Lightning's Trainer has num_nodes={} and devices={}, but they describe one group, which has {} and {}: leave them"
+    " out, or give torchft-plus the same --nnodes and --nproc-per-node"
+)
 
 
 def patch(module: Any) -> None:
-    """Patch the ``accelerator_connector`` of either package. ``LightningCLI`` reads ``Trainer``'s own signature."""
+    """Patch ``trainer.trainer`` of either package. ``LightningCLI`` reads ``Trainer``'s own signature.
+
+    A ``Trainer`` that cannot be part of the job is left alone, because it may only predict.
+    """
     connector, package = module._AcceleratorConnector, module.__name__.partition(".trainer.")[0]
-    initialize = connector.__init__
+    initialize, fit = connector.__init__, module.Trainer.fit
     signature = inspect.signature(initialize)
 
     @functools.wraps(initialize)
-    def patched(self: Any, *args: Any, **kwargs: Any) -> None:
-        claim_rank()
+    def choose_strategy(self: Any, *args: Any, **kwargs: Any) -> None:
         bound = signature.bind(self, *args, **kwargs)
         bound.apply_defaults()
-        options, per_host = bound.arguments, int(os.environ["LOCAL_WORLD_SIZE"])
-        hosts = int(os.environ["WORLD_SIZE"]) // per_host
-        options["strategy"] = _replace(options["strategy"], importlib.import_module(f"{package}.strategies"))
-        if options["devices"] in ("auto", -1, "-1"):
-            options["devices"] = per_host
-        if options["num_nodes"] == 1:
-            options["num_nodes"] = hosts
-        initialize(*bound.args, **bound.kwargs)
-        _check_size(options["num_nodes"], len(self.strategy.parallel_devices), hosts, per_host)
+        obstacle = (
+            single_use.SECOND_TRAINING if single_use.has_trained() else _take_over(initialize, bound, package)
+        )
+        if obstacle:
+            vars(self).clear()
+            initialize(self, *args, **kwargs)
+            setattr(self, _OBSTACLE, obstacle)
 
-    connector.__init__ = patched
+    @functools.wraps(fit)
+    def fit_or_refuse(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if obstacle := getattr(self._accelerator_connector, _OBSTACLE, ""):
+            refuse_command(obstacle)
+        return fit(self, *args, **kwargs)
+
+    connector.__init__ = choose_strategy
+    module.Trainer.fit = fit_or_refuse
+
+
+def _take_over(initialize: Any, bound: inspect.BoundArguments, package: str) -> str:
+    """Initialise the connector with our strategy. Return why it does not fit the job, or an empty string."""
+    options, per_host = bound.arguments, int(os.environ["LOCAL_WORLD_SIZE"])
+    hosts = int(os.environ["WORLD_SIZE"]) // per_host
+    given = options["strategy"]
+    options["strategy"] = _replace(given, importlib.import_module(f"{package}.strategies"))
+    if options["devices"] in ("auto", -1, "-1"):
+        options["devices"] = per_host
+    if options["num_nodes"] == 1:
+        options["num_nodes"] = hosts
+    initialize(*bound.args, **bound.kwargs)
+    size = options["num_nodes"], len(bound.args[0].strategy.parallel_devices)
+    if size != (hosts, per_host):
+        obstacle = _OTHER_SIZE.format(*size, hosts, per_host)
+        if size[1] > 1:  # Even to predict, it would wait for ranks that do not exist.
+            refuse_command(obstacle)
+        return obstacle
+    claim_rank()
+    if options["strategy"] is not given:
+        name = repr(given) if isinstance(given, str) else type(given).__name__
+        announce(f"Lightning's strategy={name} is made fault tolerant")
+    return ""
 
 
 def _replace(strategy: Any, strategies: Any) -> Any:
@@ -57,9 +96,7 @@ def _replace(strategy: Any, strategies: Any) -> Any:
         {f"strategy={name} under --patch-trainers": kind not in counterparts},
         'Use "ddp", or Lightning\'s own DDPStrategy or ModelParallelStrategy',
     )
-    replacement = counterparts[kind](**(_arguments_of(strategy) if options is None else options))
-    announce(f"Lightning's strategy={name} is made fault tolerant")
-    return replacement
+    return counterparts[kind](**(_arguments_of(strategy) if options is None else options))
 
 
 def _arguments_of(strategy: Any) -> dict[str, Any]:
@@ -72,11 +109,3 @@ def _arguments_of(strategy: Any) -> dict[str, Any]:
     ]
     named = {name: kept[f"_{name}"] if f"_{name}" in kept else kept[name] for name in names}
     return named | kept.get("_ddp_kwargs", {})
-
-
-def _check_size(nodes: int, devices: int, hosts: int, per_host: int) -> None:
-    if (nodes, devices) != (hosts, per_host):
-        refuse_command(
-            f"Lightning's Trainer has num_nodes={nodes} and devices={devices}, but they describe one group, which has"
-            f" {hosts} and {per_host}: leave them out, or give torchft-plus the same --nnodes and --nproc-per-node"
-        )

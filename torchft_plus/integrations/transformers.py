@@ -7,8 +7,8 @@ import json
 import logging
 import math
 import os
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, nullcontext, suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -18,19 +18,19 @@ import torch
 import transformers
 import transformers.trainer
 from torch.utils.data import IterableDataset
-from transformers.trainer_callback import CallbackHandler, EarlyStoppingCallback, ExportableState
+from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
-from torchft_plus.data.seeding import generators_kept
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
-from torchft_plus.integrations.common.staging import complete_update, local_path, standing_in
+from torchft_plus.integrations.common.staging import Staging, complete_update, local_path, standing_in
 from torchft_plus.integrations.common.support import check_hooks, refuse
 from torchft_plus.integrations.hf import checkpoint_folder, deepspeed
 from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.hf.token_weights import TokenWeights
+from torchft_plus.integrations.hf.trainer_callbacks import Callbacks, WriterRole
 from torchft_plus.integrations.hf.trainer_data import TrainerLoaders
 from torchft_plus.integrations.hf.trainer_entry import stock_entry
 from torchft_plus.integrations.hf.trainer_hub import HubUploads
@@ -44,7 +44,6 @@ from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
 logger = logging.getLogger(__name__)
@@ -110,7 +109,10 @@ class FaultTolerantMixin(HubUploads):
         """None unless the batch is constant."""
         self._job_totals: JobTotals | None = None
         """None if the batch is constant, where the turns do the counting."""
-        super().__init__(*args, **kwargs)
+        self._set_up = ExitStack()
+        """Ends when the trainer has been constructed."""
+        with self._set_up:
+            super().__init__(*args, **kwargs)
         refuse(
             {
                 "model_init": self.model_init,
@@ -124,7 +126,7 @@ class FaultTolerantMixin(HubUploads):
             },
             _INSTEAD,
         )
-        self.callback_handler = _Callbacks(self.callback_handler, self._job)
+        self.callback_handler = Callbacks(self.callback_handler, self._job, self._role)
         self._token_weights = TokenWeights(self, self._job.storage.warn)
         self._backward, self.accelerator.backward = self.accelerator.backward, self._backward_in_step
         self._weight, self._loss = 1.0, 0.0
@@ -169,6 +171,10 @@ class FaultTolerantMixin(HubUploads):
         local_path(args.output_dir, "output_dir")
         super().create_accelerator_and_postprocess()
         job = self._job = Job(self._given_manager)
+        job.folders.add(args, "output_dir")
+        self._role = WriterRole(job)
+        if self._role.is_returning:  # A callback would clear the output of the running job in on_init_end.
+            self._set_up.enter_context(self._role.asked_by(type(args)))
         self._shuffle_seed = ShuffleSeed(job)
         wait_for_group = self.accelerator.wait_for_everyone
 
@@ -561,7 +567,7 @@ class FaultTolerantMixin(HubUploads):
 
     def is_world_process_zero(self) -> bool:
         """Return whether this process is the job's writer. The role moves when its group dies."""
-        return self.manager.is_writer()
+        return self._role.is_writer
 
     # --- saving ---
 
@@ -618,6 +624,7 @@ class FaultTolerantMixin(HubUploads):
                 with ExitStack() as stack, storage.together():
                     if save.is_writer:
                         stack.enter_context(standing_in(staging.path, target.parent, target.name))
+                        stack.enter_context(self._shown_to_subclass(staging))
                     write_files()
             finally:
                 self._staged_in, state.best_model_checkpoint = None, best
@@ -645,6 +652,22 @@ class FaultTolerantMixin(HubUploads):
         )
         if not written:
             self.state.best_model_checkpoint = earlier_best
+
+    @contextmanager
+    def _shown_to_subclass(self, staging: Staging) -> Generator[None]:
+        """Let the code after a subclass's ``super()._save_checkpoint()`` find the checkpoint under its final name."""
+        stock = transformers.Trainer._save_checkpoint  # pyright: ignore[reportPrivateUsage]
+        if super()._save_checkpoint.__func__ is stock:
+            yield
+            return
+        with ExitStack() as stack:
+
+            def save_and_show(*args: Any, **kwargs: Any) -> None:
+                stock(*args, **kwargs)
+                stack.enter_context(staging.previewed(staging.path / staging.target.name))
+
+            with replaced(transformers.Trainer, _save_checkpoint=save_and_show):
+                yield
 
     def _get_output_dir(self, trial: Any) -> str:
         return self._staged_in or super()._get_output_dir(trial)
@@ -742,6 +765,7 @@ class FaultTolerantMixin(HubUploads):
         trial: Any,
     ) -> Any:
         self._warn_of_steps_for_one_group(num_update_steps_per_epoch)
+        self._job.announce(max_steps, self.args.per_device_train_batch_size)
         initialize = partial(
             super()._init_training_state, max_steps, num_update_steps_per_epoch, num_train_epochs
         )
@@ -802,78 +826,6 @@ class _EpochLength(int):
         return draw
 
 
-class _Callbacks(CallbackHandler):
-    """Runs transformers' loggers only on the writer, and lets the groups agree before they stop."""
-
-    def __init__(self, original: CallbackHandler, job: Job) -> None:
-        vars(self).update(vars(original))
-        self._job = job
-        self._training = self._reporting = self._has_begun_step = False
-        self.batches_per_epoch = 1
-        """As Trainer counts them. For a stream without a length, it takes those of the whole run."""
-
-    def epochs_done(self) -> float:
-        """Return the value for ``state.epoch``."""
-        loader = self._job.loader
-        assert loader is not None
-        return loader.epoch + loader.batches_done / self.batches_per_epoch
-
-    def begin_step(self, args: Any, state: Any, control: Any) -> Any:
-        """Run ``on_step_begin`` ahead of Trainer's call, which comes when the generators are seeded for a batch."""
-        self._has_begun_step = False
-        control = self.on_step_begin(args, state, control)
-        self._has_begun_step = True
-        return control
-
-    def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        if event == "on_step_begin" and self._has_begun_step:
-            return control
-        # Only a step's first turn has this event, so what it draws must not change that turn's dropout.
-        with generators_kept() if event == "on_substep_end" and self._has_begun_step else nullcontext():
-            return self._dispatch(event, args, state, control, **kwargs)
-
-    def _dispatch(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        job, manager = self._job, self._job.manager
-        if event == "on_step_end" and job.loader:
-            state.global_step, state.epoch = manager.current_step(), self.epochs_done()
-        state.is_world_process_zero = manager.is_writer()
-        if job.refused and event in ("on_step_end", "on_epoch_end"):
-            control.should_epoch_stop = True
-            return control
-        reporters = [callback for callback in self.callbacks if _reports(callback)]
-        others = [callback for callback in self.callbacks if not _reports(callback)]
-        # Any group may become the writer later, so all of them set their callbacks up and close them.
-        is_set_up = event in ("on_init_end", "on_train_begin", "on_train_end")
-        with nullcontext() if is_set_up else _saving_in_writer(type(args), manager):
-            control = self._call(others, event, args, state, control, **kwargs)
-        if event == "on_train_begin":
-            attributes_of(manager.state).training_begins(after_set_up=True)
-            self._training = True  # Loggers start at the writer's first event after the groups have met.
-        elif event == "on_train_end":
-            self._training = False
-            if self._reporting:
-                last = copy.copy(state)
-                last.is_world_process_zero = True
-                self._call(reporters, event, args, last, control, **kwargs)
-        elif manager.is_writer() and (manager.started or not self._training):
-            if self._training and not self._reporting:
-                self._reporting = True
-                self._call(reporters, "on_train_begin", args, state, control)
-            control = self._call(reporters, event, args, state, control, **kwargs)
-        if self._training:
-            done = state.global_step >= state.max_steps
-            if control.should_training_stop and not done and not job.stopping:
-                job.request_stop()
-            control.should_training_stop = (done or job.stopping) and not manager.in_step
-            control.should_evaluate &= job.holds_state
-        return control
-
-    def _call(self, callbacks: list[Any], event: str, *args: Any, **kwargs: Any) -> Any:
-        part = copy.copy(self)
-        part.callbacks = callbacks
-        return CallbackHandler.call_event(part, event, *args, **kwargs)
-
-
 def _noted_as_best(folders: dict[int, Path]) -> str | None:
     """Return the best checkpoint according to the first of ``folders`` that can be read, if it exists."""
     for folder in folders.values():
@@ -881,20 +833,6 @@ def _noted_as_best(folders: dict[int, Path]) -> str | None:
             noted = json.loads((folder / _STATE_FILE).read_text()).get("best_model_checkpoint")
             return noted if noted and os.path.isdir(noted) else None
     return None
-
-
-def _saving_in_writer(kind: Any, manager: Manager) -> Any:
-    """Return a block in which ``should_save`` of the arguments' class, which callbacks ask, is true in the writer only."""
-    stock = kind.should_save.fget
-    return replaced(kind, should_save=property(lambda args: stock(args) and manager.is_writer_group()))
-
-
-def _reports(callback: object) -> bool:
-    """Return whether ``callback`` is a progress bar or one of the ``report_to`` loggers."""
-    return isinstance(callback, transformers.ProgressCallback | transformers.PrinterCallback) or any(
-        kind.__module__.startswith(("transformers.integrations", "transformers.utils.notebook"))
-        for kind in type(callback).__mro__
-    )
 
 
 def _set_attributes(callback: object, attributes: dict[str, Any]) -> None:

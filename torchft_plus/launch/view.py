@@ -110,6 +110,12 @@ def message_of(event: Event, unit: str = "step") -> str | None:
             return None
 
 
+def _plan_message(event: Event) -> str:
+    steps, batches, size = (event.integer(name) for name in ("steps", "batches", "batch_size"))
+    batch = f"{batches * size} samples ({batches} x {size})" if size else f"{batches} batches"
+    return f"training for {f'{steps} steps' if steps else 'an open number of steps'} with a global batch of {batch}"
+
+
 def _because(event: Event) -> str:
     return f" ({event.text('reason')})" if event.text("reason") else ""
 
@@ -185,6 +191,8 @@ class View:
         self._dropped = 0
         """The messages for which the printer had no room since the last one that it took."""
         self._steps = steps
+        self._plan = ""
+        """The last message about a trainer's steps and batch. Each group reports the same."""
         self._began = time.time()
         self._shown_at = 0.0
         self._skipped_step = 0
@@ -219,6 +227,10 @@ class View:
             if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
                 text = f"from step {step} on, the batches of absent groups are skipped"
             self._skipped_step = max(self._skipped_step, step)
+        elif event.kind == "schedule":
+            self._steps = event.integer("steps") or self._steps
+            text = _plan_message(event) if _plan_message(event) != self._plan else None
+            self._plan = text or self._plan
         elif event.kind == "end" and event.fields.get("done"):
             self._done_step = event.integer("step")
         elif event.kind == "commit" and event.integer("step") > (self._done_step or 0):

@@ -1085,7 +1085,7 @@ class Manager:
         else:
             self._agent.report(pb.RankFrame(ready=ready))
         self.started = True
-        single_use.note_training(self._runtime.settings)
+        single_use.note_training(self._runtime.settings, self._job.role)
         self._job.report_lost_state(self._attributes.take_unrestored())
         scaling.report_untracked_splits(self.events)
         same_program.report(self._runtime.settings, self.events)

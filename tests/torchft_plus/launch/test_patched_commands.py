@@ -82,6 +82,16 @@ def test_a_nested_torchrun_of_another_size_is_refused_without_a_restart(start, t
     assert len(spawns(tmp_path)) == 1
 
 
+def test_a_child_forms_its_own_process_group_although_its_parent_has_one(start, tmp_path):
+    join = "import sys, torch, torch.distributed as dist\ndist.init_process_group('gloo')\n"
+    add = "dist.all_reduce(total := torch.tensor(len(sys.argv) + dist.get_rank()))\n"
+    note = "print(sys.argv[0], total.item(), file=open('seen', 'a'), flush=True)\n"
+    (tmp_path / "child.py").write_text(join + add + note)
+    (tmp_path / "parent.py").write_text(join + add + note + WRAPPER)
+    finish(start("--nproc-per-node=2", "--launch.stop_grace_s=200", "parent.py", "child.py"))
+    assert sorted((tmp_path / "seen").read_text().splitlines()) == ["child.py 3"] * 2 + ["parent.py 5"] * 2
+
+
 def test_a_second_training_process_of_a_rank_is_refused(start, tmp_path):
     claim = "from torchft_plus.autopatch.training_process import claim_rank\nclaim_rank()\n"
     (tmp_path / "first.py").write_text(claim + WRAPPER)

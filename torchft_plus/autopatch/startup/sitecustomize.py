@@ -14,11 +14,18 @@ from typing import Any
 
 _PATCHES = {
     "transformers.trainer": "hf_trainer",
-    "lightning.pytorch.trainer.connectors.accelerator_connector": "lightning_trainer",
-    "pytorch_lightning.trainer.connectors.accelerator_connector": "lightning_trainer",
+    "transformers.training_args": "going_first",
+    "accelerate.state": "going_first",
+    "lightning.pytorch.trainer.trainer": "lightning_trainer",
+    "pytorch_lightning.trainer.trainer": "lightning_trainer",
+    "swift.trainers.arguments": "job_size",
+    "axolotl.utils.trainer": "job_size",
     "torch.distributed.launcher.api": "nested_torchrun",
+    "torch.distributed.rendezvous": "nested_store",
 }
 """For each module, the module of ``torchft_plus.autopatch`` whose ``patch`` receives it."""
+_NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
+"""A Python without torchft_plus exits rather than go without these. The others also meet programs that do not train."""
 
 
 class _Finder:
@@ -60,6 +67,8 @@ def _patch(module: ModuleType) -> None:
     try:
         patches = importlib.import_module(f"torchft_plus.autopatch.{_PATCHES[module.__name__]}")
     except ImportError as error:
+        if _PATCHES[module.__name__] not in _NEEDED:
+            return
         # An ImportError could be taken for a missing optional package, and training would go on unprotected.
         print(
             f"torchft-plus: --patch-trainers needs torchft-plus in {sys.executable}: install it there ({error})",

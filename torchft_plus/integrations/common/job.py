@@ -25,6 +25,7 @@ from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common.plateau import Plateaus
 from torchft_plus.integrations.common.sharding import ShardedModel, refuse_offloaded_with_buffers
+from torchft_plus.integrations.common.shared_folders import SharedFolders
 from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep, LoaderHooks
@@ -72,6 +73,7 @@ class Job:
         """The script has registered state with its Manager already, in addition to the Manager's own values."""
         self.services, self.storage = job_of(self.manager), Storage(self.manager)
         self.services.attend()
+        self.folders = SharedFolders(self.services, self.storage.warn)
         self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []
         self.loader: StepLoader | None = None
@@ -228,6 +230,18 @@ class Job:
         for name, limit in limits.items():
             self.loader._terms.add_end(name, limit)  # pyright: ignore[reportPrivateUsage]
 
+    def announce(self, steps: float, batch_size: int | None) -> None:
+        """Tell the launcher the length of the run, which may be infinite, and the size of a step."""
+        assert self.loader is not None
+        batches = self.loader.world_size * self.loader.accumulate
+        if self.services.settings.group_rank == 0:
+            self.services.emit(
+                "schedule",
+                steps=int(steps) if 0 < steps < 2**63 else None,
+                batches=batches,
+                batch_size=batch_size if isinstance(batch_size, int) else None,
+            )
+
     def expect_progress(self, progress: Any) -> None:
         """Give the loader the layout of a checkpoint that is loaded only after the framework has read the loader's length."""
         self._expected = progress["positions"]
@@ -369,6 +383,8 @@ class Job:
         notes = job_of(self.manager).notes
         if self._stop_requested:
             notes.offer(_STOP, True)
+        if self.holds_state:
+            self.folders.offer()
         is_current = self.up_to_date and self.holds_state
         if is_current and (text := json.dumps(self._get_decisions())) != self._decisions:
             notes.offer(_DECISIONS, text, priority=int(self.manager.is_writer()))
@@ -386,6 +402,7 @@ class Job:
         if outcome.refused:
             self._held.hold(self.manager.state)
             return
+        self.folders.follow()
         if notes.chosen(_STOP) or self.services.is_cut_off():
             self.stopping, self._stop_requested = True, False
         if offered := notes.chosen(_DECISIONS):
@@ -410,6 +427,7 @@ class Job:
             self.manager.shutdown()
             logger.warning("training ended before this group had caught up, so it exits without a model")
             raise GracefulExit
+        self.folders.follow()
         self.services.finish()
 
     def _refuse_second_training(self) -> None:

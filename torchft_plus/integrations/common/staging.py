@@ -51,12 +51,24 @@ class Staging:
         self.target = Path(os.path.abspath(target))
         self._owner, self._version = (xxhash.xxh32_hexdigest(text.encode()) for text in (owner, version))
         # An existing folder may be a mount point, into which nothing can be renamed from its parent.
-        self.path = self._hidden(self.target, inside=self.target.is_dir())
+        self.path = self._hidden(self.target, inside=self.target.is_dir() and not is_preview(self.target))
+
+    @contextlib.contextmanager
+    def previewed(self, source: Path) -> Generator[None]:
+        """Within the block, make the target a link to ``source``, which lies in ``path``, unless the target exists."""
+        _remove_preview(self.target)
+        with contextlib.suppress(OSError):
+            self.target.symlink_to(os.path.relpath(source, self.target.parent))
+        try:
+            yield
+        finally:
+            _remove_preview(self.target)
 
     def commit(self, source: Path) -> None:
         """Move ``source``, which is ``path`` or lies in it, to the target."""
         for path in (source, *source.rglob("*")):
             _sync(path)
+        _remove_preview(self.target)  # A writer has died before it could.
         if source.is_dir() and self.target.is_dir():
             complete_update(self.target)
             remove(self.target / UPDATE)  # It has no files any more.
@@ -98,6 +110,10 @@ class Staging:
                     is_stale = time.time() - changed_s > abandoned_after_s
                 if is_stale:
                     remove(path)
+        with contextlib.suppress(OSError):
+            for entry in os.scandir(self.target.parent):
+                if entry.is_symlink() and not os.path.exists(entry):
+                    _remove_preview(Path(entry))
 
     def _hidden(self, path: Path, inside: bool = False, suffix: str = "") -> Path:
         name = f".{path.name[:100]}.{self._owner}-{self._version}{suffix}.partial"
@@ -141,6 +157,18 @@ def _link_or_copy(source: Path, target: Path) -> bool:
     with contextlib.suppress(OSError):
         return source.stat().st_size <= _COPIED_BYTES and bool(shutil.copyfile(source, target))
     return False
+
+
+def is_preview(path: Path) -> bool:
+    """Return whether ``path`` is a link that ``Staging.previewed`` has made, so that the save is not complete."""
+    with contextlib.suppress(OSError):
+        return bool(_HIDDEN.fullmatch(os.readlink(path).partition(os.sep)[0]))
+    return False
+
+
+def _remove_preview(path: Path) -> None:
+    if is_preview(path):
+        remove(path)
 
 
 def leftovers(folder: Path) -> list[Path]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import safetensors
 
-from torchft_plus.integrations.common.staging import UPDATE, files_in
+from torchft_plus.integrations.common.staging import UPDATE, files_in, is_preview
 from torchft_plus.state.errors import StateError
 
 PROGRESS_FILE = "torchft_plus.json"
@@ -71,9 +71,8 @@ def step_in(folder: Path) -> int | None:
 
 def numbered(parent: Path, prefix: str) -> dict[int, Path]:
     """Return the folders that are named ``prefix`` and a step, newest first."""
-    names = (
-        re.fullmatch(rf"{prefix}(\d+)", path.name) for path in parent.glob(f"{prefix}*") if path.is_dir()
-    )
+    folders = (path for path in parent.glob(f"{prefix}*") if path.is_dir() and not is_preview(path))
+    names = (re.fullmatch(rf"{prefix}(\d+)", path.name) for path in folders)
     return dict(sorted(((int(name[1]), parent / name[0]) for name in names if name), reverse=True))
 
 

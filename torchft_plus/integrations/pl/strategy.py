@@ -275,6 +275,9 @@ class FaultTolerant(Checkpointing):
         if self._on_sigterm is not None:
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
         job.share_decisions(self._get_decisions, self._set_decisions)
+        job.announce(trainer.estimated_stepping_batches, job.loader.batch_size)
+        for saver in self._savers:
+            job.folders.add(saver, "dirpath")
         job.save_on_stop = self._save_last
         self._send_checkpointed_state()
         attributes_of(job.manager.state).training_begins(after_set_up=True)

@@ -70,6 +70,24 @@ class Meetings:
         self._passed: set[str] = set()
         """The saves that the script has left behind, with any code after them that only the writer runs."""
 
+    @property
+    def is_writer_group(self) -> bool:
+        """See ``Role``."""
+        return self._role.is_writer_group
+
+    @property
+    def is_before_first_step(self) -> bool:
+        """Whether this rank talks to the board, and its group has neither begun a step nor finished."""
+        return self._link is not None and self._role.head is None and FINISHED not in self._marks
+
+    def continue_from(self, earlier: Meetings) -> None:
+        """Take the place of the object with which this process has passed barriers before it had a Manager."""
+        if earlier._link is not None:
+            earlier._link.close()
+        self._barriers = earlier._barriers
+        self._writer_is_absent = earlier._writer_is_absent
+        self.attend(wait=False)
+
     def attend(self, wait: bool) -> None:
         """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
         if self._link is not None and self._role.holds_state:

@@ -22,6 +22,7 @@ from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.moment import Moment
 from torchft_plus.manager.job.notes import Notes
+from torchft_plus.manager.job.prelude import PRELUDE
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.runtime import Runtime
@@ -67,6 +68,7 @@ class JobServices:
         self.notes = Notes()
         self.group = GroupExchange(runtime)
         self._meetings = Meetings(runtime.settings, runtime.timeouts, self.role, self.emit, self.busy)
+        PRELUDE.hand_over(self._meetings)
         self.checkpoints = Checkpoints(self, self.role, self._meetings)
         self.script_writes_output = True
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import os
 
+from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.settings import Settings, SettingsError
 
-_trained: set[tuple[str, str, str]] = set()
+SECOND_TRAINING = (
+    "this script creates a second Manager or Trainer after the first has trained, but a run trains one model."
+    " The first has finished, and is not repeated: launch each fold or stage as a run of its own"
+)
+_trained: dict[tuple[str, str, str], Role] = {}
 
 
 def refuse_second_manager(settings: Settings) -> None:
@@ -27,16 +32,23 @@ def refuse_second_training(job_id: str, replica_id: str) -> None:
 
 def _refuse(identity: tuple[str, str, str]) -> None:
     if identity in _trained:
-        raise SettingsError(
-            "this script creates a second Manager or Trainer after the first has trained, but a run trains one model."
-            " The first has finished, and is not repeated: launch each fold or stage as a run of its own"
-        )
+        raise SettingsError(SECOND_TRAINING)
 
 
-def note_training(settings: Settings) -> None:
+def has_trained() -> bool:
+    """Return whether a Manager of this process, which a launcher has started, has begun a step."""
+    return bool(_trained)
+
+
+def is_writer_group() -> bool:
+    """Return whether this group writes the output of the training that it has begun."""
+    return any(role.is_writer_group for role in _trained.values())
+
+
+def note_training(settings: Settings, role: Role) -> None:
     """Record that the Manager with ``settings`` has begun its first step."""
     if os.environ.get("TORCHFT_PLUS_INCARNATION"):
-        _trained.add(_identity(settings))
+        _trained[_identity(settings)] = role
 
 
 def _identity(settings: Settings) -> tuple[str, str, str]:

@@ -1,0 +1,51 @@
+"""Shows the size of the whole job to the tools whose defaults derive the batch or the number of steps from it.
+
+``WORLD_SIZE`` covers one group. Each tool keeps its own formula.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from typing import Any
+
+from torchft_plus.config.batch import resolve_batch
+
+
+def patch(module: Any) -> None:
+    """Patch a module of ms-swift or of axolotl, if this version has the function."""
+    name, wrap = _FUNCTIONS[module.__name__]
+    if hasattr(module, name):
+        setattr(module, name, functools.wraps(getattr(module, name))(wrap(getattr(module, name))))
+
+
+def _groups() -> int:
+    """Return the number of groups of the stock job that the run equals."""
+    virtual = resolve_batch({}, os.environ, "constant").virtual_groups
+    return virtual or int(os.environ.get("NUM_REPLICA_GROUPS") or 1)
+
+
+def _for_default_accumulation(stock: Any) -> Any:
+    def get_dist_setting() -> tuple[int, ...]:
+        rank, local_rank, world_size, *rest = stock()
+        return (rank, local_rank, world_size * _groups(), *rest)
+
+    return get_dist_setting
+
+
+def _for_total_steps(stock: Any) -> Any:
+    def calculate_total_num_steps(cfg: Any, *args: Any, **kwargs: Any) -> Any:
+        of_group = cfg.batch_size
+        cfg.batch_size = of_group * _groups()
+        try:
+            return stock(cfg, *args, **kwargs)
+        finally:
+            cfg.batch_size = of_group
+
+    return calculate_total_num_steps
+
+
+_FUNCTIONS = {
+    "swift.trainers.arguments": ("get_dist_setting", _for_default_accumulation),
+    "axolotl.utils.trainer": ("calculate_total_num_steps", _for_total_steps),
+}
