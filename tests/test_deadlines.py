@@ -24,6 +24,7 @@ NOT_DEADLINES = {
     "torchft_plus/communicators/nccl/communicator.py": "_POST_S",
     "torchft_plus/communicators/reconfigurable/nccl.py": "_NEVER",
     "torchft_plus/config/chaos.py": "DEFAULT_FOR_S",
+    "torchft_plus/config/strict_table.py": "_MOST_SECONDS",
     "torchft_plus/device/environment.py": "_WATCHDOG_MARGIN_S",
     "torchft_plus/manager/core/relay.py": "WATCHED_MS",
     "torchft_plus/manager/faults.py": "CLOCK_JUMP_S",

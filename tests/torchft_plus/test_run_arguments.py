@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from lighthouse.common.command_line import BadUse
 from torchft_plus.cli import _commands, main
-from torchft_plus.commands.run_arguments import read_run_arguments
+from torchft_plus.commands.run_arguments import read_command, read_run_arguments
+from torchft_plus.config import ConfigError
 from torchft_plus.launch.run import load_for_launch
 from torchft_plus.launch.run_paths import for_host
 
@@ -34,6 +36,10 @@ def read(words, command="run"):
         ("--replicas=2 --standalone --nproc_per_node=4 a.py --nnodes 3", (2, 4, 1), "python a.py --nnodes 3"),
         ("--replicas 2 -m --nproc-per-node 2 pkg.train -m", (2, 2, 1), "python -m pkg.train -m"),
         ("--replicas 2 --no_python ./a.py x.toml", (2, 1, 1), "./a.py x.toml"),
+        ("--replicas 2 python3 -u a.py --replicas 3", (2, 1, 1), "python3 -u a.py --replicas 3"),
+        ("--replicas 2 torchrun --nproc_per_node=2 a.py", (2, 2, 1), "python a.py"),
+        ("--replicas 2 --launch.patch_trainers a.py", (2, 1, 1), "python a.py"),
+        ("--replicas 2 --launch.env.MODEL b.py a.py", (2, 1, 1), "python a.py"),
         ("--replicas 2 -- a.py", (2, 1, 1), "python a.py"),
         ("--replicas 2 -- torchrun --nproc-per-node 3 --master_port 1 a.py -x", (2, 3, 1), "python a.py -x"),
         ("--replicas 2 -- python -m torch.distributed.run --nnodes 1:1 -m a", (2, 1, 1), "python -m a"),
@@ -132,3 +138,40 @@ def test_manifests_contain_the_run(tmp_path, capsys):
     command, _, *arguments = job["spec"]["template"]["spec"]["containers"][0]["args"]
     launch = read([str(file), *(word.replace("$$", "$") for word in arguments)], command)
     assert (launch.replicas, launch.command) == (2, ("my_tool", *TEXT))
+
+
+@pytest.mark.parametrize(
+    "line", ["a.py -x", "-m pkg.train", "torchrun a.py", "torchrun -m pkg.train", "tool train"]
+)
+def test_an_update_reads_its_command_as_run_does(line):
+    assert tuple(read_command(line.split())) == read(["--replicas", "2", "--", *line.split()]).command
+
+
+def test_an_update_cannot_change_the_size_of_a_group():
+    with pytest.raises(BadUse, match="cannot take '--nproc-per-node'"):
+        read_command(["torchrun", "--nproc-per-node", "2", "a.py"])
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "gradient_codec=int8",
+        "batch=elastic",
+        "on_death=skip batch=constant",
+        "max_micro_batches=2 batch=constant",
+        "semi_sync_method=diloco",
+    ],
+)
+def test_a_key_that_the_ranks_would_refuse_with_exact_sums_is_refused_before_they_start(line):
+    keys = [f"--fault_tolerance.{setting}" for setting in line.split()]
+    read(["--replicas=2", *keys, "a.py"])
+    with pytest.raises(
+        ConfigError, match=f"{line.partition('=')[0]} conflicts with fault_tolerance.exact_sums"
+    ):
+        read(["--replicas=2", *keys, "--fault_tolerance.exact_sums=true", "a.py"])
+
+
+@pytest.mark.parametrize("key", ["successor_timeout_s", "notice_s", "finish_timeout_s"])
+def test_a_time_that_would_overflow_is_refused(key):
+    with pytest.raises(ConfigError, match=f"{key} is 1e.308, but the limit"):
+        read(["--replicas=2", f"--launch.{key}=1e308", "a.py"])

@@ -11,11 +11,11 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from lighthouse.common.command_line import PROGRAM, BadUse, Parser, whole
-from torchft_plus.config.run_file import NO_FILE
+from torchft_plus.config.run_file import NO_FILE, Launch
 from torchft_plus.config.strict_table import parse_overrides
 from torchft_plus.launch.program import entry_point
 
@@ -40,6 +40,8 @@ _REFUSED = {
     "--exit-barrier-timeout": "use --launch.finish_timeout_s",
 }
 """torchrun's flags whose effect would be missed, with the way forward."""
+_SWITCHES = {f"--launch.{key.name}".replace("_", "-") for key in fields(Launch) if key.type is bool}
+"""The overrides that need no value, so that the command may follow them."""
 _PLAIN_KEYS = ("replicas", "gpus_per_rank", "max_restarts", "patch_trainers")
 
 
@@ -128,6 +130,17 @@ def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespa
     return options
 
 
+def read_command(words: Sequence[str]) -> list[str]:
+    """Return the program that ``run`` would start for the ``words`` after ``--``. Raises BadUse if they hold flags."""
+    rest = list(words)[_torchrun_words(list(words)) :]
+    options = argparse.Namespace(module=False, no_python=False, patch_trainers=True)
+    if rest and rest[0].startswith("-") and rest[0] != "-m":
+        raise BadUse(
+            f"the command cannot take {rest[0]!r} here, because the groups keep their size: remove it"
+        )
+    return _program(options, rest)
+
+
 def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
     found, has_file = _Words(), False
     while rest:
@@ -136,6 +149,7 @@ def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
         flag = flag.replace("_", "-")
         if re.match(r"--[\w-]+\.", word):
             has_value = not equals and bool(rest) and _is_value(rest, found.own)
+            has_value = has_value and not (flag in _SWITCHES and _begins_command(rest[0], []))
             found.overrides += [word, rest.pop(0)] if has_value else [word]
         elif not takes_flags:
             found.own.append(word)
@@ -183,7 +197,8 @@ def _begins_command(word: str, own: list[str]) -> bool:
     """Return whether ``word`` is the program, which torchrun's users write without ``--``."""
     if word.startswith("-") or word.endswith(".toml"):
         return False
-    return word.endswith(".py") or bool({"-m", "--module", "--no-python", "--no_python"} & set(own))
+    is_program = word.endswith(".py") or re.fullmatch(r"python[\d.]*|torchrun", os.path.basename(word))
+    return bool(is_program or {"-m", "--module", "--no-python", "--no_python"} & set(own))
 
 
 def _torchrun_words(command: list[str]) -> int:

@@ -14,6 +14,7 @@ from typing import Any
 from lighthouse.common.command_line import FAILED, GOOD, BadUse, Parser, seconds
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
+from torchft_plus.commands.run_arguments import read_command
 from torchft_plus.config import RunFile
 from torchft_plus.launch import versions
 from torchft_plus.launch.run_paths import for_host
@@ -56,7 +57,7 @@ def _add_version(folder: Path, stable: int, command: list[str]) -> int:
     origin = versions.read(folder / str(stable) / versions.PROGRAM) or {}
     arguments = list(origin["arguments"])
     if command:
-        words = ["python", *command] if command[0].endswith(".py") else command
+        words = read_command(command)
         arguments += [f"--launch.command={versions.as_toml(words)}", "--launch.expand_command=false"]
     with contextlib.chdir(origin["directory"]):
         run = RunFile.load(Path(origin["file"]), arguments)

@@ -23,6 +23,7 @@ from torchft_plus.config import toml_file
 from torchft_plus.config.batch import BatchOptions, check_batch
 from torchft_plus.config.chaos import Chaos, check_chaos, check_targets, respell_chaos
 from torchft_plus.config.cluster import ClusterOptions, check_cluster
+from torchft_plus.config.conflicts import conflict_with_exact_sums
 from torchft_plus.config.options import Options
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.restarts import MAX_HOSTS, RestartOptions, check_restarts
@@ -481,6 +482,12 @@ def _check_fault_tolerance(table: FaultTolerance) -> None:
         )
     check_windows(table.windows)
     check_batch(table.batching, table.windows.semi_sync_method is not None, table.group_size)
+    if table.exact_sums and (
+        row := conflict_with_exact_sums(vars(table) | vars(table.batching) | vars(table.windows))
+    ):
+        raise ConfigError(
+            f"fault_tolerance.{row.key} conflicts with fault_tolerance.exact_sums. {row.message}."
+        )
     size = table.group_size
     if size and table.min_replica_size > size:
         raise ConfigError(

@@ -14,6 +14,8 @@ T = TypeVar("T")
 
 Override = tuple[str, str, str | None]
 """(section, key, value as text; None for a bare flag)"""
+_MOST_SECONDS = 1e300
+"""More would overflow as milliseconds."""
 _MOST_CHARACTERS = 4_000
 
 
@@ -207,8 +209,9 @@ def _check_range(value: object, metadata: Mapping[str, Any], name: str) -> None:
         raise ConfigError(
             f"{name} is {value}, but it must be {'more than' if above else 'at least'} {least}."
         )
-    if value > metadata.get("most", math.inf):
-        raise ConfigError(f"{name} is {value}, but the limit is {metadata['most']}.")
+    most = min(metadata.get("most", math.inf), _MOST_SECONDS if name.endswith("_s") else math.inf)
+    if value > most:
+        raise ConfigError(f"{name} is {value}, but the limit is {most}.")
 
 
 def parse_overrides(arguments: Sequence[str]) -> list[Override]:

@@ -20,6 +20,7 @@ from torch.nn import Parameter
 
 from torchft_plus.communicators.base import Communicator, Operation
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.config import conflicts
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
@@ -123,9 +124,7 @@ class GradientReducer:
         exact: bool = False,
     ) -> None:
         if exact and codec is not None:
-            raise ValueError(
-                "exact_sums cannot be combined with a codec, which rounds each group's sum: remove gradient_codec or codec="
-            )
+            raise ValueError(conflicts.CODEC.message)
         if exact and local_buffers:
             raise ValueError(
                 f"with exact_sums, buffer {local_buffers[0].name} cannot stay local, because it would depend on which group "

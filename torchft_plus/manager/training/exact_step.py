@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
+from torchft_plus.config import conflicts
 from torchft_plus.manager.core.control_blocks import NOTE_PREFIX
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.pb import peer_pb2 as pb
@@ -49,11 +50,9 @@ class ExactStep:
         """
         self._weights, self._norms, self.numbers = [], {}, {}
         if not policy.shards:
-            raise UnsupportedLoopError(f"exact_sums needs a constant batch: {_LOOPS}")
+            raise UnsupportedLoopError(f"{conflicts.ELASTIC.message}: {_LOOPS}")
         if policy.max_micro_batches or not (policy.top_up or policy.wait):
-            raise UnsupportedLoopError(
-                'exact_sums needs every batch in every step: remove on_death = "skip" and max_micro_batches'
-            )
+            raise UnsupportedLoopError(conflicts.SHORT_STEPS.message)
         on_gpu = any(
             parameter.is_cuda
             for reducer in self._reducers()
