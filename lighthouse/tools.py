@@ -21,6 +21,7 @@ from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security
 from lighthouse.compat.deprecation import warn
 from lighthouse.compat.gone import begins_with_job
 from lighthouse.page.access import page_token
+from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import DEFAULT_PORT
 from lighthouse.server.scale_orders import MOST_REPLICAS
 from lighthouse.server.status import describe
@@ -220,9 +221,20 @@ def _gone(options: argparse.Namespace) -> int:
             f"Is {words[0]} certainly dead? A group that is only partitioned could keep training on its own.",
         )
     process = Process(words[0], words[1])
+    peers = [peer for job in jobs if job.job_id == (job_id or job.job_id) for peer in job.peers]
+    if any(_is_alive(peer, process) for peer in peers):
+        print(f"warning: {words[0]} is connected to the Lighthouse, so it is probably alive", file=sys.stderr)
     known = report_exit(address, job_id or jobs[0].job_id, process, security=security, wait=False)
     print("marked as dead" if known else "no such process is known; marked as dead in case it connects")
     return GOOD
+
+
+def _is_alive(peer: pb.PeerStatus, process: Process) -> bool:
+    is_meant = peer.process.replica_id == process.replica_id and process.incarnation in (
+        "",
+        peer.process.incarnation,
+    )
+    return is_meant and peer.connected and peer.state != "lost"
 
 
 _STACKS = "Print the Python stacks of all ranks. Equal stacks are grouped, and the odd one out comes first."

@@ -44,7 +44,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         lines += _failure_table(summary.failures, summary.failure_count, unit)
     lines += [f"Stacks after {unit} {hang.step}: {hang.text}." for hang in summary.hangs[-_ROWS:]]
     lines += _stall_lines(summary, unit)
-    lines += [_incident_line(incident, unit) for incident in summary.incidents]
+    lines += [_incident_line(incident, unit) for incident in summary.incidents if incident.kind != "busy"]
     lines += [
         f"The others waited {s:.1f} s for {name}, which is slow." for name, s in summary.stragglers.items()
     ]

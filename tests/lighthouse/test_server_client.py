@@ -356,6 +356,7 @@ def test_the_daemon_starts_fast_serves_and_ends_on_sigterm(members: list[FakeMem
         assert "formed" in status.stdout
         gone = run_cli("gone", "--address", address, "--job-id", "job", "b")
         assert gone.stdout == "marked as dead\n"
+        assert "b is connected to the Lighthouse, so it is probably alive" in gone.stderr
         settle(members[:1], "a")
         daemon.send_signal(signal.SIGTERM)
         _, errors = daemon.communicate(timeout=10)

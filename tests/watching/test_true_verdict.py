@@ -259,6 +259,12 @@ def test_a_group_without_a_manager_is_reported_once_within_a_minute():
     assert "without_manager" in warning and "with_manager" not in warning and not watch.warning(999)
 
 
+def test_a_patched_tool_may_take_minutes_to_create_its_trainer():
+    watch = StartWatch(patch_trainers=True)
+    watch.feed(event("launcher", 0, "spawn", replica_id="a", life=1), 0)
+    assert not watch.warning(200) and "no Manager after 300 s in a" in watch.warning(300)
+
+
 def test_a_rank_that_starts_before_the_launcher_logs_its_spawn_keeps_its_timeline():
     early = [
         event("launcher", 5.1, "exit", replica_id="b", rank=0, signal="SIGKILL", first=True, incarnation="1"),

@@ -17,6 +17,7 @@ _SHOWN_LINES = 5
 _MOST_CHARS = 1_000
 _OURS = "torchft-plus: "
 _OUR_STATUSES = (exit_status.REFUSED, *range(exit_status.TRY_AGAIN, exit_status.NOT_REPRODUCIBLE + 1))
+_FAILED_CHILD = re.compile(r"subprocess\.CalledProcessError: .* returned non-zero exit status")
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 
 
@@ -28,7 +29,9 @@ def explaining_lines(lines: Sequence[str], status: int) -> list[str]:
         if line.startswith("Traceback (most recent call last)"):
             in_traceback = status in (1, exit_status.REFUSED)
         elif (in_traceback and line[:1].strip()) or (line.startswith(_OURS) and status in _OUR_STATUSES):
-            found, in_traceback = number + 1, False
+            # A wrapper only reports that its child has failed.
+            is_explained = found < end and _FAILED_CHILD.match(line) is not None
+            found, in_traceback = found if is_explained else number + 1, False
     return [shortened(line) for line in lines[max(0, found - _SHOWN_LINES) : found]]
 
 

@@ -19,6 +19,8 @@ class StartWatch:
 
     def __init__(self, patch_trainers: bool = False) -> None:
         self._advice = UNPATCHED if patch_trainers else "create a torchft_plus.Manager (docs/pytorch.md)"
+        self._patience_s = _REMIND_EVERY_S if patch_trainers else PATIENCE_S
+        """A tool creates its trainer only after it has loaded the model and the data."""
         self._spawned_s: dict[str, float] = {}
         """When each group without a Manager was started, oldest first."""
         self._settled = {"lighthouse"}
@@ -43,14 +45,14 @@ class StartWatch:
 
     def warning(self, now_s: float) -> str:
         """Return the message to show now, or an empty string."""
-        if now_s - next(iter(self._spawned_s.values()), now_s) < PATIENCE_S:
+        if now_s - next(iter(self._spawned_s.values()), now_s) < self._patience_s:
             return ""
-        late = [name for name, since_s in self._spawned_s.items() if now_s - since_s >= PATIENCE_S / 2]
+        late = [name for name, since_s in self._spawned_s.items() if now_s - since_s >= self._patience_s / 2]
         self._settled.update(late)
         for name in late:
             del self._spawned_s[name]
         return (
-            f"WARNING: no Manager after {PATIENCE_S:.0f} s in {_some(late)}. If the program is still loading, ignore this."
+            f"WARNING: no Manager after {self._patience_s:.0f} s in {_some(late)}. If the program is still loading, ignore this."
             " If it is training, each group trains a separate copy with no fault tolerance:"
             f" {self._advice}."
         )

@@ -250,7 +250,7 @@ class View:
         if self._live is not None:
             status = Text("\n").join(self._status(history))
             self._printer.submit(partial(self._live.update, status, refresh=True), len(status))
-        elif progress.step:
+        elif progress.step and not all(group.done for group in progress.included.values()):
             self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
 
     def _status(self, history: RunHistory) -> list[Text]:

@@ -11,6 +11,7 @@ from lighthouse.history.event import Event
 from torchft_plus.launch.exit_cause import cause_of, explaining_lines
 
 NOISE = "import atexit, sys; atexit.register(print, 'noise\\n' * {}, file=sys.stderr)\n"
+FAILED_CHILD = "subprocess.CalledProcessError: Command '['train']' returned non-zero exit status 1."
 TRACEBACK = ["Traceback (most recent call last):", '  File "train.py", line 1', "KeyError: 'x'"]
 
 
@@ -24,8 +25,20 @@ TRACEBACK = ["Traceback (most recent call last):", '  File "train.py", line 1', 
         (["error: no --lr", "nanobind: leaked 4 instances!", " - leaked type"], 2, "error: no --lr"),
         (["word " * 1_000], 1, "word " * 200 + "..."),
         (TRACEBACK, -9, ""),
+        ([*TRACEBACK, *TRACEBACK[:2], FAILED_CHILD], 1, "KeyError: 'x'"),
+        ([*TRACEBACK[:2], FAILED_CHILD], 1, FAILED_CHILD),
     ],
-    ids=["traceback", "chained", "refusal", "handled earlier", "nanobind", "long", "signal"],
+    ids=[
+        "traceback",
+        "chained",
+        "refusal",
+        "handled earlier",
+        "nanobind",
+        "long",
+        "signal",
+        "child",
+        "silent child",
+    ],
 )
 def test_the_cause_is_found_in_a_ranks_output(lines: list[str], status: int, cause: str) -> None:
     assert cause_of(0, status, (), explaining_lines(lines, status)) == cause
