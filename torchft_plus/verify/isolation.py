@@ -21,6 +21,27 @@ _BIND, _RECURSIVE, _PRIVATE = 0x1000, 0x4000, 0x40000
 _MOUNT_SETATTR, _AT_CWD, _AT_RECURSIVE, _READ_ONLY = 442, -100, 0x8000, 1
 _KERNEL = (Path("/proc"), Path("/sys"), Path("/dev"))
 _SHARED_MEMORY, _SOCKETS = Path("/dev/shm"), Path("/run")
+_SAFE_TYPES = frozenset(
+    [
+        "btrfs",
+        "erofs",
+        "ext2",
+        "ext3",
+        "ext4",
+        "f2fs",
+        "nfs",
+        "nfs4",
+        "overlay",
+        "rootfs",
+        "squashfs",
+        "tmpfs",
+        "xfs",
+        "zfs",
+    ]
+)
+"""The file systems that may be a layer. Others are never tried: an overlay on GPFS can crash the kernel."""
+_MOST_ENTRIES = 2_000
+"""A folder on another file system stays read-only if it has more entries, because each one takes a mount."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -77,10 +98,11 @@ class _View:
         self.root.mkdir(parents=True)
         self._count = 0
         lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
-        names = (
-            re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), line.split()[4]) for line in lines
-        )
-        self._mounts = {Path(os.fsdecode(name)) for name in names}
+        self._mounts = dict(map(_mount_and_type, lines))
+        if (kind := self._type_of(layers)) not in _SAFE_TYPES:
+            raise OSError(
+                f"{layers.parent} is on a file system of type {kind}, which is not known to support overlays"
+            )
 
     def inside(self, path: Path) -> Path:
         return self.root / path.relative_to("/")
@@ -94,25 +116,42 @@ class _View:
             if source == _SHARED_MEMORY.parent:
                 self._replace_shared_memory()
             return
-        below = [mount for mount in self._mounts | {*_KERNEL, _SOCKETS} if source in mount.parents]
+        below = [mount for mount in {*self._mounts, *_KERNEL, _SOCKETS} if source in mount.parents]
         # A socket cannot be reached through an overlay.
         is_closed = source == _SOCKETS or not (source.is_dir() and os.access(source, os.X_OK))
         if is_closed or (not below and os.statvfs(source).f_flag & os.ST_RDONLY):
             self._read_only(source)
             return
-        children = [mount for mount in below if not any(other in mount.parents for other in below)]
-        try:
-            self._overlay(source, source)
-        except OSError:
-            if below:
-                children = self._overlay_entries(source, below)
-            else:
-                self._read_only(source)
+        if self._type_of(source) in _SAFE_TYPES and self._has_overlaid(source):
+            children = [mount for mount in below if not any(other in mount.parents for other in below)]
+        elif below or self._leads_to_output(source):
+            children = self._overlay_entries(source, below)
+        else:
+            children = []
+            self._read_only(source)
         for child in sorted(children):
             self.mirror(child)
 
+    def _type_of(self, path: Path) -> str:
+        return next(
+            (self._mounts[mount] for mount in (path, *path.parents) if mount in self._mounts), "unknown"
+        )
+
+    def _has_overlaid(self, source: Path) -> bool:
+        """Try to mount an overlay. In a user namespace, a folder with mounts below it cannot be a layer."""
+        try:
+            self._overlay(source, source)
+        except OSError:
+            return False
+        return True
+
+    def _leads_to_output(self, source: Path) -> bool:
+        if not any(path.is_relative_to(source) for path in (*self._wanted, *self._hidden)):
+            return False
+        return os.access(source, os.R_OK) and len(os.listdir(source)) <= _MOST_ENTRIES
+
     def _overlay_entries(self, source: Path, below: list[Path]) -> list[Path]:
-        """In a user namespace, a folder with mounts below it cannot be a layer. Use placeholders, and return their paths."""
+        """Let a folder that cannot be a layer take new entries. Use placeholders for its own, and return their paths."""
         names = {mount.relative_to(source).parts[0] for mount in below}
         names.update(os.listdir(source) if os.access(source, os.R_OK) else ())
         lower = self._layers / f"entries-{self._count}"
@@ -171,6 +210,12 @@ class _View:
 
     def _is_hidden(self, path: Path) -> bool:
         return any(path.is_relative_to(hidden) for hidden in self._hidden)
+
+
+def _mount_and_type(line: bytes) -> tuple[Path, str]:
+    """Read a line of ``/proc/self/mountinfo``."""
+    name = re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), line.split()[4])
+    return Path(os.fsdecode(name)), line.partition(b" - ")[2].split()[0].decode(errors="replace")
 
 
 def _unshare() -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import importlib
 import io
+import itertools
 import json
 import math
 import mmap
@@ -43,6 +44,7 @@ _DTYPES = {
     **{f"I{bits}": getattr(torch, f"int{bits}") for bits in (8, 16, 32, 64)},
     **{f"U{bits}": getattr(torch, f"uint{bits}") for bits in (8, 16, 32, 64)},
 }
+_MOST_ALIASED = 100_000
 
 
 class Unreadable(Exception):
@@ -202,7 +204,13 @@ def _json(path: Path) -> Contents:
 
 
 def _yaml(path: Path) -> Contents:
-    return Contents(dict(_flatten(yaml.safe_load(_text(path)))))
+    text = _text(path)
+    # Without aliases, each value takes at least a character. Nested ones can describe billions.
+    most = max(len(text), _MOST_ALIASED)
+    values = list(itertools.islice(_flatten(yaml.safe_load(text)), most + 1))
+    if len(values) > most:
+        raise Unreadable("its aliases stand for too many values")
+    return Contents(dict(values))
 
 
 def _json_lines(path: Path) -> Contents:

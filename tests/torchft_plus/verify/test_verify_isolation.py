@@ -76,3 +76,58 @@ def test_writes_and_deletions_stay_in_the_view(user):
         assert sorted(os.listdir(top / "verify")) == ["run"]
         assert (top / "verify/run/events").read_text() == "shared"
         assert not Path("/dev/shm", top.name).exists()
+
+
+ON_UNKNOWN_TYPE = """
+import errno, os, sys
+from pathlib import Path
+from torchft_plus.verify import isolation
+
+top, layers = Path(sys.argv[1]), Path(sys.argv[2])
+isolation._unshare()
+isolation._mount("none", top / "cluster", "ramfs")
+work = top / "cluster/user/project"
+for name in ("data/rows", "earlier/model.pt", "train.py"):
+    (work / name).parent.mkdir(parents=True, exist_ok=True)
+    (work / name).write_text("real")
+os.chdir(work)
+mount = isolation._mount
+
+def refuse_unknown_layers(source, target, kind="", flags=0, options=""):
+    for option in options.split(","):
+        if option.startswith(("lowerdir", "upperdir")):
+            assert os.stat(option.partition("=")[2]).st_dev != os.stat(work).st_dev, f"an overlay for {target}"
+    mount(source, target, kind, flags, options)
+
+isolation._mount = refuse_unknown_layers
+isolation.enter(layers, top / "run", [work / "earlier"], [work])
+assert Path("data/rows").read_text() == "real" and os.listdir("earlier") == []
+Path("out").mkdir()
+for name in ("out/model.pt", "earlier/model.pt"):
+    Path(name).write_text("new")
+try:
+    Path("train.py").write_text("new")
+except OSError as error:
+    print(errno.errorcode[error.errno])
+"""
+
+
+def test_a_file_system_of_an_unknown_type_is_never_a_layer_but_takes_new_outputs(tmp_path):
+    def enter(layers):
+        command = [sys.executable, "-c", ON_UNKNOWN_TYPE, tmp_path, layers]
+        environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}
+        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
+
+    for name in ("cluster", "run"):
+        (tmp_path / name).mkdir()
+    ended = enter(tmp_path / "layers")
+    assert ended.stdout == "EROFS\n", ended.stderr
+    written = {
+        path.relative_to(tmp_path / "cluster/user/project")
+        for path, _ in isolation.written(tmp_path / "layers")
+    }
+    isolation.remove(tmp_path / "layers")
+    assert written == {Path("out/model.pt"), Path("earlier/model.pt")}
+    assert (
+        "of type ramfs, which is not known to support overlays" in enter(tmp_path / "cluster/layers").stderr
+    )

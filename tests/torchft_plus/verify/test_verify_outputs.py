@@ -84,6 +84,12 @@ def test_only_a_few_rounding_errors_are_tolerated(compare, dtype, change, differ
     assert bool(found(comparison)) == differs
 
 
+def test_nested_aliases_in_yaml_are_not_expanded(compare):
+    levels = "".join(f"a{n}: &a{n} [{','.join([f'*a{n - 1}'] * 10)}]\n" for n in range(1, 10))
+    comparison = compare(lambda folder, second: (folder / "a.yaml").write_text(f"a0: &a0 {second}\n{levels}"))
+    assert "too many values" in comparison.unreadable["a.yaml"]
+
+
 class RunsCode:
     def __init__(self, path):
         self.path = path
