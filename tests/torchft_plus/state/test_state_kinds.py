@@ -82,6 +82,35 @@ def sgd(parameters):
 # --- optimizers ---
 
 
+class Paged(torch.optim.SGD):
+    """Allocates its state as the paged optimizers of bitsandbytes do, and cannot step with any other memory."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, lr=0.05, momentum=0.9)
+        self.is_paged, self.allocations = True, 0
+
+    def get_state_buffer(self, parameter, dtype=torch.float32):
+        self.allocations += 1
+        buffer = torch.zeros(parameter.shape, dtype=dtype)
+        buffer.is_paged = True
+        return buffer
+
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            if not self.state[parameter]:
+                self.state[parameter]["momentum_buffer"] = self.get_state_buffer(parameter)
+            assert self.state[parameter]["momentum_buffer"].is_paged
+        super().step()
+
+
+def test_a_paged_optimizer_allocates_its_state_itself_and_only_once():
+    donor, joiner = Replica(0, linear, Paged).train(range(3)), Replica(1, linear, Paged)
+    for _ in range(2):  # Managed memory is never freed.
+        transfer(donor.registry, joiner.registry)
+    assert_same_weights(donor.train(range(3, 6)), joiner.train(range(3, 6)))
+    assert joiner.optimizer.allocations == donor.optimizer.allocations == 4
+
+
 class Packed(torch.Tensor):
     def __new__(cls, codes, scale, levels):
         return torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=scale.dtype)

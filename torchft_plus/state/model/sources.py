@@ -19,7 +19,7 @@ from torchft_plus.state.model.allocate import allocate, fits
 from torchft_plus.state.model.classes import packages_of
 from torchft_plus.state.model.composite import leaves, local_of, parts_of
 from torchft_plus.state.model.manifest import MAX_NAME_CHARACTERS, TensorSpec
-from torchft_plus.state.model.memory import dtype_name, local_tensor
+from torchft_plus.state.model.memory import dtype_by_name, dtype_name, local_tensor
 from torchft_plus.state.model.module_hooks import is_custom
 from torchft_plus.state.model.values import DecodeTensor, Json, Scope, decode, encode, reference
 
@@ -455,6 +455,25 @@ class OptimizerSource(Source):
         state = None if parameter is None or len(keys) != 1 else self.optimizer.state.get(parameter)
         found = state.get(keys[0]) if isinstance(state, dict) else None  # pyright: ignore
         return found if isinstance(found, torch.Tensor) else None
+
+    def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
+        paged = self._paged_buffer(spec) if own is None else None
+        return super().target(spec, own) if paged is None else paged
+
+    def _paged_buffer(self, spec: TensorSpec) -> torch.Tensor | None:
+        """Let a paged optimizer of bitsandbytes allocate its managed memory, which torch takes for host memory.
+
+        The optimizer would move an ordinary host tensor to the GPU in its first step.
+        """
+        parameter = self._parameter(spec.name.partition("/")[2].partition("/")[0])
+        if parameter is None or spec.device != "cpu" or spec.shape != parameter.shape:
+            return None
+        optimizers: Iterable[Any] = self._all().values()
+        for optimizer in optimizers:
+            if vars(optimizer).get("is_paged") and hasattr(optimizer, "get_state_buffer"):
+                buffer = optimizer.get_state_buffer(parameter, dtype=dtype_by_name(spec.dtype))
+                return buffer if getattr(buffer, "is_paged", False) else None
+        return None
 
     def related(self, spec: TensorSpec) -> Iterable[torch.Tensor]:
         parameter = self._parameter(spec.name.partition("/")[2].partition("/")[0])
