@@ -56,7 +56,9 @@ def test_a_tool_with_a_generated_folder_leaves_the_stock_jobs_files(framework, r
     console = finished([forks.LAUNCHER, "run", *flags, SCRIPT, framework, ours], forks.FRAMEWORKS, tmp_path)
 
     assert console.count("is restarted") == 2, console
-    assert all("stalled" in one for one in json.loads((tmp_path / "run/summary.json").read_text())["reservations"])
+    assert all(
+        "stalled" in one for one in json.loads((tmp_path / "run/summary.json").read_text())["reservations"]
+    )
     assert console.count(f"training for 24 steps with a global batch of {4 * ranks} samples") == 1
     assert files_in(ours) == files_in(stock)
     torch.testing.assert_close(*(torch.load(root / "predictions.pt") for root in (ours, stock)))

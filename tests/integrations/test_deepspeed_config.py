@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
 
 from torchft_plus import SettingsError
 from torchft_plus.integrations.deepspeed_config import for_one_group
@@ -43,3 +44,12 @@ def test_features_that_are_off_are_accepted_and_the_engine_derives_its_own_batch
 def test_the_refusal_names_the_key(key, config):
     with pytest.raises(SettingsError, match=re.escape(f"DeepSpeed's {key}")):
         for_one_group(CONFIG | config, ranks=6)
+
+
+@pytest.mark.parametrize("prefix", ["gather_16bit", "stage3_gather_16bit", "stage3_gather_fp16"])
+def test_every_spelling_that_deepspeed_reads_is_accepted(prefix):
+    config = zero(
+        **{f"{prefix}_weights_on_model_save": True}, load_from_fp32_weights=True, max_live_parameters=9
+    )
+    assert DeepSpeedZeroConfig(**config["zero_optimization"]).gather_16bit_weights_on_model_save
+    assert for_one_group(CONFIG | config, ranks=6) == CONFIG | config

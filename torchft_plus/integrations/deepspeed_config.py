@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -14,20 +15,22 @@ _SECTIONS = {
         "allgather_bucket_size",
         "allgather_partitions",
         "contiguous_gradients",
+        "gather_16bit_weights_on_model_save",
         "ignore_unused_parameters",
+        "max_live_parameters",
+        "max_reuse_distance",
+        "model_persistence_threshold",
         "overlap_comm",
+        "param_persistence_threshold",
+        "prefetch_bucket_size",
         "reduce_bucket_size",
         "reduce_scatter",
         "round_robin_gradients",
         "stage",
-        "stage3_gather_16bit_weights_on_model_save",
-        "stage3_max_live_parameters",
-        "stage3_max_reuse_distance",
-        "stage3_param_persistence_threshold",
-        "stage3_prefetch_bucket_size",
         "sub_group_size",
     },
 }
+"""The keys of ZeRO are the names of DeepSpeed's fields, which may have further spellings."""
 _KEYS = {
     "activation_checkpointing",
     "communication_data_type",
@@ -91,10 +94,25 @@ def for_one_group(config: Mapping[str, Any], ranks: int) -> dict[str, Any]:
 def _unknown_keys(config: Mapping[str, Any]) -> Iterator[str]:
     for key, value in config.items():
         if key in _SECTIONS:
-            others = {name: setting for name, setting in value.items() if name not in _SECTIONS[key]}
+            accepted = _SECTIONS[key] | (
+                _other_zero_keys(value) if key == "zero_optimization" else set[str]()
+            )
+            others = {name: setting for name, setting in value.items() if name not in accepted}
             yield from (f"{key}.{name}" for name, setting in others.items() if _is_on(name, setting))
         elif key not in _KEYS and _is_on(key, value):
             yield key
+
+
+def _other_zero_keys(section: Mapping[str, Any]) -> set[str]:
+    """Return the keys that DeepSpeed's parser takes for a supported field, or that repeat its default."""
+    model: Any = importlib.import_module("deepspeed.runtime.zero.config").DeepSpeedZeroConfig
+    found: set[str] = set()
+    for name, field in model.model_fields.items():
+        extra: Mapping[str, Any] = field.json_schema_extra or {}
+        is_supported = (extra.get("new_param") or name) in _SECTIONS["zero_optimization"]
+        spellings = {name, field.alias} & section.keys()
+        found.update(key for key in spellings if is_supported or section[key] == field.default)
+    return found
 
 
 def _is_on(key: str, value: Any) -> bool:
