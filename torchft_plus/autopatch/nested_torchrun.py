@@ -10,6 +10,7 @@ import sys
 from typing import Any
 
 from torchft_plus.autopatch.training_process import announce, refuse_command
+from torchft_plus.process.verify_orders import stock_group_size
 
 
 def patch(module: Any) -> None:
@@ -25,7 +26,7 @@ def _become_worker(config: Any, entrypoint: object, arguments: list[Any], *_: An
             "the command starts workers with torch's elastic_launch or torchrun's --run-path: call the training function"
             " directly, and set the number of processes with --ranks-per-replica"
         )
-    elif config.nproc_per_node != per_host or config.min_nodes not in (1, hosts):
+    elif not stock_group_size() and (config.nproc_per_node != per_host or config.min_nodes not in (1, hosts)):
         refuse_command(
             f"the command starts torchrun with --nnodes {config.min_nodes} and --nproc-per-node {config.nproc_per_node},"
             f" but a group has {hosts} and {per_host}: give torchft-plus the same numbers, or, if the command counts"

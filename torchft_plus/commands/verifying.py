@@ -13,7 +13,8 @@ from torchft_plus.launch.run import load_for_launch
 _VERIFY = """\
 Run the command twice on this machine: undisturbed, and with each group killed in turn. With an autosave, all groups
 are also killed at once. Compare the files that the two runs write, and say whether the command is safe. The runs
-read your files, but cannot change them.
+read your files, but cannot change them. With --patch-trainers, the command is also compared with the stock job, which
+is the same command under plain torchrun.
 The file's [[chaos]] entries are ignored."""
 _STATUSES = """\
 exit status:
@@ -24,6 +25,7 @@ exit status:
   4    the result depends on failures by design, as with batch="elastic"
   5    inconclusive: too little was tested, or the differences may be rounding errors
   6    the tensors and file names match, but logged values differ
+  7    not stock: the settings, steps, files or weights differ from the stock job's
   130  Ctrl-C
 """
 

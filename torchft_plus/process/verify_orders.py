@@ -14,6 +14,17 @@ ALL = "all groups"
 """The victim of a kill that leaves no process. No group can have this name."""
 AUTOSAVE = "autosave"
 """The name of an autosave in events, and the folder among the ``Marks`` that replaces the user's."""
+STOCK_VARIABLE = "TORCHFT_PLUS_STOCK_JOB"
+"""Set in the ranks of the stock job, to the number of ranks that a group would have."""
+SETTINGS, SAMPLES = "trainer", "samples-"
+"""The mark with a trainer's settings, and the prefix of the files with each process's batches."""
+TOTAL_STEPS = "the number of steps"
+"""Among those settings."""
+
+
+def stock_group_size() -> int:
+    """Return the value of ``STOCK_VARIABLE``, or 0 outside the stock job."""
+    return int(os.environ.get(STOCK_VARIABLE) or 0)
 
 
 def remote_refusal(what: str) -> str:

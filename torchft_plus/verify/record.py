@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from lighthouse.history.event import Event
 from torchft_plus.process.verify_orders import Kill
+from torchft_plus.verify.stock import Testimony
 
 _CLOCK_SLACK_S = 0.02
 """File times come from a coarser clock than those of events."""
@@ -71,6 +72,8 @@ class Record:
     first_weights: list[float] = field(default_factory=list[float])
     last_weights: list[float] = field(default_factory=list[float])
     """Samples of the trained weights."""
+    testimony: Testimony = field(default_factory=Testimony)
+    """Empty without ``launch.patch_trainers``."""
 
     @property
     def first_step(self) -> int:

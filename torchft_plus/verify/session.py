@@ -18,11 +18,25 @@ from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.process.verify_orders import Orders
 from torchft_plus.verify.outputs import Output, compare_outputs
 from torchft_plus.verify.plan import plan_kills, steps_wanted
+from torchft_plus.verify.stock import compare_with_stock
 from torchft_plus.verify.trial import Trials
-from torchft_plus.verify.verdict import Evidence, Outcome, Verdict, judge, judge_undisturbed, needs_control
+from torchft_plus.verify.verdict import (
+    Evidence,
+    Outcome,
+    Verdict,
+    judge,
+    judge_undisturbed,
+    needs_control,
+    suspect_weights,
+    with_stock,
+)
 
 TRAINING_S = 60.0
 """Without ``--steps``, training is cut off after this time, once there is room for the kills."""
+_STOCK = "stock"
+"""As a pattern of ``--ignore``, it leaves out the stock job."""
+_STOCK_FACTOR = 10
+"""The stock job may take this many times as long as the undisturbed run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +51,7 @@ class Options:
 
 
 def verify(run: RunFile, options: Options) -> Outcome:
-    """Run the command two or three times, and print the verdict. Raises ConfigError if it cannot start."""
+    """Run the command two to four times, and print the verdict. Raises ConfigError if it cannot start."""
     named = for_launcher(run, os.environ).launch.folder
     run = _on_this_machine(run)
     check(for_launcher(run, os.environ), thorough=False)
@@ -69,7 +83,9 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
     orders = Orders(len(groups), least_steps=options.steps or 0)
     if options.steps is None:
         orders = replace(orders, cut_after_s=TRAINING_S, least_steps=steps_wanted(len(groups)))
+    began_s = time.monotonic()
     undisturbed = start("undisturbed", "Run 1, undisturbed:", orders)
+    limit_s = _STOCK_FACTOR * (time.monotonic() - began_s + TRAINING_S)
     record, written_s = undisturbed.record, undisturbed.checkpoint_times_s()
     if verdict := judge_undisturbed(record, len(written_s)):
         return verdict
@@ -81,12 +97,32 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
     )
     comparison = compare_outputs(undisturbed, killed, options.ignored)
     evidence = Evidence(groups, record, killed.record, comparison, tolerance=options.tolerance)
-    if needs_control(evidence):
+
+    def with_control() -> Evidence:
         title = "Run 3, undisturbed, to see which differences come from rounding or chance:"
         control = start("control", title, replace(orders, perturb_from=kills[0].step))
         comparison = compare_outputs(undisturbed, control, options.ignored)
-        evidence = replace(evidence, control=control.record, control_comparison=comparison)
-    return judge(evidence)
+        return replace(evidence, control=control.record, control_comparison=comparison)
+
+    if needs_control(evidence):
+        evidence = with_control()
+    verdict = judge(evidence)
+    if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER) or not trials.run.launch.patch_trainers:
+        return verdict
+    if _STOCK in options.ignored:
+        return replace(verdict, not_covered=[*verdict.not_covered, "the stock job"])
+
+    _say("The stock job, under plain torchrun:")
+    stock = Output.of(*trials.start_stock(orders, limit_s), options.ignored)
+    _say(f"  steps: {len(stock.record.testimony.batches)}, files: {len(stock.files)}")
+    if failure := stock.record.failure:
+        return replace(verdict, not_covered=[*verdict.not_covered, f"the stock job: {failure}"])
+    findings = compare_with_stock(stock.record.testimony, record.testimony, stock.files, undisturbed.files)
+    against_stock = compare_outputs(stock, undisturbed, options.ignored)
+    needs_noise = findings.weights_are_comparable and suspect_weights(against_stock, options.tolerance)
+    if needs_noise and evidence.control is None:
+        evidence = with_control()
+    return with_stock(verdict, findings, against_stock, evidence)
 
 
 def _on_this_machine(run: RunFile) -> RunFile:

@@ -24,6 +24,7 @@ from torchft_plus.launch.run import supervise
 from torchft_plus.process.verify_orders import AUTOSAVE, VARIABLE, Marks, Orders
 from torchft_plus.verify import isolation
 from torchft_plus.verify.record import Landed, Record, record_of
+from torchft_plus.verify.stock_job import run_torchrun, testimony_of
 from torchft_plus.verify.watch import Watch
 
 _CACHES = {
@@ -68,11 +69,7 @@ class Trials:
         Raises:
             ConfigError: the run could not start.
         """
-        place = self.folder / name
-        marks = Marks(place / "run" / "verify")
-        marks.folder.mkdir(parents=True, mode=0o750)
-        marks.folder.parent.chmod(0o750)
-        marks.put_orders(orders)
+        place, marks = self._prepare(name, orders)
         try:
             if error := _in_child(lambda: self._supervise(place, marks)):
                 raise ConfigError(error)
@@ -80,6 +77,24 @@ class Trials:
             shutil.rmtree(marks.folder / AUTOSAVE, ignore_errors=True)
             files = self._collect(place)
         return _record(place / "run", marks, orders), files
+
+    def start_stock(self, orders: Orders, limit_s: float) -> tuple[Record, dict[str, Path]]:
+        """Like ``start``, under plain torchrun. The record has only a testimony, and why the job has failed, if it has."""
+        place, marks = self._prepare("stock", orders)
+        log = place / "run" / "console.log"
+        try:
+            failure = _in_child(lambda: run_torchrun(self.run, self._enter(place, marks), log, limit_s))
+        finally:
+            files = self._collect(place)
+        return Record(failure, testimony=testimony_of(marks)), files
+
+    def _prepare(self, name: str, orders: Orders) -> tuple[Path, Marks]:
+        place = self.folder / name
+        marks = Marks(place / "run" / "verify")
+        marks.folder.mkdir(parents=True, mode=0o750)
+        marks.folder.parent.chmod(0o750)
+        marks.put_orders(orders)
+        return place, marks
 
     def _isolate(self, place: Path) -> None:
         launch = self.run.launch
@@ -98,12 +113,17 @@ class Trials:
         # No run may find the files of an earlier one.
         isolation.enter(place / "layers", place / "run", [*self.outputs, self.folder], wanted)
 
-    def _supervise(self, place: Path, marks: Marks) -> None:
+    def _enter(self, place: Path, marks: Marks) -> dict[str, str]:
+        """Isolate this process, and return the variables that the run needs."""
         variables = {VARIABLE: str(marks.folder), "WANDB_MODE": "offline"}
         if not self.in_place:
             variables["TMPDIR"] = str(_temporary_folder())
             self._isolate(place)
             os.makedirs(variables["TMPDIR"], exist_ok=True)
+        return variables
+
+    def _supervise(self, place: Path, marks: Marks) -> None:
+        variables = self._enter(place, marks)
         run = replace(self.run, launch=replace(self.run.launch, folder=escape(str(place / "run"))))
         watch = Watch(marks, run.replica_ids, lambda text: print(f"  {text}", flush=True))
         with (place / "run" / "console.log").open("w", errors="replace") as log:
@@ -186,6 +206,7 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
     record = record_of(sorted(events, key=lambda event: event.time))
     record.autosaves = autosaves
     record.planned = orders.kills
+    record.testimony = testimony_of(marks)
     for number, kill in enumerate(orders.kills):
         if mark := marks.get(f"killed-{number}"):
             returned = marks.has(f"returned-{number}")

@@ -10,13 +10,14 @@ from __future__ import annotations
 import math
 import posixpath
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 from torchft_plus.process.verify_orders import ALL
 from torchft_plus.verify.compare import Difference, distance
 from torchft_plus.verify.plan import steps_wanted
 from torchft_plus.verify.record import Record
+from torchft_plus.verify.stock import Findings, differing_weights
 
 _MARGIN = 10
 """A difference of up to this many times the control's is attributed to rounding."""
@@ -64,6 +65,7 @@ class Outcome(IntEnum):
     ELASTIC = 4
     INCONCLUSIVE = 5
     LOGS_DIFFER = 6
+    NOT_STOCK = 7
 
 
 @dataclass(slots=True)
@@ -108,8 +110,9 @@ class Verdict:
 
     def lines(self) -> list[str]:
         """Return the report. The last line is the verdict."""
+        source = "from the stock job" if self.outcome is Outcome.NOT_STOCK else "after the kills"
         sections = {
-            "Differences after the kills:": _list_differences(self.differences),
+            f"Differences {source}:": _list_differences(self.differences),
             "Not covered:": self.not_covered,
             "What to do:": self.advice,
         }
@@ -190,6 +193,30 @@ def judge(evidence: Evidence) -> Verdict:
         headline = "the differences are small, but larger than rounding errors were in a third run"
         return Verdict(Outcome.INCONCLUSIVE, headline, unexplained, advice, notes)
     return _judge_coverage(evidence, notes, varying)
+
+
+def suspect_weights(against_stock: Comparison, tolerance: float) -> list[Difference]:
+    """Return the weights that differ so much from the stock job's that a control must explain it."""
+    return [one for one in differing_weights(against_stock.differences) if one.size > max(_CLEAR, tolerance)]
+
+
+def with_stock(
+    verdict: Verdict, findings: Findings, against_stock: Comparison, evidence: Evidence
+) -> Verdict:
+    """Add the comparison with the stock job. ``evidence`` has a control if there are ``suspect_weights``."""
+    differences, notes = list(findings.differences), [*verdict.not_covered, *findings.not_covered]
+    if findings.weights_are_comparable:
+        differences += _unexplained(suspect_weights(against_stock, evidence.tolerance), evidence)[0]
+    if differences:
+        headline = (
+            f"the run differs from the same command under plain torchrun. As for failures, {verdict.headline}"
+        )
+        return Verdict(Outcome.NOT_STOCK, headline, differences, findings.advice, notes)
+    if not (findings.weights_are_comparable and against_stock.tensors):
+        return replace(verdict, not_covered=notes)
+    largest = max((one.size for one in differing_weights(against_stock.differences)), default=0.0)
+    same = f"the stock job has the same settings, batches and files, and weights within {largest:.1e}"
+    return replace(verdict, headline=f"{same}; {verdict.headline}", not_covered=notes)
 
 
 def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> Verdict:

@@ -26,6 +26,9 @@ _PATCHES = {
 """For each module, the module of ``torchft_plus.autopatch`` whose ``patch`` receives it."""
 _NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
 """A Python without torchft_plus exits rather than go without these. The others also meet programs that do not train."""
+_TRAINERS = ("hf_trainer", "lightning_trainer")
+_FOR_PLAIN_TORCHRUN = ("nested_torchrun", "nested_store")
+"""In the stock job of ``verify``, only these apply, so that a tool that starts its own workers can run at all."""
 
 
 class _Finder:
@@ -64,10 +67,18 @@ def _patch_after(loader: Any, name: str) -> None:
 
 
 def _patch(module: ModuleType) -> None:
+    name = _PATCHES[module.__name__]
+    if not os.environ.get("TORCHFT_PLUS_STOCK_JOB") or name in _FOR_PLAIN_TORCHRUN:
+        _apply(name, module)
+    if os.environ.get("TORCHFT_PLUS_VERIFY") and name in _TRAINERS:
+        _apply("witness", module)
+
+
+def _apply(name: str, module: ModuleType) -> None:
     try:
-        patches = importlib.import_module(f"torchft_plus.autopatch.{_PATCHES[module.__name__]}")
+        patches = importlib.import_module(f"torchft_plus.autopatch.{name}")
     except ImportError as error:
-        if _PATCHES[module.__name__] not in _NEEDED:
+        if name not in _NEEDED:
             return
         # An ImportError could be taken for a missing optional package, and training would go on unprotected.
         print(

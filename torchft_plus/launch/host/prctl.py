@@ -18,9 +18,9 @@ def adopt_orphans(on: bool) -> None:
     _prctl(_SET_CHILD_SUBREAPER, int(on))
 
 
-def die_with(parent_pid: int) -> bool:
-    """Ask for SIGKILL when the parent dies, however it dies. Returns False if ``parent_pid`` is not the parent any more."""
-    _prctl(_SET_PDEATHSIG, signal.SIGKILL)
+def die_with(parent_pid: int, number: int = signal.SIGKILL) -> bool:
+    """Ask for a signal when the parent dies, however it dies. Returns False if ``parent_pid`` is not the parent any more."""
+    _prctl(_SET_PDEATHSIG, number)
     return os.getppid() == parent_pid
 
 

@@ -89,7 +89,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "PYTHONUNBUFFERED": "1",
         "TORCHFT_PLUS_LAUNCHED": "1",
         **sizes,
-        **(_patching_path({**base, **run.launch.env}) if run.launch.patch_trainers else {}),
+        **(patching_path({**base, **run.launch.env}) if run.launch.patch_trainers else {}),
         **run.fault_tolerance.variables(),
         **run.fault_tolerance.batching.variables(),
         # "gloo" is also the default, which must not keep a script on GPUs from NCCL.
@@ -97,7 +97,8 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     }
 
 
-def _patching_path(environment: Mapping[str, str]) -> dict[str, str]:
+def patching_path(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that makes a Python patch the frameworks that it imports."""
     entries = (str(_STARTUP_FOLDER), environment.get("PYTHONPATH"))
     return {"PYTHONPATH": os.pathsep.join(filter(None, entries))}
 
