@@ -13,6 +13,7 @@ SKIPPED = (
     # These two run in virtual time.
     "torchft_plus/goodput/",
     "torchft_plus/simulator/",
+    "torchft_plus/gpu_check/",  # It is no part of a run.
 )
 _DURATION = re.compile(
     r"[A-Z_0-9]*(?<!_PER)(_S|_MS|_NS|SECONDS|MINUTES|HOURS)|(?!.*BYTES)[A-Z_0-9]*(TIMEOUT|DEADLINE)"

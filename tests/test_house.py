@@ -31,7 +31,7 @@ FLOORS = [
     "verify",
     "commands",
     "cli torchft_api preload",
-    "integrations",
+    "integrations gpu_check",
     "rl",
     "autopatch",
     "checkpointing coordination ddp futures local_sgd optim otel parameter_server process_group work",

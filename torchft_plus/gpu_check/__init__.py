@@ -1,0 +1,1 @@
+"""Checks real GPUs and their collectives: ``python -m torchft_plus.gpu_check`` (docs/gpus.md)."""
