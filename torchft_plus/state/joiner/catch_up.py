@@ -21,7 +21,7 @@ from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.collective import may_be_collective
 from torchft_plus.state.joiner.fetch import FetchReport
-from torchft_plus.state.joiner.loaded import check_loaded
+from torchft_plus.state.joiner.loaded import check_devices, check_loaded
 from torchft_plus.state.model.copies import spare_bytes, written
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import attributes_in, head_name
@@ -450,6 +450,7 @@ class CatchUp:
             contained = heads.index(version) + 1
         self._registry.apply_tensors(plan)
         if self.checks_load and version.step:
+            check_devices(self._registry, plan.manifest)
             check_loaded(self._registry, plan.manifest)
         for _ in range(contained):
             self._forget_first()

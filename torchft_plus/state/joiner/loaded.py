@@ -1,4 +1,4 @@
-"""Checks that a script's own code has loaded what was fetched."""
+"""Checks that what was fetched has been loaded, and is on the right device."""
 
 from __future__ import annotations
 
@@ -11,7 +11,28 @@ from torchft_plus.state.model.checksums import checksums_of, shared_indices
 from torchft_plus.state.model.manifest import Manifest
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.segments import gather, segments_of
-from torchft_plus.state.model.sources import StateDictSource
+from torchft_plus.state.model.sources import OptimizerSource, StateDictSource
+
+
+def check_devices(registry: StateRegistry, manifest: Manifest) -> None:
+    """Raise StateError if a shared tensor that an optimizer or a callable has loaded is on another type of device."""
+    entries = {
+        name: entry
+        for source in registry.sources.values()
+        if isinstance(source, StateDictSource | OptimizerSource) and source.shared
+        for name, entry in source.capture().entries.items()
+    }
+    for spec in manifest.tensors:
+        if (
+            spec.shared
+            and spec.name in entries
+            and (here := entries[spec.name].local.device.type) != spec.device
+        ):
+            raise StateError(
+                f"after loading, tensor {spec.name!r} is on {here} here and on {spec.device} in the other groups, so this"
+                f" group exits before its first update: the code that loads {spec.name.partition('/')[0]!r} must keep"
+                " each tensor's device"
+            )
 
 
 def check_loaded(registry: StateRegistry, manifest: Manifest) -> None:
