@@ -20,6 +20,7 @@ import numpy as np
 import torch
 import yaml
 
+from torchft_plus.verify.chunk_names import chunk_names
 from torchft_plus.verify.compare import Contents
 
 _STEP_KEYS = (
@@ -157,8 +158,8 @@ def _torch(path: Path) -> Contents:
 
 
 def _distributed(path: Path) -> Contents:
-    """A file of torch.distributed.checkpoint is a series of ``torch.save`` archives. Their names are in a pickle."""
-    data, start = _mapped(path), 0
+    """A file of torch.distributed.checkpoint is a series of ``torch.save`` archives."""
+    data, names, start = _mapped(path), chunk_names(path), 0
     values: dict[str, object] = {}
     while start < len(data):
         end = start
@@ -169,7 +170,7 @@ def _distributed(path: Path) -> Contents:
         # Archives without storage hold pickled objects, such as a data loader's state.
         if data.find(b"/data/0", start, end) >= 0:
             loaded = torch.load(io.BytesIO(data[start:end]), map_location="cpu", weights_only=True)
-            values |= _flatten(loaded, f"tensor {len(values)}")
+            values |= _flatten(loaded, names.get(start, f"tensor {len(values)}"))
         start = end
     return Contents(values)
 

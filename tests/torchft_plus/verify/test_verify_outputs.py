@@ -49,7 +49,7 @@ def found(comparison):
         ("a.pt", "ema", torch.save),
         ("a.pth.tar", "ema", torch.save),
         ("a.npz", "ema", lambda state, path: np.savez(path, **state)),
-        ("__0_0.distcp", "tensor 1", lambda state, path: checkpoint.save(state, checkpoint_id=path.parent)),
+        ("__0_0.distcp", "ema", lambda state, path: checkpoint.save(state, checkpoint_id=path.parent)),
     ],
 )
 def test_the_tensor_that_differs_is_named(compare, file, key, save):
