@@ -30,6 +30,7 @@ NOT_DEADLINES = {
     "torchft_plus/manager/faults.py": "CLOCK_JUMP_S",
     "torchft_plus/manager/job/meetings.py": "_BUSY_AFTER_MS",
     "torchft_plus/reduce/recorded_work.py": "PATIENCE_S",
+    "torchft_plus/render/slurm.py": "WARNING_S",
     "torchft_plus/state/donor/version_store.py": "_KEEPING_S",
     "torchft_plus/state/joiner/fetch_worker.py": "_LATE_SECONDS _LEAST_SECONDS _MOST_SECONDS",
     "torchft_plus/verify/record.py": "_CLOCK_SLACK_S",

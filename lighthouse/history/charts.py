@@ -138,6 +138,11 @@ class Charts:
             self._trouble = "saving or validating"
         elif event.kind == "host" and event.text("state") == "lost":
             self.host_failures[event.text("host")] += 1
+        elif event.kind == "run" and isinstance(placed := event.fields.get("placed"), dict):
+            # A new Lighthouse has seen no "spawn" of the groups that its launcher has adopted.
+            for name in self._progress.replicas.keys() & placed.keys():
+                hosts = replace(event, fields=placed).texts(name)
+                self.groups[name].hosts = self.groups[name].hosts or hosts
         if (replica := self._progress.replicas.get(event.subject)) is not None:
             group = self.groups[replica.replica_id]
             self._of_group(group, event)

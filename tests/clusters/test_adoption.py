@@ -90,6 +90,20 @@ def test_a_damaged_or_stale_file_is_ignored_and_a_newer_one_refused(tmp_path: Pa
         read_handover(tmp_path, history)
 
 
+def test_a_new_lighthouse_learns_the_hosts_of_adopted_groups() -> None:
+    history = RunHistory()
+    run = Event(
+        "launcher", 0, 1.0, "run", fields={"groups": ["a", "b"], "placed": {"a": ["n1"], "b": ["n2"]}}
+    )
+    history.add(run)
+    history.add(Event("launcher", 0, 2.0, "spawn", fields={"replica_id": "b", "life": 2, "hosts": ["n3"]}))
+    history.add(run)  # The launcher repeats it.
+    assert {name: group.hosts for name, group in history.charts.groups.items()} == {
+        "a": ("n1",),
+        "b": ("n3",),
+    }
+
+
 def test_only_the_newest_state_is_written_and_none_after_a_takeover(tmp_path: Path) -> None:
     queue = []
     writer = HandoverWriter(tmp_path, queue.append)

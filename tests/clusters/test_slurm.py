@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -235,6 +236,52 @@ def test_an_unchanged_trainer_outlives_two_time_limits(slurm: SlurmCluster, make
     ours, stock = (load_file(run.directory / name / "model.safetensors") for name in ("ours", "stock"))
     assert max((ours[name] - stock[name]).abs().max() for name in stock) < 1e-5
     assert not list(run.directory.glob("run/autosave-*"))
+
+
+def rehearse(slurm: SlurmCluster, run: ClusterRun, python: Path, *options: str) -> str:
+    """Submit the rehearsal of run.toml as a batch job, and return its report."""
+    with (run.directory / "job.sh").open("w") as script:
+        flags = ["--for-launcher=--partition=batch", "--no-check", "--rehearse", *options]
+        command = [python, "-m", "torchft_plus", "slurm", "run.toml", *flags]
+        subprocess.run(
+            command, stdout=script, cwd=run.directory, env=run.environment, check=True, timeout=300
+        )
+    slurm.ask("sbatch", "job.sh", cwd=run.directory, env=run.environment | slurm.environment)
+    run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 1500)
+    print(*(path.read_text() for path in run.directory.glob("slurm-*.out")))
+    (report,) = (path.read_text() for path in run.directory.glob("run/*/rehearsal.txt"))
+    assert report.count("  passed") == 4 and re.search(r"usual step .* \([\d.]+ x\)", report)
+    return report
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_rehearsal_of_a_trainer_reports_a_slow_save(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    run, script = make_run(2), Path(__file__).with_name("slowly_saving_trainer.py")
+    (run.directory / "run.toml").write_text(
+        "[fault_tolerance]\nenable = true\nbusy_timeout_ms = 120_000\n"
+        f'[launch]\nreplicas = 2\nfolder = "run"\npatch_trainers = true\ncommand = ["python", "{script}", "65"]\n{ENVIRONMENT}'
+    )
+    report = rehearse(slurm, run, ROOT / ".venv-frameworks/bin/python")
+    assert re.search(r"Near a limit: writing a checkpoint took [\d.]+ s, so raise busy_timeout_ms", report)
+    assert re.search(r"transformers +5\.", report)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_rehearsal_of_torchtitan_passes(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    from torchft_plus.titan import assets
+
+    run = make_run(2)
+    run.environment["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "tests", Path(__file__).parent)))
+    assets.make(run.directory / "assets", count=200)
+    for step in (8, 16):  # The recipe would wait there for a time limit.
+        (run.directory / f"stopping {step}").touch()
+    (run.directory / "run.toml").write_text(
+        'run = "unchanged_recipe:small_llama"\ntraining.steps = 100_000\n[fault_tolerance]\nenable = true\n'
+        f'batch = "constant"\nprocess_group = "gloo"\n[launch]\nreplicas = 2\nfolder = "run"\n{ENVIRONMENT}'
+    )
+    assert "Passed:" in rehearse(slurm, run, Path(sys.executable))
 
 
 @pytest.mark.long

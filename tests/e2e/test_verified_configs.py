@@ -12,6 +12,7 @@ from test_configs import assets  # noqa: F401
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 SAVING = "--training.steps 36 --training.seq_len 16 --checkpoint.enable true --checkpoint.interval 17"
+STOCK = "Safe: the stock job has the same settings, batches and files"
 CONSTANT = "--training.global_batch_size 4"
 
 
@@ -32,8 +33,8 @@ def verify(config: str, folder: Path, *options: str) -> tuple[int, str]:
 @pytest.mark.parametrize(
     ("config", "options", "status", "text"),
     [
-        pytest.param("llama3_debug_cpu.toml", CONSTANT, 0, "Safe", id="constant"),
-        pytest.param("llama3_debug_cpu_fsdp.toml", CONSTANT, 0, "Safe", id="fsdp"),
+        pytest.param("llama3_debug_cpu.toml", CONSTANT, 0, STOCK, id="constant"),
+        pytest.param("llama3_debug_cpu_fsdp.toml", CONSTANT, 0, STOCK, id="fsdp"),
         pytest.param(
             "llama3_debug_cpu.toml", "--fault_tolerance.batch elastic", 4, 'batch="elastic"', id="elastic"
         ),

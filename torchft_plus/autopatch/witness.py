@@ -1,4 +1,7 @@
-"""Notes for ``verify`` what a trainer is set to and what it reads, in the same way in our runs and in the stock job."""
+"""Notes for ``verify`` what a trainer is set to and what it reads, in the same way in our runs and in the stock job.
+
+In the stock job of a rehearsal, it times the first steps instead, and then ends the process before anything is saved.
+"""
 
 from __future__ import annotations
 
@@ -6,25 +9,34 @@ import functools
 import json
 import os
 import sys
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
 import torch
 import xxhash
+from torch.distributed import TCPStore
 
+from torchft_plus.device.usage import peak_usage
 from torchft_plus.process.verify_orders import (
     SAMPLES,
     SETTINGS,
+    STOCK_MEMORY,
+    STOCK_STEPS,
     TOTAL_STEPS,
     VARIABLE,
     Marks,
+    is_verifying,
     stock_group_size,
 )
 
 _OF_ONE_PROCESS = ("_dir", "run_name", "local_rank", "token", "disable_tqdm", "resume_from_checkpoint")
 """The endings of Trainer's arguments that rightly differ between two runs or two processes."""
+_TIMED_STEPS = 10
+_timed_steps: set[int] = set()
 
 
 class _Framework(NamedTuple):
@@ -33,10 +45,14 @@ class _Framework(NamedTuple):
     steps_done: Callable[[Any], int]
     settings: Callable[[Any], dict[str, object]]
     stop_after_step: Callable[[Any], None]
+    stop_saving: Callable[[Any], None]
 
 
 def patch(module: Any) -> None:
-    """Patch ``transformers.trainer``, or ``trainer.trainer`` of either package of Lightning."""
+    """Patch the module of a trainer of transformers, TorchTitan, or either package of Lightning."""
+    if module.__name__.startswith("torchtitan."):
+        _watch_titan(module)
+        return
     if module.__name__ == "transformers.trainer":
         _watch_trainer(module.Trainer)
         return
@@ -47,11 +63,16 @@ def patch(module: Any) -> None:
 
 def _watch_trainer(owner: Any) -> None:
     stock = owner.training_step
-    framework = _Framework(lambda trainer: trainer.state.global_step, _of_trainer, _stop_trainer)
+    framework = _Framework(
+        lambda trainer: trainer.state.global_step,
+        _of_trainer,
+        _stop_trainer,
+        lambda trainer: setattr(trainer, "_save_checkpoint", _skip),
+    )
 
     @functools.wraps(stock)
     def training_step(self: Any, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        with _noting(framework, self, inputs):
+        with _watching(framework, self, [inputs]):
             return stock(self, model, inputs, *args, **kwargs)
 
     owner.training_step = training_step
@@ -59,27 +80,93 @@ def _watch_trainer(owner: Any) -> None:
 
 def _watch_lightning(owner: Any) -> None:
     stock = owner.__call__
-    framework = _Framework(lambda trainer: trainer.global_step, _of_lightning, _stop_lightning)
+    framework = _Framework(
+        lambda trainer: trainer.global_step,
+        _of_lightning,
+        _stop_lightning,
+        lambda trainer: trainer.strategy.__dict__.update(save_checkpoint=_skip, remove_checkpoint=_skip),
+    )
 
     def call(self: Any, wrapper: Any, module: Any, method: str, *args: Any, **kwargs: Any) -> Any:
-        with _noting(framework, module.trainer, args[0]) if method == "training_step" else nullcontext():
+        with _watching(framework, module.trainer, args[:1]) if method == "training_step" else nullcontext():
             return stock(self, wrapper, module, method, *args, **kwargs)
 
     owner.__call__ = call
 
 
+def _watch_titan(module: Any) -> None:
+    """Wrap the forward and backward of 0.4's engine, or of an earlier version's trainer. Labels identify a batch."""
+    has_engine = module.__name__ == "torchtitan.training_engine"
+    owner = module.TrainingEngine if has_engine else getattr(module, "Trainer", None)
+    name = "forward_backward" if has_engine else "forward_backward_step"
+    if getattr(owner, "__module__", "") != module.__name__ or not hasattr(owner, name):
+        return
+    stock = getattr(owner, name)
+    framework = _Framework(
+        lambda trainer: trainer.num_completed_steps if has_engine else trainer.step - 1,
+        lambda trainer: {TOTAL_STEPS: _training_of(trainer).steps},
+        lambda trainer: setattr(_training_of(trainer), "steps", framework.steps_done(trainer) + 1),
+        lambda trainer: setattr(trainer.checkpointer or SimpleNamespace(), "save", _skip),
+    )
+
+    @functools.wraps(stock)
+    def forward_backward(self: Any, **named: Any) -> Any:
+        if has_engine:
+            labels = [batch.labels for group in named["microbatch_groups"] for batch in group]
+        else:
+            labels = list(_tensors(named["labels"]))
+        with _watching(framework, self, labels):
+            return stock(self, **named)
+
+    setattr(owner, name, forward_backward)
+
+
+def _training_of(trainer: Any) -> Any:
+    return (getattr(trainer, "job_config", None) or trainer.config).training
+
+
+def _skip(*_: Any, **__: Any) -> None:
+    pass
+
+
+def _watching(framework: _Framework, trainer: Any, batches: Sequence[object]) -> AbstractContextManager[None]:
+    if is_verifying():
+        return _noting(framework, trainer, batches)
+    _time_step(framework, trainer)
+    return nullcontext()
+
+
+def _time_step(framework: _Framework, trainer: Any) -> None:
+    step = framework.steps_done(trainer) + 1
+    if step in _timed_steps:
+        return
+    _timed_steps.add(step)
+    framework.stop_saving(trainer)
+    if os.environ["RANK"] == "0":
+        _store().append(STOCK_STEPS, f"{time.monotonic()} ")
+        _store().set(STOCK_MEMORY, json.dumps(peak_usage()))
+    if len(_timed_steps) > _TIMED_STEPS or step == framework.settings(trainer)[TOTAL_STEPS]:
+        os._exit(0)
+
+
+@functools.cache
+def _store() -> TCPStore:
+    return TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+
+
 @contextmanager
-def _noting(framework: _Framework, trainer: Any, batch: object) -> Generator[None]:
+def _noting(framework: _Framework, trainer: Any, batches: Sequence[object]) -> Generator[None]:
     marks = Marks(Path(os.environ[VARIABLE]))
     step = framework.steps_done(trainer) + 1
     if os.environ.get("RANK") == "0" and not marks.has(SETTINGS):
         marks.put(SETTINGS, framework.settings(trainer))
     if stock_group_size() and 0 < marks.orders().last_step <= step:
         framework.stop_after_step(trainer)
-    digest, generators = _digest(batch), _generators()
+    digests, generators = list(map(_digest, batches)), _generators()
     yield
+    has_drawn = generators != _generators()
     with (marks.folder / f"{SAMPLES}{os.getpid()}").open("a") as file:
-        print(json.dumps([step, digest, generators != _generators()]), file=file)
+        file.writelines(json.dumps([step, digest, has_drawn]) + "\n" for digest in digests)
 
 
 def _digest(batch: object) -> str:
@@ -150,7 +237,8 @@ def _use_all_ranks(connector: Any) -> None:
     @functools.wraps(initialize)
     def on_all_ranks(self: Any, *args: Any, **kwargs: Any) -> None:
         if kwargs.get("devices", "auto") in ("auto", -1, "-1", stock_group_size()):
-            kwargs |= {"devices": int(os.environ["WORLD_SIZE"]), "num_nodes": 1}
+            per_host = int(os.environ["LOCAL_WORLD_SIZE"])
+            kwargs |= {"devices": per_host, "num_nodes": int(os.environ["WORLD_SIZE"]) // per_host}
         initialize(self, *args, **kwargs)
 
     connector.__init__ = on_all_ranks

@@ -107,8 +107,8 @@ def _slurm_parser() -> Parser:
     parser.add_argument(
         "--warning-s",
         type=whole,
-        default=300,
-        help="seconds before the limit at which the run stops to save (default: 300)",
+        default=slurm.WARNING_S,
+        help=f"seconds before the limit at which the run stops to save (default: {slurm.WARNING_S})",
     )
     parser.add_argument(
         "--max-jobs",

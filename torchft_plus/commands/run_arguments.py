@@ -42,7 +42,7 @@ _REFUSED = {
 """torchrun's flags whose effect would be missed, with the way forward."""
 _SWITCHES = {f"--launch.{key.name}".replace("_", "-") for key in fields(Launch) if key.type is bool}
 """The overrides that need no value, so that the command may follow them."""
-_PLAIN_KEYS = ("replicas", "gpus_per_rank", "max_restarts", "patch_trainers")
+_PLAIN_KEYS = ("replicas", "gpus_per_rank", "max_restarts", "patch_trainers", "rehearse")
 
 
 def add_run_flags(parser: Parser) -> None:
@@ -61,6 +61,12 @@ def add_run_flags(parser: Parser) -> None:
     )
     own.add_argument(
         "--autosave", metavar="FOLDER", help="save the job's state here, and resume from it in a later launch"
+    )
+    own.add_argument(
+        "--rehearse",
+        action="store_const",
+        const="true",
+        help="take the real job through a kill, a return, a stop and a resume on its hosts, and print a report",
     )
     torchrun = parser.add_argument_group("torchrun's flags, which describe one group")
     torchrun.add_argument("--nproc-per-node", type=_processes, metavar="N", help="processes per host")

@@ -8,8 +8,11 @@ import logging
 import os
 import sys
 import textwrap
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
+
+from rich.console import Console
 
 from lighthouse.common.command_line import FAILED, GOOD, STATUSES, Parser, hint, seconds, whole
 from lighthouse.history.summary import Summary
@@ -23,7 +26,7 @@ from torchft_plus.launch.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, Plan
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.main import serve
 from torchft_plus.launch.recovery_needs import describe_recovery
-from torchft_plus.launch.run import load_for_launch, run, supervise
+from torchft_plus.launch.run import launch, load_for_launch, supervise, train
 from torchft_plus.launch.run_paths import for_host, for_launcher
 from torchft_plus.launch.view import standard_console
 from torchft_plus.launch.watchdog import hang_limits
@@ -73,6 +76,21 @@ def file_parser(command: str, description: str, epilog: str = STATUSES) -> Parse
     parser.set_defaults(overrides=())
     add_run_flags(parser)
     return parser
+
+
+def start(options: argparse.Namespace) -> int:
+    """Train, or rehearse if the run says so. Return the exit status."""
+    return int(launch(options.file, options.overrides, os.environ, standard_console(), _conduct))
+
+
+def _conduct(run_file: RunFile, environment: Mapping[str, str], console: Console) -> int:
+    if not run_file.launch.rehearse:
+        return train(run_file, environment, console)
+    from torchft_plus.verify.rehearsal.session import (
+        rehearse,  # It imports torch, which a launcher does not need.
+    )
+
+    return rehearse(run_file, environment, console)
 
 
 def _check_parser() -> Parser:
@@ -270,7 +288,7 @@ COMMANDS = {
     "run": Command(
         "start a run, restart groups that fail, and print a verdict",
         lambda: file_parser("run", _RUN, _RUN_EPILOG),
-        lambda options: int(run(options.file, options.overrides)),
+        start,
     ),
     "check": Command("check a run file without starting anything", _check_parser, _check),
     "chaos": Command("inject every kind of fault into a run, and check each recovery", _chaos_parser, _chaos),

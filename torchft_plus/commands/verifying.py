@@ -5,16 +5,17 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from lighthouse.common.command_line import Parser, whole
+from lighthouse.common.command_line import BadUse, Parser, whole
 from lighthouse.tools import Command
-from torchft_plus.commands.running import file_parser
+from torchft_plus.commands.running import file_parser, start
 from torchft_plus.launch.run import load_for_launch
 
 _VERIFY = """\
 Run the command twice on this machine: undisturbed, and with each group killed in turn. With an autosave, all groups
 are also killed at once. Compare the files that the two runs write, and say whether the command is safe. The runs
-read your files, but cannot change them. With --patch-trainers, the command is also compared with the stock job, which
-is the same command under plain torchrun.
+read your files, but cannot change them. TorchTitan, and a command with --patch-trainers, are also compared with the
+stock job, which is the same program under plain torchrun.
+With --rehearse, run the real job once on its own hosts instead, and report each time beside its limit.
 The file's [[chaos]] entries are ignored."""
 _STATUSES = """\
 exit status:
@@ -26,6 +27,7 @@ exit status:
   5    inconclusive: too little was tested, or the differences may be rounding errors
   6    the tensors and file names match, but logged values differ
   7    not stock: the settings, steps, files or weights differ from the stock job's
+  8    with --rehearse: a time is near its limit
   130  Ctrl-C
 """
 
@@ -78,6 +80,18 @@ def _parser() -> Parser:
 
 def _verify(options: argparse.Namespace) -> int:
     run_file = load_for_launch(options.file, options.overrides)
+    if run_file.launch.rehearse:
+        if (
+            options.steps is not None
+            or options.output
+            or options.ignore
+            or options.tolerance
+            or options.in_place
+        ):
+            raise BadUse(
+                "--rehearse compares no files: remove --steps, --output, --ignore, --tolerance and --in-place"
+            )
+        return start(options)
     from torchft_plus.verify import session  # It imports torch, which --help does not need.
 
     chosen = session.Options(

@@ -147,11 +147,18 @@ class Launch(OldLaunch):
     """Fork ranks from a process that has done their imports, if they run in the launcher's own interpreter."""
     preload: tuple[str, ...] | None = None
     """The modules that the zygote imports. Defaults to torch, this package and, for a torchtitan run, torchtitan."""
+    rehearse: bool = False
+    """Take the job through a kill, a return, a stop and a resume, then end it and print a report."""
 
     @property
     def runs_titan(self) -> bool:
         """True if the ranks run the TorchTitan plugin."""
         return self.module == TITAN and not self.command
+
+    @property
+    def has_stock_job(self) -> bool:
+        """True if the same program also trains without this package."""
+        return self.patch_trainers or self.runs_titan
 
     @property
     def is_local(self) -> bool:

@@ -9,7 +9,7 @@ import secrets
 import shutil
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -46,14 +46,19 @@ class RunEnded(ConfigError):
         self.exit_code = exit_code
 
 
+def folder_of(run: RunFile) -> Path:
+    """Return ``launch.folder``, or else a new name."""
+    stamp = time.strftime("%Y%m%d-%H%M%S")
+    return Path(run.launch.folder or f"outputs/{run.name}-{stamp}-{os.getpid()}").resolve()
+
+
 def make_folder(run: RunFile) -> Path:
     """Create the run folder.
 
     Raises:
         ConfigError: ``launch.folder`` holds another run, is world-writable, or cannot be created.
     """
-    stamp = time.strftime("%Y%m%d-%H%M%S")
-    folder = Path(run.launch.folder or f"outputs/{run.name}-{stamp}-{os.getpid()}").resolve()
+    folder = folder_of(run)
     try:
         folder.mkdir(mode=0o750, parents=True, exist_ok=True)
         if folder.stat().st_mode & stat.S_IWOTH:
@@ -136,6 +141,23 @@ def run(
     Raises:
         ConfigError: the run file or the machine is unfit. Nothing was started.
     """
+    return launch(path, arguments, environment, console or standard_console(), train)
+
+
+def train(run_file: RunFile, environment: Mapping[str, str], console: Console) -> int:
+    """Like ``supervise``, but return the exit status."""
+    summary = supervise(run_file, environment, console)
+    return ExitCode.NOT_FINISHED if summary is None else summary.exit_code
+
+
+def launch(
+    path: Path,
+    arguments: Sequence[str],
+    environment: Mapping[str, str],
+    console: Console,
+    conduct: Callable[[RunFile, Mapping[str, str], Console], int],
+) -> int:
+    """Like ``run``, with ``conduct`` in place of ``train``. On Kubernetes, a run that cannot start is removed."""
     name = environment.get(RUN_VARIABLE) if "--launch.backend=kubernetes" in arguments else None
     if name and arguments[-1].endswith(RUN_UID):
         # If this fails, nothing is deleted, because the groups may be training. The Job's next pod tries again.
@@ -143,7 +165,7 @@ def run(
     folders = [word.partition("=")[2] for word in arguments if word.startswith("--launch.folder=")]
     adopts = bool(folders) and os.path.exists(Path(folders[-1], "events"))
     try:
-        summary = supervise(load_for_launch(path, arguments), environment, console or standard_console())
+        return conduct(load_for_launch(path, arguments), environment, console)
     except ConfigError as error:
         if name and isinstance(error, RunEnded):
             job = KubernetesRun(name)
@@ -157,7 +179,6 @@ def run(
                 if (job := KubernetesRun(name)).is_first_pod():
                     job.end()
         raise
-    return ExitCode.NOT_FINISHED if summary is None else summary.exit_code
 
 
 def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
@@ -205,6 +226,7 @@ def supervise(
     if run_file.launch.patch_trainers:
         text = "every transformers.Trainer and Lightning Trainer of the command is made fault tolerant"
         console.print(Text(text), soft_wrap=True)
+        view.echo(folder, run_file.launch.is_local)
     try:
         with view:
             outcome = supervisor.run()

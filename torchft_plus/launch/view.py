@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import time
 from functools import partial
+from pathlib import Path
 from typing import Any, cast
 
 from rich.console import Console
@@ -22,6 +23,7 @@ from lighthouse.history.slowdown import Slowdown
 from lighthouse.history.stack_text import REQUESTED, stacks_message
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import duration, percent, transfer
+from torchft_plus.launch.echo import Echo
 from torchft_plus.launch.launcher_page import LauncherPage
 
 _REFRESH_EVERY_S = 0.5
@@ -186,6 +188,7 @@ class View:
     def __init__(self, console: Console, steps: int | None, steps_per_commit: int = 1) -> None:
         self._steps_per_commit = steps_per_commit
         self.page: LauncherPage | None = None
+        self._echo: Echo | None = None
         self._console = console
         self._printer = Spool("view")
         self._dropped = 0
@@ -209,11 +212,17 @@ class View:
         return self
 
     def __exit__(self, *_: object) -> None:
+        if self._echo is not None:
+            self._echo.close()
         self._printer.flush(LOGS_AT_EXIT.s)
         if self._live is not None:
             self._live.stop()
         if self.page is not None:
             self.page.close()
+
+    def echo(self, folder: Path, is_local: bool) -> None:
+        """Also show the script's own output, from the logs in this run folder."""
+        self._echo = Echo(folder, is_local, self.say)
 
     def say(self, text: str) -> None:
         """Print a message with the time since the start."""
@@ -221,6 +230,8 @@ class View:
 
     def show_event(self, event: Event) -> None:
         """Print an event's message, if it has one."""
+        if self._echo is not None:
+            self._echo.feed(event)
         text = message_of(event, "sync" if self._steps_per_commit > 1 else "step")
         text = self._slowdown.add(event) or self._programs.add(event) or text
         if event.kind == "batches_skipped":

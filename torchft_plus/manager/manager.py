@@ -19,6 +19,7 @@ import xxhash
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
+from torchft_plus.device.usage import peak_usage
 from torchft_plus.manager import fixed_settings, process_end, same_program, verify_observer
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
@@ -1006,6 +1007,7 @@ class Manager:
                 writer=self._job.final_writer,
                 # As in ``finally: manager.shutdown()``, which also runs after a crash in the middle of training.
                 exiting=at_exit or sys.exception() is not None,
+                **peak_usage(),
             )
 
     # --- standard spellings of earlier names, which keep working ---

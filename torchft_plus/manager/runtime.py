@@ -96,6 +96,7 @@ class Runtime:
             lambda message: self.agent.group_lost(message),
             system,
             settings.build_timeout_ms,
+            self.events.emit,
         )
         self.fetcher = Fetcher(
             state,

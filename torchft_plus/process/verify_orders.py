@@ -18,6 +18,8 @@ STOCK_VARIABLE = "TORCHFT_PLUS_STOCK_JOB"
 """Set in the ranks of the stock job, to the number of ranks that a group would have."""
 SETTINGS, SAMPLES = "trainer", "samples-"
 """The mark with a trainer's settings, and the prefix of the files with each process's batches."""
+STOCK_STEPS, STOCK_MEMORY = "rehearsal/steps", "rehearsal/memory"
+"""The keys in the stock job's store under which its first rank reports to a rehearsal."""
 TOTAL_STEPS = "the number of steps"
 """Among those settings."""
 

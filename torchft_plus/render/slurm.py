@@ -19,6 +19,8 @@ MAX_WAITS = 5
 
 NO_PROGRESS = 3
 """The exit status of ``commands.chain`` if the chain should end."""
+WARNING_S = 300
+"""The default of ``--warning-s``."""
 _SCRIPT = """\
 #!/bin/bash
 #SBATCH --job-name={name}

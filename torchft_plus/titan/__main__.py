@@ -14,11 +14,14 @@ from collections.abc import Sequence
 from lighthouse.common import exit_status
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.process import last_words
+from torchft_plus.process.verify_orders import stock_group_size
 from torchft_plus.titan import program, versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.check import check_checkpoint_folder, check_layout
 from torchft_plus.titan.config import TitanConfig, read
 from torchft_plus.titan.setup_errors import SetupError
+
+_REPLICATE = "data_parallel_replicate_degree"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -65,6 +68,11 @@ def _read(arguments: Sequence[str]) -> tuple[TitanConfig, tuple[int, int]]:
         if not os.environ.get(variable):
             raise ConfigError(f"{variable} is not set: start this module with torchrun.")
     config = complete(config, version)
+    if ranks := stock_group_size():  # The file describes one group, and the stock job replicates it.
+        degree = (
+            config.tables.get("parallelism", {}).get(_REPLICATE, 1) * int(os.environ["WORLD_SIZE"]) // ranks
+        )
+        config = complete(read([*arguments, f"--parallelism.{_REPLICATE}", str(degree)]), version)
     check_layout(config, version, int(os.environ["WORLD_SIZE"]))
     check_checkpoint_folder(config, version)
     return config, version

@@ -22,6 +22,7 @@ from torchft_plus.config.paths import Expander
 from torchft_plus.config.run_file import AUTOSAVE_UNDER_TITAN
 from torchft_plus.config.strict_table import ConfigError, load_table, parse_overrides
 from torchft_plus.device.environment import watchdog_floor_s
+from torchft_plus.process.verify_orders import STOCK_VARIABLE
 from torchft_plus.titan.command_line import split
 from torchft_plus.titan.schema import Tables, check_tables, override
 
@@ -97,6 +98,8 @@ def read(
         run = RunFile.read(line.file, line.own, may_be_empty=bool(line.function or line.theirs))
     named = any((section, key) == ("fault_tolerance", "replica_id") for section, key, _ in line.own)
     table = run.fault_tolerance if named else _named_by_launcher(run.fault_tolerance, environment)
+    if environment.get(STOCK_VARIABLE):
+        table = replace(table, enable=False)
     paths = Expander(environment, elsewhere)
     given = environment.get("TORCHFT_LIGHTHOUSE", "")
     written = table.lighthouse

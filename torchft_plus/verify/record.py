@@ -73,7 +73,7 @@ class Record:
     last_weights: list[float] = field(default_factory=list[float])
     """Samples of the trained weights."""
     testimony: Testimony = field(default_factory=Testimony)
-    """Empty without ``launch.patch_trainers``."""
+    """Empty unless the command has a stock job."""
 
     @property
     def first_step(self) -> int:

@@ -107,7 +107,7 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
     if needs_control(evidence):
         evidence = with_control()
     verdict = judge(evidence)
-    if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER) or not trials.run.launch.patch_trainers:
+    if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER) or not trials.run.launch.has_stock_job:
         return verdict
     if _STOCK in options.ignored:
         return replace(verdict, not_covered=[*verdict.not_covered, "the stock job"])
@@ -129,7 +129,9 @@ def _on_this_machine(run: RunFile) -> RunFile:
     """Return a run that shares nothing with a real one of the same file: no Lighthouse, store, port or host."""
     launch = run.launch
     if not launch.is_local:
-        _say(f'launch.backend is "{launch.cluster.backend}", but verify runs all groups on this machine.')
+        _say(
+            f'launch.backend is "{launch.cluster.backend}", but verify runs all groups on this machine, unless you pass --rehearse.'
+        )
     restarts = replace(launch.restarts, standbys=0, spare_hosts=0, max_run_failures=0, on_slow="report")
     launch = replace(launch, cluster=ClusterOptions(), restarts=restarts, folder="", http_bind="")
     return replace(

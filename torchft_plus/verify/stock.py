@@ -83,5 +83,5 @@ def _setting(name: str, ours: object, stock: object) -> Difference:
 
 
 def _without_numbers(name: str) -> str:
-    """Files are numbered by rank, and folders by the order in which processes have started."""
-    return re.sub(r"_?\d+", "", name)
+    """Files are numbered by rank, and folders by the order of starts. TorchTitan's logs have a folder for each group."""
+    return re.sub(r"(?<![^/])replica_\d+/|_?\d+", "", name)

@@ -20,6 +20,7 @@ from lighthouse.history.summary import ExitCode
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.host import prctl
+from torchft_plus.launch.host.rank_environment import patching_path
 from torchft_plus.launch.run import supervise
 from torchft_plus.process.verify_orders import AUTOSAVE, VARIABLE, Marks, Orders
 from torchft_plus.verify import isolation
@@ -124,7 +125,10 @@ class Trials:
 
     def _supervise(self, place: Path, marks: Marks) -> None:
         variables = self._enter(place, marks)
-        run = replace(self.run, launch=replace(self.run.launch, folder=escape(str(place / "run"))))
+        launch = replace(self.run.launch, folder=escape(str(place / "run")))
+        if launch.runs_titan:  # Its ranks need the witness too.
+            launch = replace(launch, env=launch.env | patching_path({**os.environ, **launch.env}))
+        run = replace(self.run, launch=launch)
         watch = Watch(marks, run.replica_ids, lambda text: print(f"  {text}", flush=True))
         with (place / "run" / "console.log").open("w", errors="replace") as log:
             supervise(run, {**os.environ, **variables}, Console(file=log), watch)

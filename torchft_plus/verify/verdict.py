@@ -66,6 +66,7 @@ class Outcome(IntEnum):
     INCONCLUSIVE = 5
     LOGS_DIFFER = 6
     NOT_STOCK = 7
+    NEAR_A_LIMIT = 8
 
 
 @dataclass(slots=True)

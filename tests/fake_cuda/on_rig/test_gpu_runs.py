@@ -62,6 +62,32 @@ def _run(config: Path, folder: Path, settings: dict[str, object], **variables: s
     return summary, logs
 
 
+LOADS_ON_THE_HOST = """
+import time, torch, torchft_plus
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4).cuda()
+manager, average = torchft_plus.Manager(), {"weight": torch.zeros(4, device="cuda")}
+model, optimizer = torchft_plus.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
+manager.state.register_state_dict("average", lambda: average, lambda got: average.update(weight=got["weight"].cpu()))
+for step in manager.steps(100_000):
+    optimizer.zero_grad()
+    model(torch.randn(4, device="cuda")).sum().backward()
+    optimizer.step()
+    time.sleep(0.1)
+"""
+
+
+def test_a_rehearsal_reports_state_on_the_wrong_device(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(LOADS_ON_THE_HOST)
+    flags = ["--rehearse", "--replicas=2", "--gpus-per-rank=1", "train.py"]
+    command = [sys.executable, "-m", "torchft_plus", "verify", *flags]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=500)
+    assert ended.returncode == 1, ended.stdout + ended.stderr
+    report = next(tmp_path.glob("outputs/*/rehearsal.txt")).read_text()
+    assert re.search(r"a killed group returns +FAILED", report) and "peak GPU memory" in report
+    assert "'average/weight' is on cpu here and on cuda in the other groups" in report
+
+
 @pytest.mark.parametrize(
     ("config", "ranks"),
     [
@@ -147,7 +173,7 @@ def test_gpu_check_passes(rocm: bool, tmp_path: Path) -> None:
         "CUDA_VISIBLE_DEVICES": "0,1,2,3",
         "TORCH_NCCL_ENCRYPTION_KEY": "hidden",
     }
-    command = [sys.executable, ROOT / "scripts" / "gpu-check", "--size-mb", "16", "--backend", "nccl"]
+    command = [sys.executable, "-m", "torchft_plus.gpu_check", "--size-mb", "16", "--backend", "nccl"]
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=500)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     # Only the probe of opposite orders has collectives of this size.

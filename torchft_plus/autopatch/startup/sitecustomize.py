@@ -26,7 +26,12 @@ _PATCHES = {
 """For each module, the module of ``torchft_plus.autopatch`` whose ``patch`` receives it."""
 _NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
 """A Python without torchft_plus exits rather than go without these. The others also meet programs that do not train."""
-_TRAINERS = ("hf_trainer", "lightning_trainer")
+_TRAINERS = {
+    *(name for name, patch in _PATCHES.items() if patch.endswith("_trainer")),
+    *(f"torchtitan.{name}" for name in ("train", "trainer", "training_engine")),
+}
+"""The modules that ``verify`` watches."""
+_WATCHED = _PATCHES.keys() | _TRAINERS
 _FOR_PLAIN_TORCHRUN = ("nested_torchrun", "nested_store")
 """In the stock job of ``verify``, only these apply, so that a tool that starts its own workers can run at all."""
 
@@ -38,7 +43,7 @@ class _Finder:
         self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name not in _PATCHES or name in self._searching:
+        if name not in _WATCHED or name in self._searching:
             return None
         self._searching.add(name)
         try:
@@ -67,10 +72,10 @@ def _patch_after(loader: Any, name: str) -> None:
 
 
 def _patch(module: ModuleType) -> None:
-    name = _PATCHES[module.__name__]
-    if not os.environ.get("TORCHFT_PLUS_STOCK_JOB") or name in _FOR_PLAIN_TORCHRUN:
+    name, is_stock = _PATCHES.get(module.__name__), os.environ.get("TORCHFT_PLUS_STOCK_JOB")
+    if name and (not is_stock or name in _FOR_PLAIN_TORCHRUN):
         _apply(name, module)
-    if os.environ.get("TORCHFT_PLUS_VERIFY") and name in _TRAINERS:
+    if module.__name__ in _TRAINERS and (is_stock or os.environ.get("TORCHFT_PLUS_VERIFY")):
         _apply("witness", module)
 
 
@@ -91,7 +96,7 @@ def _apply(name: str, module: ModuleType) -> None:
 
 def _install() -> None:
     sys.meta_path.insert(0, _Finder())
-    for name in _PATCHES.keys() & sys.modules.keys():  # A .pth file has imported it.
+    for name in _WATCHED & sys.modules.keys():  # A .pth file has imported it.
         _patch(sys.modules[name])
     folder = os.path.dirname(__file__)
     sys.path[:] = [entry for entry in sys.path if entry != folder]

@@ -70,7 +70,9 @@ class CommunicatorBuilder:
         end_process: Callable[[str], object],
         system: System = SYSTEM,
         build_timeout_ms: int | None = None,
+        emit: Callable[..., object] = lambda *_, **__: None,
     ) -> None:
+        self._emit = emit
         self._system = system
         self._build_timeout_ms = build_timeout_ms
         self._backend = backend
@@ -209,9 +211,11 @@ class CommunicatorBuilder:
         cancelled: threading.Event,
         ahead: bool = False,
     ) -> Communicator:
-        return self._backend.create(
-            replace(self._spec(command, cancelled), rendezvous=rendezvous, ahead=ahead)
-        )
+        began_s = self._system.now_s()
+        spec = replace(self._spec(command, cancelled), rendezvous=rendezvous, ahead=ahead)
+        communicator = self._backend.create(spec)
+        self._emit("built", quorum_id=command.quorum_id, seconds=self._system.now_s() - began_s)
+        return communicator
 
     def _build_ahead(
         self, command: pb.ConfigureCommand, rendezvous: MeshRendezvous, cancelled: threading.Event

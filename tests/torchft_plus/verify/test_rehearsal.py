@@ -1,0 +1,184 @@
+"""The stages and the report of a rehearsal, from scripted events and from real runs."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from lighthouse.history.event import Event
+from torchft_plus.config import RunFile
+from torchft_plus.config.run_file import NO_FILE
+from torchft_plus.verify.rehearsal import one_job
+from torchft_plus.verify.rehearsal.measurements import Span
+from torchft_plus.verify.rehearsal.report import StockTiming, conclude
+from torchft_plus.verify.rehearsal.stages import Stage, Stages
+
+GROUPS = A, B = "replica_0", "replica_1"
+
+
+class Script:
+    """Plays the launcher and the ranks. A step takes a second."""
+
+    def __init__(self, groups=GROUPS):
+        self.stages, self.groups = Stages(groups, 5400), groups
+        self.now_s, self.step, self.injected = 0.0, 0, []
+        self.log("launcher", "spawn", replica_id=A)
+
+    def log(self, source, kind, after_s=0.0, **fields):
+        self.now_s += after_s
+        self.stages.feed(Event(source, 0, self.now_s, kind, fields=fields), self.now_s)
+        for fault in self.stages.tick(self.now_s, self.groups):
+            self.injected.append((fault.action, fault.target))
+            event = Event(
+                "launcher", 0, self.now_s, "chaos", fields={"action": fault.action, "target": fault.target}
+            )
+            self.stages.feed(event, self.now_s)
+
+    def train(self, steps, *groups):
+        for _ in range(steps):
+            self.step += 1
+            self.now_s += 1
+            for group in groups or self.groups:
+                self.log(group, "commit", step=self.step, contributed=True)
+
+    def restart(self, *groups):
+        for group in groups:
+            self.log("launcher", "exit", replica_id=group, first=True, injected=True)
+        for group in groups:
+            self.log(group, "start", 2)
+
+    def play(self, save_s=1.0, lost_steps=0):
+        self.train(10)
+        if len(self.groups) > 1:
+            self.train(1)  # The victim's last commit arrives after its kill.
+            self.restart(A)
+            self.train(4, B)
+            self.train(3)
+        self.train(1)
+        self.log(A, "saving", step=self.step)
+        self.log(A, "saved", save_s, step=self.step)
+        self.restart(*self.groups)
+        self.step -= lost_steps
+        self.train(3)
+        return self
+
+    def report(self, *options, finished=False, equal=True):
+        run = RunFile.load(NO_FILE, ['--launch.command=["true"]', "--launch.replicas=2", *options])
+        digests = SimpleNamespace(good=equal)
+        summary = SimpleNamespace(
+            finished=finished,
+            steps=self.step,
+            divergences=[],
+            forked_steps=[],
+            digests=digests,
+            reason="SIGINT",
+        )
+        return conclude(run, self.stages, summary, StockTiming(0.8))
+
+
+def test_a_healthy_job_passes_each_stage():
+    script = Script().play()
+    assert script.injected == [("kill", A), ("terminate", A), ("terminate", B)]
+    assert script.stages.finished and script.stages.passed == list(Stage)
+    assert script.stages.measurements.seconds == {
+        Span.START: 1,
+        Span.STEP: 1,
+        Span.STALL: 3,
+        Span.RETURN: 8,
+        Span.SAVE: 1,
+        Span.STOP: 2,
+        Span.RESUME: 5,
+    }
+    status, report = script.report()
+    assert status == 0 and re.search(r"usual step +1.000 s \(1.25 x\) +0.800 s", report)
+    assert script.report(equal=False)[0] == 1
+
+
+def test_a_single_group_is_only_stopped():
+    script = Script((A,)).play()
+    assert script.injected == [("terminate", A)] and script.report()[0] == 0
+
+
+def test_a_job_that_repeats_a_step_fails():
+    status, report = Script().play(lost_steps=1).report()
+    assert status == 1 and "it stopped after step 19, and continued with step 19" in report
+    assert re.search(r"without repeating a step +FAILED", report)
+
+
+def test_a_stop_is_held_against_the_warning_of_slurm():
+    script = Script().play(save_s=200)
+    assert script.report()[0] == 0
+    status, report = script.report("--launch.backend=slurm")
+    assert status == 8 and "from SIGTERM to the last exit took 3.4 min, so raise --warning-s" in report
+
+
+def test_a_failure_that_was_not_injected_ends_the_rehearsal():
+    script = Script()
+    script.train(10)
+    script.restart(A)
+    script.log("launcher", "exit", replica_id=A, first=True, status=1, last_line="out of memory")
+    status, report = script.report()
+    assert script.stages.finished and status == 1
+    assert "Failed: replica_0 ended with exit status 1: out of memory." in report
+
+
+def test_a_stage_has_a_deadline():
+    script = Script()
+    script.train(10)
+    script.log(B, "commit", 5401, step=11, contributed=True)
+    assert "not happened within 90 min" in script.report()[1]
+
+
+def test_neither_a_short_job_nor_an_interrupted_one_passes():
+    script = Script()
+    script.train(12)
+    assert [script.report(finished=finished)[0] for finished in (True, False)] == [5, 1]
+
+
+def test_the_stock_job_numbers_the_ranks_of_all_groups():
+    rank = {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", "RANK": "3", "REPLICA_ID": "replica_10"}
+    found = one_job.variables(rank | {"TORCHFT_LIGHTHOUSE": "10.0.0.1:29510"}, 12, "7")
+    names = ("RANK", "WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
+    assert [found[name] for name in names] == ["43", "48", "21", "10.0.0.1", "7"]
+
+
+LOOP = """
+import time, torch, torchft_plus
+model, manager = torch.nn.Linear(4, 4), torchft_plus.Manager()
+model, optimizer = torchft_plus.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
+for step in manager.steps(100_000):
+    optimizer.zero_grad()
+    model(torch.randn(4)).sum().backward()
+    optimizer.step()
+    time.sleep(0.05)
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("options", "status", "text"),
+    [
+        (["--autosave=saves"], 0, "Passed:"),
+        pytest.param([], 1, "continued with step 1.", marks=pytest.mark.long),
+    ],
+)
+def test_a_real_job_passes_only_if_it_resumes(options, status, text, tmp_path):
+    (tmp_path / "train.py").write_text(LOOP)
+    done = subprocess.run(
+        [sys.executable, "-m", "torchft_plus", "verify", "--rehearse", "--replicas=2", *options, "train.py"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])},
+        capture_output=True,
+        text=True,
+        timeout=560,
+    )
+    print(done.stdout, done.stderr)
+    report = next(tmp_path.glob("outputs/*/rehearsal.txt")).read_text()
+    assert done.returncode == status and text in report and report in done.stdout
+    spans = set(Span) if status == 0 else set(Span) - {Span.SAVE}
+    assert all(span.value in report for span in spans) and re.search(r"\ntorch +2\.", report)

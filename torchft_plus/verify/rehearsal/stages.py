@@ -1,0 +1,118 @@
+"""Decides when a rehearsal kills and stops groups, and whether each stage has passed. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from enum import Enum
+
+from lighthouse.history.event import Event
+from torchft_plus.launch.chaos import Injection
+from torchft_plus.verify.rehearsal.measurements import Measurements
+
+FIRST_STEPS = 10
+"""Each group takes this many steps before the first fault. Their times are compared with the stock job's."""
+_LATER_STEPS = 3
+
+
+class Stage(Enum):
+    """The stages in their order, each with its name in the report."""
+
+    TRAIN = "all groups train"
+    RETURN = "a killed group returns"
+    STOP = "all groups save and leave at SIGTERM"
+    RESUME = "the job resumes without repeating a step"
+
+
+class Stages:
+    """The ``Schedule`` of a rehearsal.
+
+    Args:
+        groups: the names of the groups. The first one is killed, because it usually writes the output.
+        limit_s: how long a stage may take.
+    """
+
+    def __init__(self, groups: Sequence[str], limit_s: float) -> None:
+        self.finished = ""
+        self.planned = [stage for stage in Stage if stage is not Stage.RETURN or len(groups) > 1]
+        self.passed: list[Stage] = []
+        self.failure = ""
+        """Why the stage after ``passed`` has failed, if it has."""
+        self.measurements = Measurements()
+        self._groups, self._limit_s = groups, limit_s
+        self._began_s: float | None = None
+        self._doomed: set[str] = set()
+        """The groups that this stage has ended, until their next process has started."""
+        self._steps = Counter[str]()
+        """The steps to which each group has contributed in this stage, since its last start."""
+        self._stopped_step = 0
+        """The last step that a process from before the stop has committed."""
+
+    def feed(self, event: Event, now_s: float) -> None:
+        """See ``Schedule``."""
+        self.measurements.add(event)
+        group = event.subject
+        if self.finished or group not in self._groups:
+            return
+        if event.kind == "exit" and event.fields.get("first") and not event.fields.get("injected"):
+            how = event.text("signal") or f"exit status {event.integer('status')}"
+            self._fail(f"{group} ended with {how}: {event.text('last_line')}")
+        elif event.kind == "killing":
+            self._fail(f"{group} was killed by the launcher: {event.text('reason')}")
+        elif event.kind == "not_saved" and self._stage is Stage.STOP:
+            self._fail(event.text("text"))
+        elif event.kind == "start" and event.group_rank == 0:
+            self._doomed.discard(group)
+        elif event.kind == "commit" and event.group_rank == 0:
+            self._on_commit(event, now_s)
+
+    def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
+        """See ``Schedule``."""
+        if self._began_s is None:
+            self._began_s = now_s
+        if self.finished:
+            return []
+        wanted = FIRST_STEPS if self._stage is Stage.TRAIN else _LATER_STEPS
+        if self._stage is not Stage.STOP and all(self._steps[group] >= wanted for group in self._groups):
+            return self._advance(now_s)
+        if now_s - self._began_s > self._limit_s:
+            self._fail(f"that has not happened within {self._limit_s / 60:.0f} min")
+        return []
+
+    @property
+    def _stage(self) -> Stage:
+        return self.planned[len(self.passed)]
+
+    def _on_commit(self, event: Event, now_s: float) -> None:
+        group, step = event.replica_id, event.integer("step")
+        is_new = group not in self._doomed
+        if self._stage is Stage.STOP and is_new:
+            self._advance(now_s)
+            if step <= self._stopped_step:
+                self._fail(
+                    f"it stopped after step {self._stopped_step}, and continued with step {step}. Give it a"
+                    " checkpoint folder, or --autosave, that all hosts share"
+                )
+                return
+        if self._stage is not Stage.RESUME:
+            self._stopped_step = max(self._stopped_step, step)
+        self._steps[group] += is_new and event.did_its_part
+
+    def _advance(self, now_s: float) -> list[Injection]:
+        self.passed.append(self._stage)
+        self._began_s = now_s
+        self._steps.clear()
+        if self.passed == self.planned:
+            self.finished = "The rehearsal is complete."
+            return []
+        if self._stage is Stage.RESUME:
+            return []
+        action, victims = (
+            ("kill", self._groups[:1]) if self._stage is Stage.RETURN else ("terminate", self._groups)
+        )
+        self._doomed = set(victims)
+        return [Injection(action, group, step=self._stopped_step) for group in victims]
+
+    def _fail(self, reason: str) -> None:
+        self.failure = reason.rstrip(": .")
+        self.finished = "The rehearsal has failed."
