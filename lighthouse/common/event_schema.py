@@ -17,6 +17,7 @@ FORMAT = 2
 Fields = Mapping[str, type | UnionType]
 _NUMBER = int | float
 _LIST = cast("type[object]", list)
+_DICT = cast("type[object]", dict)
 _SAVE: Fields = {"step": int, "last": bool, "name": str | None, "commit": int | None}
 _STACKS: Fields = {
     "id": str | None,
@@ -197,7 +198,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "steps_per_commit": int,
         "digests_expected": bool,
         "adopted": bool,
-        "placed": dict | None,
+        "placed": _DICT | None,
         "chaos": _LIST | None,
         "workers": _LIST | None,
         "worker_hosts": _LIST | None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 import types
-from typing import Any
+from typing import Any, cast
 
 from torchft_plus.autopatch.training_process import announce, claim_rank, refuse_command
 from torchft_plus.manager.job import single_use
@@ -20,7 +20,7 @@ def patch(module: Any) -> None:
     def new(cls: type, *_: Any, **__: Any) -> object:
         is_ours = any(base.__module__.startswith("torchft_plus.") for base in cls.__mro__)
         if single_use.has_trained() and not is_ours:
-            return object.__new__(_with_first(_AfterTraining, cls))
+            return object.__new__(_with_first(cast("Any", _AfterTraining), cls))
         return object.__new__(cls if issubclass(cls, _AfterTraining) else _fault_tolerant(cls))
 
     module.Trainer.__new__ = staticmethod(new)

@@ -43,7 +43,7 @@ class _Framework(NamedTuple):
     """How to ask a framework's trainer."""
 
     steps_done: Callable[[Any], int]
-    settings: Callable[[Any], dict[str, object]]
+    settings: Callable[[Any], Mapping[str, object]]
     stop_after_step: Callable[[Any], None]
     stop_saving: Callable[[Any], None]
 
@@ -150,7 +150,7 @@ def _time_step(framework: _Framework, trainer: Any) -> None:
 
 
 @functools.cache
-def _store() -> TCPStore:
+def _store() -> Any:
     return TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
 
 
@@ -193,7 +193,7 @@ def _generators() -> list[str]:
     return [_digest(state) for state in (torch.get_rng_state(), *on_gpu)]
 
 
-def _of_trainer(trainer: Any) -> dict[str, object]:
+def _of_trainer(trainer: Any) -> Mapping[str, object]:
     named = {
         name: value
         for name, value in vars(trainer.args).items()
@@ -204,16 +204,16 @@ def _of_trainer(trainer: Any) -> dict[str, object]:
 
 
 def _stop_trainer(trainer: Any) -> None:
-    import transformers
+    callback: Any = sys.modules["transformers"].TrainerCallback
 
-    class Stop(transformers.TrainerCallback):
+    class Stop(callback):
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             control.should_training_stop = True
 
     trainer.add_callback(Stop)
 
 
-def _of_lightning(trainer: Any) -> dict[str, object]:
+def _of_lightning(trainer: Any) -> Mapping[str, object]:
     names = ("accumulate_grad_batches", "max_epochs", "max_steps", "gradient_clip_val")
     rates = [
         group.get("initial_lr", group.get("lr", 0))

@@ -9,12 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.errors import CommunicatorError
@@ -26,6 +27,11 @@ from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.sharded import GroupShards
 from torchft_plus.reduce.within_group import WithinGroup
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
+
+
+def _communicator_of(group: ProcessGroup) -> Any:
+    assert group.communicator is not None
+    return group.communicator
 
 
 def availability(rank: Rank) -> Rows:
@@ -107,7 +113,7 @@ def death_in_collective(rank: Rank) -> Rows:
     with suppress(CommunicatorError):
         work.wait()
     stopped_s, built_s = time.perf_counter() - started, rank.connect(group, "two", 2)
-    way = group.communicator.plan.way if rank.backend == "nccl" else "init"
+    way = _communicator_of(group).plan.way if rank.backend == "nccl" else "init"
     yield "peer dies in a collective", f"stopped in {stopped_s:.3f} s, rebuilt by {way} in {built_s:.3f} s"
     rank.barrier("done", 2)
 
@@ -118,12 +124,12 @@ def death_in_build(rank: Rank, fraction: float) -> Rows:
     rank.connect(group := rank.group(), "warm-up", 3)
     init_s, call = rank.connect(group, "timed", 3), Nccl.call
 
-    def die_in_init(nccl: Nccl, name: str, *arguments: object) -> None:
+    def die_in_init(self: Nccl, name: str, *arguments: object) -> None:
         if name == "CommInitRankConfig":
             if not fraction:
                 os._exit(0)
             threading.Timer(fraction * init_s, os._exit, (0,)).start()
-        call(nccl, name, *arguments)
+        call(self, name, *arguments)
 
     if rank.number == 2:
         Nccl.call = die_in_init
@@ -159,7 +165,7 @@ def beside_fsdp(rank: Rank) -> Rows:
         "nccl", store=rank.store("torch"), rank=rank.number, world_size=rank.size, device_id=device
     )
     mesh = init_device_mesh("cuda", (2, rank.size // 2), mesh_dim_names=("groups", "shard"))
-    replica, shard = mesh.get_coordinate()
+    replica, shard = divmod(rank.number, rank.size // 2)
     group.configure(f"127.0.0.1:{rank.port}/shard {shard}", "", replica, 2)
     width = 2 * rank.size_mb
     torch.manual_seed(0)
@@ -181,15 +187,15 @@ def beside_fsdp(rank: Rank) -> Rows:
         reducer.write_back(2.0)
 
     def gradients() -> torch.Tensor:
-        return torch.cat([one.grad.to_local().flatten() for one in model.parameters()])
+        return torch.cat([cast("DTensor", one.grad).to_local().flatten() for one in model.parameters()])
 
     yield "FSDP2 step without our collectives", f"{1e3 * seconds(lambda: step(None), 5):.1f} ms"
     dist.all_reduce(expected := gradients() / 2, group=mesh.get_group("groups"))
-    shares_queues = group.communicator.shares_queues
-    overlaps = group.communicator.launches_ahead and not shares_queues
+    shares_queues = _communicator_of(group).shares_queues
+    overlaps = _communicator_of(group).launches_ahead and not shares_queues
     for when in ("after", "during") if overlaps else ("after",):
         reducer.hold(when == "after")
-        step_s = seconds(lambda: step(group.communicator), 5)
+        step_s = seconds(lambda: step(_communicator_of(group)), 5)
         torch.testing.assert_close(gradients(), expected, rtol=1e-3, atol=1e-3 * expected.abs().max().item())
         yield f"FSDP2 step, reduced {when} the backward", f"{1e3 * step_s:.1f} ms"
     orders = "opposite launch orders"
@@ -212,13 +218,13 @@ def replicated_ranks(rank: Rank) -> Rows:
 
     def step(model: torch.nn.ParameterList, reducer: GradientReducer, shards: GroupShards) -> None:
         model.zero_grad()
-        reducer.begin(group.communicator, 1.0)
-        sum((layer * rank.number).sum() for layer in model).backward()
-        OperationWork(reducer.post(group.communicator).operations, []).wait()
+        reducer.begin(_communicator_of(group), 1.0)
+        torch.stack([(layer * rank.number).sum() for layer in model]).sum().backward()
+        OperationWork(reducer.post(_communicator_of(group)).operations, []).wait()
         reducer.write_back(2.0)
         shards.next_round()
         shards.gather()
-        reducer._write_gathered()
+        reducer._write_gathered()  # pyright: ignore[reportPrivateUsage]
 
     for mode in ("auto", "always"):
         model = torch.nn.ParameterList(torch.ones(width, width) for _ in range(8)).cuda()
@@ -226,7 +232,8 @@ def replicated_ranks(rank: Rank) -> Rows:
         reducer = GradientReducer(
             list(model.named_parameters()), bucket_bytes=size, first_bucket_bytes=size, after_backward=mode
         )
-        reducer._shard(shards := GroupShards(within, ranks, device))
+        shards = GroupShards(within, ranks, device)
+        reducer._shard(shards)  # pyright: ignore[reportPrivateUsage]
         step_s = seconds(partial(step, model, reducer, shards), 3)
         for layer in model:
             torch.testing.assert_close(layer.grad, torch.full_like(layer, (rank.size - 1) / 2))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -103,7 +104,7 @@ def run(check: Callable[..., Rows], size: int, size_mb: int, backend: str, *argu
     end_s = time.monotonic() + LIMIT_S + 30
     while running and (ready := wait(list(running), max(0.0, end_s - time.monotonic()))):
         try:
-            yield ready[0].recv()
+            yield cast("Connection", ready[0]).recv()
         except EOFError:
             number, process = running.pop(ready[0])
             process.join(30)

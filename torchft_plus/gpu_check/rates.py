@@ -73,7 +73,8 @@ def state(memory: torch.Tensor) -> Rows:
 
 
 def contexts() -> Rows:
-    found = [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]
+    has_context = torch._C._cuda_hasPrimaryContext  # pyright: ignore[reportPrivateUsage]
+    found = list(filter(has_context, range(torch.cuda.device_count())))
     assert found == [torch.cuda.current_device()], f"there are contexts on the devices {found}"
     yield "devices with a context", f"{found} of {torch.cuda.device_count()}"
 

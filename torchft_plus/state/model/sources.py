@@ -468,7 +468,7 @@ class OptimizerSource(Source):
         parameter = self._parameter(spec.name.partition("/")[2].partition("/")[0])
         if parameter is None or spec.device != "cpu" or spec.shape != parameter.shape:
             return None
-        optimizers: Iterable[Any] = self._all().values()
+        optimizers = cast("Iterable[Any]", self._all().values())
         for optimizer in optimizers:
             if vars(optimizer).get("is_paged") and hasattr(optimizer, "get_state_buffer"):
                 buffer = optimizer.get_state_buffer(parameter, dtype=dtype_by_name(spec.dtype))
