@@ -27,11 +27,13 @@ def join_and_arm(session: Session) -> None:
     rank, _, place = "".join(deaths[:1]).partition(":")
     if (os.environ["REPLICA_ID"], os.environ["RANK"]) != ("replica_1", rank):
         return
-    calls = []
+    contributions = set()
 
     def die(*_: object) -> None:
-        calls.extend([session.step] if session.manager.is_participating() else [])
-        if len(set(calls)) > int(os.environ["DIES_AFTER"]):
+        outcome = session.manager.last_outcome  # A returning group computes before it contributes.
+        if outcome is not None and outcome.contributed:
+            contributions.add(outcome.head.step)
+        if len(contributions) >= int(os.environ["DIES_AFTER"]):
             (FOLDER / f"died-{os.getpid()}").touch()
             if place == "exception":
                 raise RuntimeError("a batch is broken")
