@@ -79,12 +79,15 @@ def with_trainer(net):
 
     class OwnLog(transformers.TrainerCallback):
         def on_init_end(self, args, state, control, **_):
+            if group == "replica_1":
+                wait_for("begun")
             if args.should_save:
                 (root / "steps").unlink(missing_ok=True)
 
         def on_train_begin(self, args, state, control, **_):
             if state.is_world_process_zero:
                 (root / "steps").write_text("begun\n")
+                (notes / "begun").touch()
             if is_restarted:
                 (notes / f"{group}-back").touch()
 

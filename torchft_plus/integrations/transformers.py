@@ -173,8 +173,12 @@ class FaultTolerantMixin(HubUploads):
         job = self._job = Job(self._given_manager)
         job.folders.add(args, "output_dir")
         self._role = WriterRole(job)
-        if self._role.is_returning:  # A callback would clear the output of the running job in on_init_end.
-            self._set_up.enter_context(self._role.asked_by(type(args)))
+        if args.should_save and not self._role.is_returning:
+            Path(args.output_dir).mkdir(
+                parents=True, exist_ok=True
+            )  # Trainer does that only in the writer's group.
+        # In on_init_end, a callback would clear what a group that has started earlier has written.
+        self._set_up.enter_context(self._role.asked_by(type(args)))
         self._shuffle_seed = ShuffleSeed(job)
         wait_for_group = self.accelerator.wait_for_everyone
 
