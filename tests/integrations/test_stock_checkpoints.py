@@ -2,6 +2,7 @@
 
 import dataclasses
 import shutil
+from collections import Counter
 
 import accelerate
 import pytest
@@ -87,13 +88,18 @@ def assert_same(result, expected):
         for checkpoint in job.checkpoints
     ],
 )
-def test_a_stock_checkpoint_is_resumed_as_by_the_stock_job(stock, ours, tmp_path, name, checkpoint):
+def test_a_stock_checkpoint_is_resumed_as_by_the_stock_job(stock, ours, tmp_path, caplog, name, checkpoint):
     path, expected = stock(name, checkpoint)
     if JOBS[name].manual:  # It waits for all groups.
         result = play(tmp_path / "groups", [(name, "ours", str(path))], stock=False)["ours"]
     else:
         result = ours(JOBS[name], path)
-    assert_same(result, expected)
+    # An older transformers adds the gradients of a stream's short last step to the next one.
+    sizes = Counter(step for step, *_ in expected["batches"])
+    carries_over = name == "trainer_stream" and max(sizes.values()) > 2 * RANKS
+    assert ("to the next epoch's first step" in caplog.text) == carries_over
+    if not carries_over:
+        assert_same(result, expected)
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, complete_update, local_path, standing_in
 from torchft_plus.integrations.common.support import check_hooks, refuse
-from torchft_plus.integrations.hf import checkpoint_folder, deepspeed
+from torchft_plus.integrations.hf import checkpoint_folder, deepspeed, short_steps
 from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.hf.token_weights import TokenWeights
 from torchft_plus.integrations.hf.trainer_callbacks import Callbacks, WriterRole
@@ -383,6 +383,8 @@ class FaultTolerantMixin(HubUploads):
 
         assert self._turns is not None
         batches, items = self._turns.draw(step_begins)
+        if self._turns.step is not None and self._turns.step.counts:
+            short_steps.note_step(self._job, len(batches))
         self.control.should_epoch_stop |= not batches
         return batches, items
 
@@ -403,6 +405,8 @@ class FaultTolerantMixin(HubUploads):
         self.control.should_epoch_stop |= not batches
         if batches:
             self._follow_run()
+        if self._job.holds_state:
+            short_steps.note_step(self._job, len(batches))
         batches, items = super().get_batch_samples(iter(batches), len(batches), device)
         if batches:
             self._set_weight(1.0)
