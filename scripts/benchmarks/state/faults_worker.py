@@ -125,7 +125,7 @@ def train_while_read(size_bytes: int, steps: int, stopped_s: float) -> dict[str,
         end = time.monotonic() + stopped_s
         first, copy_s, copied_bytes = run_step(steps)
         meanwhile: list[float] = []
-        while time.monotonic() < end:
+        while not meanwhile or time.monotonic() < end:
             meanwhile.append(run_step(steps + 1 + len(meanwhile))[0])
     extra_bytes = peak.extra_bytes()
     server.close()
