@@ -156,11 +156,6 @@ class Launch(OldLaunch):
         return self.module == TITAN and not self.command
 
     @property
-    def has_stock_job(self) -> bool:
-        """True if the same program also trains without this package."""
-        return self.patch_trainers or self.runs_titan
-
-    @property
     def is_local(self) -> bool:
         """True if all groups run on the launcher's machine, as its children."""
         return self.cluster.backend == "local"

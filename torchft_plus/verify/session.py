@@ -107,7 +107,8 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
     if needs_control(evidence):
         evidence = with_control()
     verdict = judge(evidence)
-    if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER) or not trials.run.launch.has_stock_job:
+    has_stock_job = trials.run.launch.patch_trainers or trials.run.launch.runs_titan
+    if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER) or not has_stock_job:
         return verdict
     if _STOCK in options.ignored:
         return replace(verdict, not_covered=[*verdict.not_covered, "the stock job"])

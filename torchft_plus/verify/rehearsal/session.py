@@ -52,7 +52,7 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
 
 
 def _obstacle_to_stock(run: RunFile, folder: Path) -> str:
-    if not run.launch.has_stock_job:
+    if not (run.launch.patch_trainers or run.launch.runs_titan):
         return "that needs TorchTitan or --patch-trainers"
     if run.launch.cluster.backend not in _STARTS_AGENTS:
         return f"the hosts of the backend {run.launch.cluster.backend} serve only one run"
