@@ -440,8 +440,13 @@ class LighthouseDaemon:
         def claim() -> None:
             if records[0] is not None or not only_stored:
                 job = self._make_job(job_id, records[0], time.time())
-                job.start()
-                self._turns.then(partial(self._add_job, job))
+                job.start(records[0], partial(end_claim, job))
+
+        def end_claim(job: Job, has_succeeded: bool) -> None:
+            if has_succeeded:
+                self._add_job(job)
+            else:
+                self._open_job(job_id, only_stored)
 
         if job_id not in self._jobs:
             self._turns.use_store(lambda: records.append(self._storage.load(job_id)))

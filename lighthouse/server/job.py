@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -13,7 +13,7 @@ from lighthouse.common import wire
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Down, Process
 from lighthouse.common.versions import PROTOCOL
-from lighthouse.core.interface import Close, Effect, Emit, Event, JobView, Send, SendPing, Store
+from lighthouse.core.interface import Close, Effect, Emit, Event, JobView, Record, Send, SendPing, Store
 from lighthouse.server.histories import JobHistory
 from lighthouse.server.storage import Storage
 from lighthouse.server.storage import Superseded as Superseded
@@ -128,9 +128,20 @@ class Job:
         self.settled_s = 0.0
         """The event loop's time at the end of the last ``settle``."""
 
-    def start(self) -> None:
-        """Claim the epoch; raises Superseded, StorageError."""
-        self._apply(self.core.start())
+    def start(self, loaded: Record | None, then: Callable[[bool], object]) -> None:
+        """Claim the epoch. Raises Superseded or StorageError.
+
+        Args:
+            loaded: the record from which the core was made.
+            then: is told whether the claim has succeeded. If not, the record has changed, and this job is of no use.
+        """
+        effects = list(self.core.start())
+        claim = next(effect for effect in effects if isinstance(effect, Store))
+        effects.remove(claim)
+        results: list[bool] = []
+        self._turns.use_store(lambda: results.append(self._storage.claim(self.job_id, loaded, claim.record)))
+        self._turns.then(lambda: self._apply(effects if results[0] else []))
+        self._turns.then(lambda: then(results[0]))
 
     def handle(self, event: Event, now_ms: int) -> None:
         """Process an event and execute its effects. Raises Superseded or StorageError."""

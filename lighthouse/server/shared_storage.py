@@ -101,14 +101,20 @@ class SharedStorage:
 
     def store(self, job_id: str, expected_epoch: int | None, record: Record) -> bool:
         """See Storage."""
+        return self._write(job_id, record, lambda old: (None if old is None else old.epoch) == expected_epoch)
+
+    def claim(self, job_id: str, loaded: Record | None, record: Record) -> bool:
+        """See Storage."""
+        return self._write(job_id, record, lambda old: old == loaded)
+
+    def _write(self, job_id: str, record: Record, may_replace: Callable[[Record | None], bool]) -> bool:
         key, value = f"job/{job_id}", self._encode(record)
 
         def attempt() -> bool:
             stored, version = self._registers.get(key)
             if stored == value:  # An earlier attempt succeeded, but its reply was lost.
                 return True
-            before = self._decode(stored)
-            if (None if before is None else before.epoch) != expected_epoch:
+            if not may_replace(self._decode(stored)):
                 return False
             if not self._registers.put(key, value, version):
                 # The write may come from an earlier attempt of this Lighthouse.

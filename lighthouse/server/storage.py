@@ -53,6 +53,13 @@ class Storage(Protocol):
         """
         ...
 
+    def claim(self, job_id: str, loaded: Record | None, record: Record) -> bool:
+        """Like ``store``, but write only if the whole stored record is still ``loaded``.
+
+        An older Lighthouse may have stored another quorum since then, under the same epoch.
+        """
+        ...
+
     def close(self) -> None:
         """Release the store."""
         ...
@@ -63,7 +70,7 @@ class MemoryStorage:
 
     def __init__(self) -> None:
         self._records: dict[str, Record] = {}
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
@@ -83,6 +90,12 @@ class MemoryStorage:
                 return False
             self._records[job_id] = record
             return True
+
+    def claim(self, job_id: str, loaded: Record | None, record: Record) -> bool:
+        """See Storage."""
+        with self._lock:
+            epoch = None if loaded is None else loaded.epoch
+            return self.load(job_id) == loaded and self.store(job_id, epoch, record)
 
     def close(self) -> None:
         """See Storage."""
@@ -175,13 +188,18 @@ class SqliteStorage:
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""
+        return self._read(job_id)[1]
+
+    def _read(self, job_id: str) -> tuple[tuple[object, ...], Record | None]:
+        """Return the job's columns, and the record that they encode."""
         try:
             row = self._row("SELECT epoch, quorum, ended, gone FROM job WHERE job_id = ?", job_id)
             if row is None:
-                return None
+                return (), None
             quorum = pb.Quorum.FromString(row[1]) if row[1] is not None else None
             gone = tuple((Process(name, incarnation), why) for name, incarnation, why in json.loads(row[3]))
-            return Record(row[0], wire.quorum_in(quorum) if quorum is not None else None, bool(row[2]), gone)
+            q_last = wire.quorum_in(quorum) if quorum is not None else None
+            return row, Record(row[0], q_last, bool(row[2]), gone)
         except (sqlite3.Error, wire.WireError, wire.DecodeError, ValueError) as error:
             raise StorageError(f"the store {self._path} cannot be read: {error}") from error
 
@@ -195,18 +213,29 @@ class SqliteStorage:
 
     def store(self, job_id: str, expected_epoch: int | None, record: Record) -> bool:
         """See Storage."""
+        return self._write(job_id, record, () if expected_epoch is None else (expected_epoch,))
+
+    def claim(self, job_id: str, loaded: Record | None, record: Record) -> bool:
+        """See Storage."""
+        columns, stored = self._read(job_id)
+        return stored == loaded and self._write(job_id, record, columns)
+
+    def _write(self, job_id: str, record: Record, expected: tuple[object, ...]) -> bool:
+        """Write if the job's first columns have the ``expected`` values. Without any, the job must be new."""
+        names = ("epoch", "quorum", "ended", "gone")[: len(expected)]
+        condition = " AND ".join(f"{name} IS ?" for name in names)
         quorum = wire.quorum_out(record.q_last).SerializeToString() if record.q_last is not None else None
         gone = json.dumps([(process.replica_id, process.incarnation, why) for process, why in record.gone])
         values = (record.epoch, quorum, record.ended, gone)
         try:
-            if expected_epoch is None:
+            if not expected:
                 return self._change(
                     "INSERT OR IGNORE INTO job (job_id, epoch, quorum, ended, gone) VALUES (?, ?, ?, ?, ?)",
                     (job_id, *values),
                 )
             return self._change(
-                "UPDATE job SET epoch = ?, quorum = ?, ended = ?, gone = ? WHERE job_id = ? AND epoch = ?",
-                (*values, job_id, expected_epoch),
+                f"UPDATE job SET epoch = ?, quorum = ?, ended = ?, gone = ? WHERE job_id = ? AND {condition}",
+                (*values, job_id, *expected),
             )
         except sqlite3.Error as error:
             raise StorageError(f"the store {self._path} cannot be written: {error}") from error

@@ -25,7 +25,7 @@ REQUEST = Received(A, 1, QuorumRequest(POSITION))
 def start(storage: MemoryStorage, events: EventLog | None = None) -> tuple[Job, Session]:
     core = QuorumCore(CoreConfig(expected_replicas=1), storage.load("job"), 1_000, 0)
     job = Job("job", core, storage, events or EventLog(None, ""))
-    job.start()
+    job.start(storage.load("job"), lambda has_claimed: None)
     job.tick(0)
     assert job.settle_cpu_s == 0, "the daemon delays no first decision"
     session = job.sessions[A, 1] = Session(A, 1)

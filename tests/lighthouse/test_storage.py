@@ -70,6 +70,19 @@ def test_only_the_holder_of_the_epoch_may_write(reopen: Callable[[], Storage]) -
     newer.close()
 
 
+def test_a_claim_does_not_erase_what_the_older_lighthouse_has_stored_since(reopen) -> None:
+    older, newer = reopen(), reopen()
+    assert older.claim("job", None, Record(5, None))
+    assert not newer.claim("job", None, Record(6, None))
+    loaded = newer.load("job")
+    assert older.store("job", 5, Record(5, QUORUM))
+    assert not newer.claim("job", loaded, Record(6, None))
+    assert newer.claim("job", newer.load("job"), Record(6, QUORUM))
+    assert older.load("job") == Record(6, QUORUM)
+    older.close()
+    newer.close()
+
+
 def test_a_store_of_another_version_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "q.sqlite"
     database = sqlite3.connect(path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Awaitable, Callable
 
 import grpc
@@ -156,6 +157,25 @@ async def test_a_write_that_fails_on_waking_from_a_pause_stops_the_daemon(stage:
     stage.paused = False
     with pytest.raises(StorageError):
         await stage.serving
+
+
+@staged
+async def test_a_job_is_loaded_again_if_the_older_lighthouse_writes_before_the_claim(stage: Stage) -> None:
+    storage, load = stage.storage, stage.storage.load
+    first = load("other")
+
+    def load_and_let_the_older_one_write(job_id: str) -> Record | None:
+        if job_id != "other":
+            return load(job_id)
+        del storage.load
+        assert storage.store(job_id, first.epoch, dataclasses.replace(first, ended=True))
+        return first
+
+    storage.load = load_and_let_the_older_one_write
+    await stage.job("other")
+    assert load("other").ended and load("other").epoch > first.epoch
+    stage.daemon.stop()
+    await stage.serving
 
 
 @staged

@@ -112,6 +112,9 @@ class Lighthouse:
         self._touch_disk(1, dies=record.q_last is not None and self.dies_at_store == "after")
         return True
 
+    def claim(self, job_id: str, loaded: Record | None, record: Record) -> bool:
+        return self.disk.load(job_id) == loaded and self.store(job_id, self.disk.epoch(job_id), record)
+
     def close(self) -> None: ...
 
     def _touch_disk(self, chance: float, dies: bool = False) -> None:
