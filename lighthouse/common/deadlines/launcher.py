@@ -33,6 +33,13 @@ FIRST_MANAGER = Configured(
     "The group is killed and restarted.",
     Cost.PROCESS,
 )
+REHEARSAL_STAGE = Configured(
+    "3 x `busy_timeout_ms`",
+    5400.0,
+    "The next step that a stage of a rehearsal needs",
+    "The rehearsal fails, and the job saves and stops.",
+    Cost.PROCESS,
+)
 FROZEN_LIGHTHOUSE = Configured(
     "max(`timeout_ms` / 4, 5 s)",
     15.0,

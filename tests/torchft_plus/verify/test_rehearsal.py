@@ -129,8 +129,16 @@ def test_a_failure_that_was_not_injected_ends_the_rehearsal():
 def test_a_stage_has_a_deadline():
     script = Script()
     script.train(10)
-    script.log(B, "commit", 5401, step=11, contributed=True)
-    assert "not happened within 90 min" in script.report()[1]
+    script.train(5500, B)  # The survivor's steps do not bring the killed group back.
+    assert "no progress for 90 min" in script.report()[1]
+
+
+def test_a_stage_waits_as_long_as_its_steps_keep_coming():
+    script = Script()
+    for _ in range(10):
+        script.log(A, "busy", 5000)
+        script.train(1)
+    assert script.stages.passed == [Stage.TRAIN] and not script.stages.failure
 
 
 def test_neither_a_short_job_nor_an_interrupted_one_passes():

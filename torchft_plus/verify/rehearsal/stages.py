@@ -29,7 +29,7 @@ class Stages:
 
     Args:
         groups: the names of the groups. The first one is killed, because it usually writes the output.
-        limit_s: how long a stage may take.
+        limit_s: how long a stage may go without a step that it waits for.
     """
 
     def __init__(self, groups: Sequence[str], limit_s: float) -> None:
@@ -40,7 +40,8 @@ class Stages:
         """Why the stage after ``passed`` has failed, if it has."""
         self.measurements = Measurements()
         self._groups, self._limit_s = groups, limit_s
-        self._began_s: float | None = None
+        self._progress_s: float | None = None
+        """When the stage began, or last came closer to its end."""
         self._doomed: set[str] = set()
         """The groups that this stage has ended, until their next process has started."""
         self._steps = Counter[str]()
@@ -68,20 +69,25 @@ class Stages:
 
     def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
         """See ``Schedule``."""
-        if self._began_s is None:
-            self._began_s = now_s
+        if self._progress_s is None:
+            self._progress_s = now_s
         if self.finished:
             return []
-        wanted = FIRST_STEPS if self._stage is Stage.TRAIN else _LATER_STEPS
-        if self._stage is not Stage.STOP and all(self._steps[group] >= wanted for group in self._groups):
+        if self._stage is not Stage.STOP and not any(map(self._lacks_steps, self._groups)):
             return self._advance(now_s)
-        if now_s - self._began_s > self._limit_s:
-            self._fail(f"that has not happened within {self._limit_s / 60:.0f} min")
+        if now_s - self._progress_s > self._limit_s:
+            self._fail(
+                f"it has made no progress for {self._limit_s / 60:.0f} min. If the job needs that long,"
+                " raise fault_tolerance.busy_timeout_ms"
+            )
         return []
 
     @property
     def _stage(self) -> Stage:
         return self.planned[len(self.passed)]
+
+    def _lacks_steps(self, group: str) -> bool:
+        return self._steps[group] < (FIRST_STEPS if self._stage is Stage.TRAIN else _LATER_STEPS)
 
     def _on_commit(self, event: Event, now_s: float) -> None:
         group, step = event.replica_id, event.integer("step")
@@ -96,11 +102,13 @@ class Stages:
                 return
         if self._stage is not Stage.RESUME:
             self._stopped_step = max(self._stopped_step, step)
-        self._steps[group] += is_new and event.did_its_part
+        if is_new and event.did_its_part and self._lacks_steps(group):
+            self._steps[group] += 1
+            self._progress_s = now_s
 
     def _advance(self, now_s: float) -> list[Injection]:
         self.passed.append(self._stage)
-        self._began_s = now_s
+        self._progress_s = now_s
         self._steps.clear()
         if self.passed == self.planned:
             self.finished = "The rehearsal is complete."
