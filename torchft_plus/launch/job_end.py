@@ -19,7 +19,8 @@ from torchft_plus.launch.policy.interface import End, Finishing
 from torchft_plus.launch.policy.scaling import names_of
 from torchft_plus.launch.start_watch import UNPATCHED
 
-FIRST_NOTICE_PAUSE_S = 3.0
+FIRST_NOTICE_PAUSE_S = 30.0
+"""A healthy script saves its model and exits within this time, so it causes no message."""
 NOTICE_EVERY_S = 300.0
 
 
