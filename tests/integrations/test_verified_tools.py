@@ -1,11 +1,16 @@
 """``torchft-plus verify --patch-trainers`` compares an unchanged script with the stock job."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from torch.distributed import TCPStore
+
+from torchft_plus.process.verify_orders import STOCK_STEPS
+from torchft_plus.verify.rehearsal import one_job
 
 SCRIPT = """
 import os, sys, torch
@@ -75,3 +80,73 @@ def test_only_a_script_that_trains_as_under_torchrun_is_safe(package, accumulati
         timeout=1700,
     )
     assert done.returncode == status and text in done.stdout, done.stdout + done.stderr[-3000:]
+
+
+STOPS_EARLY = {
+    "transformers": """
+class Stop(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_save, control.should_training_stop = True, state.global_step == 4
+
+transformers.trainer.DEFAULT_CALLBACKS.append(Stop)
+""",
+    "lightning": """
+def stop(self, *args):
+    self.trainer.save_checkpoint("out/step.ckpt")
+    self.trainer.should_stop = self.global_step == 4
+
+lightning.LightningModule.on_train_batch_end = stop
+""",
+}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("package", STOPS_EARLY)
+def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(package, tmp_path):
+    (tmp_path / "train.py").write_text(f"import {package}\n{STOPS_EARLY[package]}{SCRIPT}")
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    rank = {
+        "WORLD_SIZE": "1",
+        "LOCAL_WORLD_SIZE": "1",
+        "RANK": "0",
+        "LOCAL_RANK": "0",
+        "REPLICA_ID": "replica_0",
+    }
+    subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            one_job.__name__,
+            "1",
+            str(store.port),
+            "python",
+            "train.py",
+            package,
+            "fixed",
+        ],
+        cwd=tmp_path,
+        env=os.environ | rank | {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"},
+        check=True,
+        timeout=560,
+    )
+    assert len(store.get(STOCK_STEPS).split()) == 4
+    assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["train.py"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_rehearsal_of_lightning_passes_with_two_ranks_in_a_group(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT.replace("max_epochs=3", "max_epochs=100_000, devices=2"))
+    preload = '--launch.preload=["torchft_plus.preload", "torchft_plus.integrations.lightning"]'
+    options = ["--rehearse", "--patch-trainers", "--replicas=2", "--ranks-per-replica=2", "--autosave=saves"]
+    done = subprocess.run(
+        [sys.executable, "-m", "torchft_plus", "verify", *options, preload, "train.py", "lightning", "fixed"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
+        capture_output=True,
+        text=True,
+        timeout=1700,
+    )
+    assert done.returncode == 0 and "Passed:" in done.stdout, done.stdout + done.stderr[-3000:]
+    assert re.search(r"usual step +\S+ s \(\S+ x\) +\S+ s", done.stdout), done.stdout

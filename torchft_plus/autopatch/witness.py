@@ -46,6 +46,7 @@ class _Framework(NamedTuple):
     settings: Callable[[Any], Mapping[str, object]]
     stop_after_step: Callable[[Any], None]
     stop_saving: Callable[[Any], None]
+    """Turns off the checkpoints, and ends the process if training stops early, because a final save would follow."""
 
 
 def patch(module: Any) -> None:
@@ -67,7 +68,7 @@ def _watch_trainer(owner: Any) -> None:
         lambda trainer: trainer.state.global_step,
         _of_trainer,
         _stop_trainer,
-        lambda trainer: setattr(trainer, "_save_checkpoint", _skip),
+        lambda trainer: vars(trainer).update(_save_checkpoint=_skip, _finalize_training=_end_process),
     )
 
     @functools.wraps(stock)
@@ -84,7 +85,9 @@ def _watch_lightning(owner: Any) -> None:
         lambda trainer: trainer.global_step,
         _of_lightning,
         _stop_lightning,
-        lambda trainer: trainer.strategy.__dict__.update(save_checkpoint=_skip, remove_checkpoint=_skip),
+        lambda trainer: vars(trainer.strategy).update(
+            save_checkpoint=_skip, remove_checkpoint=_skip, on_train_end=_end_process
+        ),
     )
 
     def call(self: Any, wrapper: Any, module: Any, method: str, *args: Any, **kwargs: Any) -> Any:
@@ -129,6 +132,10 @@ def _skip(*_: Any, **__: Any) -> None:
     pass
 
 
+def _end_process(*_: Any, **__: Any) -> None:
+    os._exit(0)
+
+
 def _watching(framework: _Framework, trainer: Any, batches: Sequence[object]) -> AbstractContextManager[None]:
     if is_verifying():
         return _noting(framework, trainer, batches)
@@ -146,7 +153,7 @@ def _time_step(framework: _Framework, trainer: Any) -> None:
         _store().append(STOCK_STEPS, f"{time.monotonic()} ")
         _store().set(STOCK_MEMORY, json.dumps(peak_usage()))
     if len(_timed_steps) > _TIMED_STEPS or step == framework.settings(trainer)[TOTAL_STEPS]:
-        os._exit(0)
+        _end_process()
 
 
 @functools.cache
