@@ -1,6 +1,7 @@
 """Hugging Face's Trainer on a tiny Llama, with accumulation, clipping, a schedule and a loss that is weighted by tokens."""
 
 import os
+import tempfile
 
 import same_result_data as data
 import torch
@@ -46,6 +47,36 @@ def make_model(options):
     return transformers.LlamaForCausalLM(
         transformers.LlamaConfig(vocab_size=data.WORDS, attention_dropout=dropout, **sizes)
     )
+
+
+def load_on_first_rank(model, folder):
+    """Load the model as a recipe does under ``accelerate launch``. FSDP2 then takes the weights from the first rank."""
+    with tempfile.TemporaryDirectory(dir=folder) as own:
+        model.save_pretrained(own)
+        # In a job, only rank 0 has written that folder.
+        dist.broadcast_object_list(folders := [own])
+        os.environ["ACCELERATE_USE_FSDP"] = "true"
+        loaded = type(model).from_pretrained(folders[0])
+        dist.barrier()
+    assert transformers.modeling_utils.is_fsdp_enabled()
+    return loaded
+
+
+def make_qlora(folder):
+    """Return 4-bit weights with adapters, which are just large enough for 8-bit optimizer state."""
+    import peft
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    base = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=data.WORDS, **sizes))
+    config = transformers.BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True
+    )
+    with tempfile.TemporaryDirectory(dir=folder) as own:
+        base.config.save_pretrained(own)
+        torch.save(base.state_dict(), f"{own}/pytorch_model.bin")
+        base = type(base).from_pretrained(own, quantization_config=config, device_map={"": "cpu"})
+    return peft.get_peft_model(base, peft.LoraConfig(r=64, target_modules=["v_proj"], task_type="CAUSAL_LM"))
 
 
 def train(probe):
@@ -103,6 +134,7 @@ def train(probe):
     loader, counter, losses = data.make_loader(kind), Counter(), {}
     is_misestimated = options.get("misestimate") == "start" and os.environ["REPLICA_ID"] == "replica_1"
     is_misestimated |= options.get("misestimate") == "restart" and any(probe.folder.glob("fault-*"))
+    sharding = {"version": 2} | dict.fromkeys(options.get("fsdp_keys", ()), True)
     arguments = transformers.TrainingArguments(
         str(probe.folder / "checkpoints"),
         use_cpu=True,
@@ -119,13 +151,15 @@ def train(probe):
         include_num_input_tokens_seen="all",
         restore_callback_states_from_checkpoint=True,
         train_sampling_strategy=options.get("sampling", "random"),
+        **({"optim": options["optim"]} if "optim" in options else {}),
         **{f"dataloader_{name}": value for name, value in data.workers(options).items()},
         accelerator_config=options.get("loading"),
-        **({"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 2}} if options.get("fsdp") else {}),
+        **({"fsdp": "full_shard auto_wrap", "fsdp_config": sharding} if options.get("fsdp") else {}),
     )
-    trainer = Subclass(
-        make_model(options), arguments, train_dataset=loader.dataset, callbacks=[Hooks(), counter]
-    )
+    model = make_qlora(probe.folder) if options.get("qlora") else make_model(options)
+    if "cpu_ram_efficient_loading" in sharding:
+        model = load_on_first_rank(model, probe.folder)
+    trainer = Subclass(model, arguments, train_dataset=loader.dataset, callbacks=[Hooks(), counter])
     probe.training_begins(lambda: trainer.manager)
     trainer.train(options.get("resume") and f"{options['resume']}/checkpoint-{options['resume_at']}")
     [counter] = [one for one in trainer.callback_handler.callbacks if isinstance(one, Counter)]

@@ -160,6 +160,29 @@ def test_two_ranks_in_a_group(tmp_path, stock, framework, options):
 
 
 @long
+@pytest.mark.parametrize(
+    ("optim", "tolerance"),
+    # A sum's last bit can move a moment to its next 8-bit value, which changes a few percent of an update of 0.01.
+    [("adamw_bnb_8bit", 1e-3), ("adamw_torch", 1e-5)],
+)
+def test_a_group_returns_under_qlora_with_bitsandbytes(tmp_path, stock, optim, tolerance, monkeypatch):
+    monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")  # On CPUs, bitsandbytes would compile its kernels.
+    run = launch(tmp_path, "trainer", groups=2, faults=TWO_KILLS[:1], qlora=1, optim=optim)
+    assert run.status == 0 and len(run.results) == 2 and not run.events("divergence"), run
+    run.assert_recovered()
+    torch.testing.assert_close(*run.results, rtol=0, atol=0)
+    torch.testing.assert_close(run.results[0], stock(2, run.options), rtol=0, atol=tolerance)
+
+
+@long
+def test_the_options_of_fsdp2_that_save_memory(tmp_path, stock):
+    keys = ["activation_checkpointing", "cpu_ram_efficient_loading"]
+    run = launch(tmp_path, "trainer", groups=2, ranks=2, faults=[("kill", 0, 4, 2)], fsdp=1, fsdp_keys=keys)
+    assert_equals(run, stock)
+    run.assert_recovered()
+
+
+@long
 @each_framework
 def test_elastic_changes_the_result_and_says_so(tmp_path, stock, framework):
     keys = 'fault_tolerance.batch = "elastic"'
