@@ -84,7 +84,7 @@ def with_trainer(probe, options):
         adam_epsilon=1e-3,  # Otherwise rounding errors in gradients near zero become whole updates.
         warmup_steps=5,
         max_grad_norm=0.5,
-        max_steps=26,
+        max_steps=options.get("steps", 26),
         logging_steps=1,
         eval_strategy="epoch",
         per_device_eval_batch_size=128,

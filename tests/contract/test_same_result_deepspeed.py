@@ -15,6 +15,8 @@ long = pytest.mark.long
 KILL = [("kill", 0, 12, 2)]
 """The writer dies after its first checkpoint, which it loads when it restarts."""
 OVERLAP = {"overlap_comm": True, "round_robin_gradients": True}
+OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
+"""Accelerate then uses DeepSpeedCPUAdam, which the first test compiles, and which makes each restart slower."""
 
 
 def case(front, stage, ranks, name="", marks=long, **options):
@@ -22,7 +24,7 @@ def case(front, stage, ranks, name="", marks=long, **options):
     return pytest.param(ranks, {"front": front, "stage": stage} | options, id=name, marks=marks)
 
 
-@pytest.mark.feature("DeepSpeed ZeRO 1, 2 and 3", "trainer", "accelerate")
+@pytest.mark.feature("DeepSpeed ZeRO 0 to 3", "trainer", "accelerate")
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
@@ -33,6 +35,11 @@ def case(front, stage, ranks, name="", marks=long, **options):
         case("trainer", 2, 2, "wait", batch="wait", zero=OVERLAP),
         case("accelerate", 2, 1, "configured", configured=1),
         case("accelerate", 3, 2, "constant", batch="constant"),
+        case("trainer", 0, 2),
+        case("accelerate", 0, 1, "configured", configured=1),
+        case("trainer", 2, 2, "offload", zero=OFFLOAD, steps=45),
+        case("trainer", 3, 2, "offload", zero=OFFLOAD, steps=45),
+        case("accelerate", 1, 1, "offload", zero=OFFLOAD),
     ],
 )
 def test_a_kill_and_a_resume_change_nothing(tmp_path, stock, ranks, options):  # noqa: F811

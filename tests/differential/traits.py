@@ -14,7 +14,7 @@ TRAINERS = ("trainer", "patched_trainer")
 LIGHTNINGS = ("lightning", "patched_lightning")
 FRAMEWORKS = (*TRAINERS, "accelerate", *LIGHTNINGS, "fabric")
 SYNCHRONOUS = ("plain", "titan", *FRAMEWORKS)
-ZERO = ("zero1", "zero2", "zero3")
+ZERO = ("zero0", "zero1", "zero2", "zero3")
 PAUSES = ("storage_pause", "gil_pause", "sigstop")
 RESTARTS_ONE = ("kill", "kills", "hang")
 LEAVES = ("stop", "time_limit", "sigterm", "stop_in_hang")
@@ -34,6 +34,8 @@ class Case:
     ranks: int = _trait(1, 2)
     """In each group."""
     parallel: str = _trait("ddp", "ddp", "fsdp2", "fsdp2", *ZERO)
+    offload: bool = _trait(False, True)
+    """Whether DeepSpeed keeps the optimizer on the CPU."""
     precision: str = _trait("float32", "float32", "bf16")
     accumulate: int = _trait(1, 2)
     lora: bool = _trait(False, True)
@@ -122,6 +124,7 @@ _NEEDS = [
     ({"parallel": ZERO}, {"front_end": (*TRAINERS, "accelerate")}),
     # On a single CPU, ZeRO-3's gathered weights share one storage, of which Accelerate saves only the first.
     ({"parallel": "zero3"}, {"ranks": 2}),
+    ({"offload": True}, {"parallel": ZERO[1:]}),
     ({"workers": 1}, {"front_end": ("plain", *FRAMEWORKS)}),
     ({"data": "stream"}, {"front_end": ("plain", "titan", *TRAINERS, "accelerate", *LIGHTNINGS)}),
     ({"best_model": True}, {"front_end": (*TRAINERS, *LIGHTNINGS)}),

@@ -28,10 +28,13 @@ def test_features_that_are_off_are_accepted_and_the_engine_derives_its_own_batch
 @pytest.mark.parametrize(
     ("key", "config"),
     [
-        ("zero_optimization.offload_optimizer", zero(offload_optimizer={"device": "cpu"})),
+        ("zero_optimization.offload_optimizer.device", zero(offload_optimizer={"device": "nvme"})),
+        (
+            "zero_optimization.offload_optimizer.ratio",
+            zero(offload_optimizer={"device": "cpu", "ratio": 0.5}),
+        ),
         ("zero_optimization.offload_param", zero(offload_param={"device": "nvme"})),
         ("zero_optimization.zero_hpz_partition_size", zero(zero_hpz_partition_size=8)),
-        ("zero_optimization.stage 0", zero(stage=0)),
         ("zero_optimization.contiguous_gradients", zero(contiguous_gradients=False)),
         ("fp16", {"fp16": {"enabled": True}}),
         ("tensor_parallel", {"tensor_parallel": {"autotp_size": 2}}),

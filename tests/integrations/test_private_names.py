@@ -18,6 +18,7 @@ USED = {
         "_save_optimizer_and_scheduler _set_sync_gradients _tr_loss _track_num_input_tokens"
     ),
     "accelerate": ("_prepare_deepspeed _prepare_fsdp2"),
+    "deepspeed.runtime.zero.stage3": ("_pre_step"),
     "lightning.pytorch": (
         "_AcceleratorConnector _ForwardRedirection _accelerator_connector _batches_that_stepped "
         "_build_kwargs _call_callback_hooks _call_lightning_module_hook _call_strategy_hook "

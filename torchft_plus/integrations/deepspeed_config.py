@@ -20,6 +20,7 @@ _SECTIONS = {
         "max_live_parameters",
         "max_reuse_distance",
         "model_persistence_threshold",
+        "offload_optimizer",
         "overlap_comm",
         "param_persistence_threshold",
         "prefetch_bucket_size",
@@ -47,11 +48,9 @@ _KEYS = {
     "zero_allow_untested_optimizer",
     "zero_force_ds_cpu_optimizer",
 }
-_NO_OFFLOAD = 'Set its device to "none". To save memory, use ZeRO stage 3 or more ranks in a group'
 _INSTEAD = {
     "fp16": "Use bf16",
-    "zero_optimization.offload_optimizer": _NO_OFFLOAD,
-    "zero_optimization.offload_param": _NO_OFFLOAD,
+    "zero_optimization.offload_param": 'Set its device to "none". To save memory, use more ranks in a group',
 } | dict.fromkeys(("comet", "csv_monitor", "tensorboard", "wandb"), "Log through Trainer or Accelerate")
 
 
@@ -68,10 +67,7 @@ def for_one_group(config: Mapping[str, Any], ranks: int) -> dict[str, Any]:
     for key in _unknown_keys(config):
         refuse({f"DeepSpeed's {key}": True}, _INSTEAD.get(key, "Remove it from the DeepSpeed configuration"))
     zero = config.get("zero_optimization", {})
-    refuse(
-        {"DeepSpeed's zero_optimization.stage 0": not zero.get("stage")},
-        "Use stage 1, or train without DeepSpeed",
-    )
+    _refuse_other_offloads(zero)
     on_by_default = {
         "managed_gradient_accumulation": config.get("managed_gradient_accumulation"),
         # Without it, DeepSpeed's own gradients have been seen to depend on the number of ranks.
@@ -91,6 +87,21 @@ def for_one_group(config: Mapping[str, Any], ranks: int) -> dict[str, Any]:
     return own
 
 
+def _refuse_other_offloads(section: Mapping[str, Any]) -> None:
+    """The whole optimizer may move to the CPU. Its further options either tune that, or apply only to NVMe."""
+    offload = _zero_parser()(**section).offload_optimizer
+    if offload is None or offload.device == "none":
+        return
+    prefix = "DeepSpeed's zero_optimization.offload_optimizer"
+    refuse({f"{prefix}.device nvme": offload.device != "cpu"}, 'Set it to "cpu"')
+    refuse({f"{prefix}.ratio below 1": offload.ratio != 1}, "Remove it")
+    refuse({f"{prefix}.super_offload": getattr(offload, "super_offload", False)}, "Remove it")
+
+
+def _zero_parser() -> Any:
+    return importlib.import_module("deepspeed.runtime.zero.config").DeepSpeedZeroConfig
+
+
 def _unknown_keys(config: Mapping[str, Any]) -> Iterator[str]:
     for key, value in config.items():
         if key in _SECTIONS:
@@ -105,9 +116,8 @@ def _unknown_keys(config: Mapping[str, Any]) -> Iterator[str]:
 
 def _other_zero_keys(section: Mapping[str, Any]) -> set[str]:
     """Return the keys that DeepSpeed's parser takes for a supported field, or that repeat its default."""
-    model: Any = importlib.import_module("deepspeed.runtime.zero.config").DeepSpeedZeroConfig
     found: set[str] = set()
-    for name, field in model.model_fields.items():
+    for name, field in _zero_parser().model_fields.items():
         extra: Mapping[str, Any] = field.json_schema_extra or {}
         is_supported = (extra.get("new_param") or name) in _SECTIONS["zero_optimization"]
         spellings = {name, field.alias} & section.keys()

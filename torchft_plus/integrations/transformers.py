@@ -55,7 +55,6 @@ _INSTEAD = {
     "model_init": "Create the model yourself, and pass it as model",
     "device_map with several devices": "Load the model without it, and shard it with FSDP2",
     "a model loaded with distributed_config": "Load the model without it, and shard it with FSDP2",
-    "FSDP1": 'Set "version": 2 in fsdp_config',
     "auto_find_batch_size": "Turn it off, and set per_device_train_batch_size",
     "enable_jit_checkpoint": "Turn it off: on SIGTERM, the last group to leave saves a checkpoint anyway",
     "ignore_data_skip": "Turn it off: a resumed run continues at its position in the data",
@@ -174,9 +173,8 @@ class FaultTolerantMixin(HubUploads):
         job.folders.add(args, "output_dir")
         self._role = WriterRole(job)
         if args.should_save and not self._role.is_returning:
-            Path(args.output_dir).mkdir(
-                parents=True, exist_ok=True
-            )  # Trainer does that only in the writer's group.
+            # Trainer does this only in the writer's group.
+            Path(args.output_dir).mkdir(parents=True, exist_ok=True)
         # In on_init_end, a callback would clear what a group that has started earlier has written.
         self._set_up.enter_context(self._role.asked_by(type(args)))
         self._shuffle_seed = ShuffleSeed(job)

@@ -21,7 +21,10 @@ def deepspeed_config(case):
     zero = {"stage": int(case.parallel[-1]), "reduce_bucket_size": 500}
     if case.parallel == "zero3":
         zero |= {"stage3_param_persistence_threshold": 20, "stage3_gather_16bit_weights_on_model_save": True}
+    if case.offload:
+        zero["offload_optimizer"] = {"device": "cpu"}
     return {
+        "zero_force_ds_cpu_optimizer": False,  # It would be compiled. tests/contract uses it.
         "train_batch_size": "auto",
         "train_micro_batch_size_per_gpu": "auto",
         "gradient_accumulation_steps": case.accumulate,

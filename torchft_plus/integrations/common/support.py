@@ -21,13 +21,17 @@ TESTED = {
     "pytorch_lightning": (2, 6),
     "trl": (1, 20),
     "torchrl": (0, 15),
-    "deepspeed": (0, 19),
+    "deepspeed": (0, 20),
 }
 """The newest tested release of each package."""
-OLDEST = {"transformers": (5, 6), "accelerate": (1, 11)}
+OLDEST = {"transformers": (5, 6), "accelerate": (1, 11), "deepspeed": (0, 19)}
 """The oldest tested release, where that is another one."""
 _INSTEAD = {
-    "FSDP1": "Use FSDP2",
+    "FSDP1": (
+        'Use FSDP2: set "version": 2 in Trainer\'s fsdp_config, or fsdp_version: 2 for Accelerate and axolotl. Replace the '
+        "sharding strategy by reshard_after_forward, which is true for FULL_SHARD and HYBRID_SHARD, and false for "
+        "SHARD_GRAD_OP. Remove backward_prefetch, forward_prefetch, limit_all_gathers, sync_module_states and use_orig_params"
+    ),
     "parallelism_config": "Use DDP or FSDP2, or train with TorchTitan for tensor and context parallelism",
     "split_batches": "Turn it off, and divide the batch size by the number of ranks in all groups",
     "SyncBatchNorm": "Use BatchNorm or GroupNorm",
@@ -36,9 +40,9 @@ _INSTEAD = {
 
 
 def check_version(package: str) -> None:
-    """Raise SettingsError if ``package`` is older than the tested release, and log a warning if it is newer."""
+    """Raise SettingsError if ``package`` is older than the tested releases, and log a warning if it is newer."""
     version = importlib.metadata.version(package)
-    if numbers(version)[:2] < TESTED[package]:
+    if numbers(version)[:2] < OLDEST.get(package, TESTED[package]):
         raise SettingsError(f"{package} {version} is not supported: install {_tested(package)}")
     _warn_if_untested(package)
 

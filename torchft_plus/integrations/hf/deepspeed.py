@@ -23,7 +23,7 @@ from torchft_plus.integrations.common.state_copy import with_own_containers
 from torchft_plus.integrations.common.step_counter import only_stops
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.deepspeed_config import for_one_group
-from torchft_plus.integrations.hf.zero_partitions import ZeroPartitions
+from torchft_plus.integrations.hf.zero_partitions import partitions_of
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.job.observers import StepObserver
@@ -97,8 +97,10 @@ class _Replica(StepObserver):
     def __init__(self, job: Job, engine: Any) -> None:
         _refuse_features(job, engine)
         self._job, self._engine, manager = job, engine, job.manager
-        self._partitions = ZeroPartitions(engine)
+        self._partitions = partitions_of(engine)
         self._stand_ins = [nn.Parameter(weight.detach()) for weight in self._partitions.weights]
+        self._has_new_gradient = False
+        """Whether a backward at a boundary has run since the last ``_collect``."""
         self._awaits_update = False
         self._partitions.register(manager)
         buffers = _buffers_of(engine.module)
@@ -106,9 +108,10 @@ class _Replica(StepObserver):
         manager.state.register_extra_state("extra state", engine.module)
         manager.set_rank_local(self._stand_ins)
         job.wrap_model(nn.ModuleDict({"partitions": nn.ParameterList(self._stand_ins), "model": buffers}))
-        job.plateaus.optimizers.append(engine.optimizer.optimizer)
+        job.plateaus.optimizers.append(engine.basic_optimizer)
         job.after_vote = self._update
         self._step, engine.step = engine.step, self._collect
+        engine.allreduce_gradients = partial(self._end_backward, engine.allreduce_gradients)
         engine.save_checkpoint = partial(self._save, engine.save_checkpoint)
         manager._observe(self)  # pyright: ignore[reportPrivateUsage]
         # The engine would keep the gradients of a warm-up, and add them to the first step's.
@@ -134,7 +137,7 @@ class _Replica(StepObserver):
                 f"DeepSpeed's gradient_accumulation_steps is {steps}, but the training loader was prepared with "
                 f'{job.loader.accumulate}: set it to "auto"'
             )
-        register_schedulers(job.manager.state, [engine.optimizer.optimizer])
+        register_schedulers(job.manager.state, [engine.basic_optimizer])
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         if self._awaits_update:
@@ -145,16 +148,18 @@ class _Replica(StepObserver):
         if plan.caught_up:
             self._partitions.weights_were_replaced()
 
+    def _end_backward(self, reduce: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+        reduce(*args, **kwargs)
+        self._has_new_gradient = self._engine.is_gradient_accumulation_boundary()
+
     def _collect(self) -> None:
         """Add the engine's gradients to those of the stand-ins. Outside ``loader.steps()``, this ends the step."""
-        pieces = self._partitions.gradients()
         refuse(
-            {"step() of DeepSpeed's engine without a new gradient": not all(pieces)},
+            {"step() of DeepSpeed's engine without a new gradient": not self._has_new_gradient},
             "Remove the call, because accelerator.backward() steps the engine",
         )
-        gradients = [torch.cat([piece.reshape(-1) for piece in some]) for some in pieces]
-        del pieces
-        self._partitions.drop_gradients()
+        gradients = self._partitions.take_gradients()
+        self._has_new_gradient = False
         self._awaits_update = True
         torch.autograd.backward(self._stand_ins, gradients)
 
@@ -169,13 +174,7 @@ class _Replica(StepObserver):
             and gradients
             and not only_stops(manager)
         ):
-
-            def step() -> None:
-                self._partitions.set_gradients(gradients)
-                gradients.clear()  # DeepSpeed frees each one as it goes.
-                self._step()
-
-            manager.record_or_step([], step)
+            manager.record_or_step([], partial(self._partitions.step_with, gradients, self._step))
 
     def _save(self, save: Callable[..., object], save_dir: Any, *args: Any, **kwargs: Any) -> bool:
         """Write the engine's checkpoint in the writer group. If one rank fails, all raise."""
