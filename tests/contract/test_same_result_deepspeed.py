@@ -21,6 +21,7 @@ OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
 
 def case(front, stage, ranks, name="", marks=long, **options):
     name = f"{front}-stage{stage}-ranks{ranks}{name and '-'}{name}"
+    options["pause_s"] = 0.5  # The engine takes seconds to start, so the survivor slows down sooner.
     return pytest.param(ranks, {"front": front, "stage": stage} | options, id=name, marks=marks)
 
 
