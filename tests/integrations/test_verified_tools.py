@@ -130,7 +130,7 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
         check=True,
         timeout=560,
     )
-    assert len(store.get(STOCK_STEPS).split()) == 4
+    assert store.check([STOCK_STEPS]) and len(store.get(STOCK_STEPS).split()) == 4
     assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["train.py"]
 
 

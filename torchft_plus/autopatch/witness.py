@@ -57,7 +57,7 @@ def patch(module: Any) -> None:
     if module.__name__ == "transformers.trainer":
         _watch_trainer(module.Trainer)
         return
-    _watch_lightning(sys.modules[module.Strategy.__module__]._ForwardRedirection)
+    _watch_lightning(module.Strategy)
     if stock_group_size():
         _use_all_ranks(module._AcceleratorConnector)
 
@@ -79,7 +79,8 @@ def _watch_trainer(owner: Any) -> None:
     owner.training_step = training_step
 
 
-def _watch_lightning(owner: Any) -> None:
+def _watch_lightning(strategy: Any) -> None:
+    owner = sys.modules[strategy.__module__]._ForwardRedirection
     stock = owner.__call__
     framework = _Framework(
         lambda trainer: trainer.global_step,
@@ -94,7 +95,13 @@ def _watch_lightning(owner: Any) -> None:
         with _watching(framework, module.trainer, args[:1]) if method == "training_step" else nullcontext():
             return stock(self, wrapper, module, method, *args, **kwargs)
 
-    owner.__call__ = call
+    def on_train_batch_start(self: Any, *_: Any, **__: Any) -> None:
+        _time_step(framework, self.lightning_module.trainer)
+
+    if is_verifying():
+        owner.__call__ = call
+    else:  # With a single device nothing is redirected, and the job would run to its end.
+        strategy.on_train_batch_start = on_train_batch_start
 
 
 def _watch_titan(module: Any) -> None:
