@@ -100,7 +100,9 @@ def with_trainer(probe, options):
     trainer.train(f"{options['resume']}/checkpoint-20" if "resume" in options else not probe.is_stock or None)
     trainer.save_model(probe.folder / "model")
     trainer.accelerator.wait_for_everyone()
-    last = [row for row in trainer.state.log_history if "grad_norm" in row][-1]
+    last = [row for row in trainer.state.log_history if "learning_rate" in row][-1]
+    if options["stage"] == 0:
+        last.setdefault("grad_norm", 0)  # DeepSpeed 0.19 reports none.
     return trainer.deepspeed, [last[name] for name in ("step", "loss", "grad_norm", "learning_rate")]
 
 
