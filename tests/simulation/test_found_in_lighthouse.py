@@ -180,10 +180,10 @@ def test_a_superseded_lighthouse_detects_it_without_writing_to_the_store(tmp_pat
     del tmp_path
     storage, events, config = MemoryStorage(), EventLog(None, "lighthouse"), CoreConfig(timeouts=TIMEOUTS)
     old = Job("job", QuorumCore(config, storage.load("job"), 1_000, 0), storage, events)
-    old.start()
+    old.start(storage.load("job"), lambda has_claimed: None)
     old.check_owner()
     new = Job("job", QuorumCore(config, storage.load("job"), 1_000, 0), storage, events)
-    new.start()
+    new.start(storage.load("job"), lambda has_claimed: None)
     new.check_owner()
     with pytest.raises(Superseded):
         old.check_owner()
@@ -316,7 +316,7 @@ def test_a_heartbeat_is_answered_after_the_revocation() -> None:
     storage, events = MemoryStorage(), EventLog(None, "lighthouse")
     config = CoreConfig(expected_replicas=2, reconnect_grace_ms=0, timeouts=TIMEOUTS)
     job = Job("job", QuorumCore(config, None, 1_000, 0), storage, events)
-    job.start()
+    job.start(storage.load("job"), lambda has_claimed: None)
     session = job.sessions[A, 1] = Session(A, 1)
     for process in (A, B):
         job.handle(Connected(process, 1, Hello(fresh(), "x:1", 1, None)), 0)
