@@ -132,8 +132,9 @@ class Job:
         """Claim the epoch. Raises Superseded or StorageError.
 
         Args:
-            loaded: the record from which the core was made.
-            then: is told whether the claim has succeeded. If not, the record has changed, and this job is of no use.
+            loaded: the record that was used to create the core.
+            then: called with True if the claim succeeded. False means that the stored record changed after it
+                was loaded, so the caller must discard this job and load the record again.
         """
         effects = list(self.core.start())
         claim = next(effect for effect in effects if isinstance(effect, Store))

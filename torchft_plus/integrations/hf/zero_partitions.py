@@ -1,6 +1,6 @@
 """One rank's part of a DeepSpeed engine: its state and its gradients. This module does not import DeepSpeed.
 
-Each part corresponds to that of the same rank in every other group.
+Ranks with the same index hold the same part in every group.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class ZeroPartitions:
         ]
 
     def take_gradients(self) -> list[torch.Tensor]:
-        """Return a gradient for each of ``weights``, and let the next backward begin a new sum."""
+        """Return a gradient for each of ``weights``, and reset the engine's accumulated gradients."""
         gradients = [torch.cat([piece.reshape(-1) for piece in pieces]) for pieces in self.gradients()]
         self.drop_gradients()
         return gradients
@@ -143,7 +143,7 @@ class OffloadedPartitions(ZeroPartitions):
         super().drop_gradients()
         zero = self._engine.optimizer
         zero.reset_cpu_buffers()
-        # Stages 1 and 2 note in these sets which parameters have a sum so far.
+        # Stages 1 and 2 use these sets to track which parameters have an accumulated gradient.
         for name in ("_offload_accumulated_param_ids", "_offload_partition_only_param_ids"):
             getattr(zero, name, set[int]()).clear()
         self._clear_host()
@@ -167,7 +167,11 @@ class OffloadedPartitions(ZeroPartitions):
         self._clear_host()
 
     def _give(self, gradients: list[torch.Tensor], parameters: list[list[torch.Tensor]]) -> None:
-        """DeepSpeed clips by norms that it notes for each parameter. Here a partition's first one has the whole norm."""
+        """Copy the averaged gradients to the CPU, and set the norms that DeepSpeed uses for clipping.
+
+        DeepSpeed combines one norm per parameter. The norm of each partition is assigned to its first parameter,
+        and zero to the others, which gives the same total.
+        """
         zero = self._engine.optimizer
         for host, own in zip(self._on_host(), parameters, strict=True):
             norm = torch.linalg.vector_norm(gradients[0], dtype=torch.float32).cpu()
@@ -179,7 +183,7 @@ class OffloadedPartitions(ZeroPartitions):
         return [master.grad for master in self._masters if master.grad is not None]
 
     def _clear_host(self) -> None:
-        """A parameter without a gradient would keep its last one."""
+        """Zero the CPU gradients, so that an unused parameter does not keep its previous gradient."""
         for gradient in self._on_host():
             gradient.zero_()
 
@@ -225,7 +229,7 @@ class WholeParameters:
         step()
 
     def weights_were_replaced(self) -> None:
-        """Nothing is derived from the weights."""
+        """Do nothing, because stage 0 keeps no gathered copies of the weights."""
 
     def _trained(self) -> list[torch.Tensor]:
         return [parameter for parameter in self._parameters.values() if parameter.requires_grad]
@@ -240,10 +244,10 @@ def _register_progress(manager: Manager, engine: Any) -> None:
 
 
 def _keep_groups_when_loading(optimizer: Any) -> None:
-    """Let a checkpoint update the parameter groups in place.
+    """Make ``load_state_dict`` update the parameter groups in place instead of replacing them.
 
-    Accelerate builds the CPU optimizer on the groups of the script's optimizer, whose scheduler goes on changing them. With
-    new groups, the learning rate of a resumed run would stay as it was saved.
+    Accelerate's CPU optimizer shares these groups with the script's optimizer and its scheduler. If they were
+    replaced, the scheduler would no longer change the learning rate of a resumed run.
     """
     groups = list(optimizer.param_groups)
 
@@ -256,9 +260,10 @@ def _keep_groups_when_loading(optimizer: Any) -> None:
 
 
 def _forget_bias_correction(optimizer: Any) -> None:
-    """Make ``DeepSpeedCPUAdam`` compute the powers of its betas anew in the next step, as it does in a new process.
+    """Force ``DeepSpeedCPUAdam`` to recompute its bias correction from the step count in the next step.
 
-    Otherwise it keeps a running product in native code, whose last bits a restarted group would not share.
+    Its native code caches ``beta ** step`` and updates it by multiplication. A restarted group has no cache and
+    calls ``pow``, which rounds differently, so the groups would diverge. A dummy update resets the cache.
     """
     if native := getattr(optimizer, "ds_opt_adam", None):
         step, rate, betas, epsilon, decay = 0, 0.0, (0.0, 0.0), 1.0, 0.0

@@ -29,7 +29,7 @@ class Stages:
 
     Args:
         groups: the names of the groups. The first one is killed, because it usually writes the output.
-        limit_s: how long a stage may go without a step that it waits for.
+        limit_s: how long a stage may go without progress.
     """
 
     def __init__(self, groups: Sequence[str], limit_s: float) -> None:
@@ -41,7 +41,7 @@ class Stages:
         self.measurements = Measurements()
         self._groups, self._limit_s = groups, limit_s
         self._progress_s: float | None = None
-        """When the stage began, or last came closer to its end."""
+        """When the stage began, or when a group last completed one of the steps that it requires."""
         self._doomed: set[str] = set()
         """The groups that this stage has ended, until their next process has started."""
         self._steps = Counter[str]()
