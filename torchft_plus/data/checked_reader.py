@@ -32,6 +32,8 @@ CHECKED_BATCHES = 32
 """A loader state is used only after this many batches have followed it, or four for each worker if that is more."""
 CHECK_EVERY = 16
 """Batches between two checks. A check in every step would add to each control block for each rank of the run."""
+_BYTES_FOR_A_BATCH = 1024
+_MOST_BETWEEN_STATES = 128
 _EARLY_CHECKS = (1, 2, 4, 8)
 _CHECK = " (check)"
 _END = object()
@@ -62,10 +64,13 @@ class CheckedReader:
         emit: writes an event.
         saver: provides ``state_dict`` and ``load_state_dict`` for ``loader``, or None if the loader has no state.
         epochs: number of passes over ``loader``, or None for no end.
-        note_every: batches between two calls of ``state_dict``. Values below ``CHECK_EVERY`` are raised to it.
-        state_every: batches between two references that are shared with the other groups.
+        note_every: batches between two calls of ``state_dict``. Values below ``check_every`` are raised to it.
+        state_every: batches between two references that are shared with the other groups. None: each one is shared, and
+            ``note_every`` follows their size.
+        check_every: batches between two checks.
         identify: returns the part of a batch that is fingerprinted; None: all of it.
         iterate: begins one pass at the given position, in place of ``set_epoch`` and ``iter`` on ``loader``.
+        renew: returns a new ``loader`` and ``saver``, in place of those that have been read. None: they are rewound.
     """
 
     def __init__(
@@ -77,15 +82,20 @@ class CheckedReader:
         saver: Any,
         epochs: int | None,
         note_every: int,
-        state_every: int,
+        state_every: int | None,
+        check_every: int = CHECK_EVERY,
         identify: Callable[[Any], object] | None = None,
         iterate: Callable[[int], AbstractContextManager[Iterator[Any]]] | None = None,
+        renew: Callable[[], tuple[Any, Any]] | None = None,
     ) -> None:
         self._loader, self._name, self._emit, self._saver = loader, name, emit, saver
-        self._epochs, self._identify, self._iterate = epochs, identify, iterate
-        self._note_every, self._state_every = max(note_every, CHECK_EVERY), state_every
+        self._epochs, self._identify, self._iterate, self._renew = epochs, identify, iterate, renew
+        self._note_every, self._state_every = max(note_every, check_every), state_every
+        self._check_every = check_every
         self._lag = max(CHECKED_BATCHES, 4 * getattr(loader, "num_workers", 0))
         self._streams = HuggingFaceStreams(loader)
+        self._is_used = False
+        """Whether a pass over ``_loader`` has begun."""
         self._pristine: Any = None
         """The loader's state before anything was read."""
         self._batches: Iterator[tuple[Any, int]] | None = None
@@ -156,14 +166,21 @@ class CheckedReader:
         if check is None:
             return self._states
         now = self._reference.position, self._epoch_start.position
-        every = 1 if newest else self._state_every
+        every = 1 if newest or self._state_every is None else self._state_every
         if self._shared is None or self._shared[1] != now[1] or not 0 <= now[0] - self._shared[0] < every:
             self._shared = now
             self._share(self._name, now[0], self.state_dict(position))
+            if self._state_every is None:
+                self._note_every = self._interval_for(self._states.get(self._name))
         shared = self._states.get(self._name + _CHECK)
         if shared is None or shared.position != check[0]:
             self._share(self._name + _CHECK, *check)
         return self._states
+
+    def _interval_for(self, shared: ReaderState | None) -> int:
+        """Return the batches between two states, so that copying and sending them costs each batch little."""
+        batches = _MOST_BETWEEN_STATES if shared is None else len(shared.json) // _BYTES_FOR_A_BATCH
+        return max(1, min(batches, _MOST_BETWEEN_STATES) // self._check_every) * self._check_every
 
     def _share(self, name: str, position: int, value: object) -> None:
         if (text := to_json(value)) is not None:
@@ -229,16 +246,8 @@ class CheckedReader:
 
     def seek(self, position: int) -> None:
         """Make the batch after ``position`` the next one. ``self.position`` stays below it if the data is too short."""
-        if position < self._reference.position:
-            self._reference = self._epoch_start = _BEGINNING
-            self._places, self._checks = [], {}
-        check = self._settle(position)
-        reference, start = self._reference, self._epoch_start
-        if check is not None and check[0] <= reference.position:
-            check = None
-        self._keep_from = position - self._lag - CHECK_EVERY - self._note_every
-        # Without a saved state, the only way to restore the loader is to read through all earlier epochs.
-        nearest = reference if self._saver is not None else _BEGINNING
+        nearest, check = self._aim_at(position)
+        start = self._epoch_start
         if self._batches is None or not nearest.position <= self.position <= position:
             self._open(nearest)
         elif self._saver is not None and check is not None:
@@ -255,6 +264,28 @@ class CheckedReader:
                 self._open(nearest)
         if not self._read_to(position, check, None) and self.position == position:
             self._report_loss(start.position, position)
+
+    def plan_seek(self, position: int) -> Callable[[], bool]:
+        """Begin a pass unless one is running, and return a function that reads it up to ``position`` on any thread.
+
+        The function returns False if the batches are not those that were trained on. The reader is then of no use.
+        """
+        nearest, check = self._aim_at(position)
+        if self._batches is None or self.position > position:
+            self._open(nearest)
+        return lambda: self._read_to(position, check, MASK)
+
+    def _aim_at(self, position: int) -> tuple[_Place, tuple[int, int] | None]:
+        """Return the place from which to read to ``position``, and the check that the batches since must give."""
+        if position < self._reference.position:
+            self._reference = self._epoch_start = _BEGINNING
+            self._places, self._checks = [], {}
+        check = self._settle(position)
+        if check is not None and check[0] <= self._reference.position:
+            check = None
+        self._keep_from = position - self._lag - self._check_every - self._note_every
+        # Without a saved state, the only way to restore the loader is to read through all earlier epochs.
+        return self._reference if self._saver is not None else _BEGINNING, check
 
     def _search(self, position: int, check: tuple[int, int], bits: int) -> bool:
         """Try to reproduce ``check`` from here, then from the start of the epoch, then from the start of the data."""
@@ -327,9 +358,14 @@ class CheckedReader:
     def _open(self, place: _Place) -> None:
         self.close()
         self._places, self._checks = [], {}
+        if self._is_used and self._renew is not None:
+            self._loader, self._saver = self._renew()
+            self._streams, self._pristine = HuggingFaceStreams(self._loader), None
+        self._is_used = True
         if self._saver is not None:
             script_has_workers = self._pristine is None and keeps_workers(self._loader)
             if self._pristine is None:
+                self._streams.make_exact()
                 self._pristine = self._loader_state()
             else:
                 self._streams.rewind()
@@ -340,11 +376,13 @@ class CheckedReader:
                 self._streams.state_loaded()
         self.position, self._digest = place.position, place.digest
         self._batches = self._read(place.epoch, mid_epoch=place.state is not None and place.first is None)
+        next(self._batches, None)
 
     def _loader_state(self) -> Any:
         return None if self._saver is None else copy.deepcopy(self._saver.state_dict())
 
     def _read(self, first_epoch: int, mid_epoch: bool) -> Iterator[tuple[Any, int]]:
+        """Yield the batches. An item without meaning comes first, once the pass has begun and the workers are started."""
         for epoch in (
             itertools.count(first_epoch) if self._epochs is None else range(first_epoch, self._epochs)
         ):
@@ -352,6 +390,8 @@ class CheckedReader:
                 self._loader.set_epoch(epoch)
             began = self.position
             with self._iterate(began) if self._iterate else one_pass(self._loader) as iterator:
+                if epoch == first_epoch:
+                    yield None, epoch
                 yield from self._read_pass(iterator, epoch, mid_epoch)
             if self.position == began and epoch > first_epoch:
                 raise ValueError(f"the data has no batches in epoch {epoch}: it cannot be iterated again")
@@ -379,7 +419,7 @@ class CheckedReader:
                 self._places.append(_Place(position, epoch, state, self._digest, first))
             self.position, self._digest = position + 1, (self._digest + digest) & MASK
             if self.position >= self._keep_from and (
-                self.position % CHECK_EVERY == 0 or self.position - began in _EARLY_CHECKS
+                self.position % self._check_every == 0 or self.position - began in _EARLY_CHECKS
             ):
                 self._checks[self.position] = self._digest
             yield batch, epoch

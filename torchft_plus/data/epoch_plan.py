@@ -11,6 +11,10 @@ from dataclasses import dataclass
 
 import torch
 
+from torchft_plus.data.sampling import Order
+
+_BATCHES_AT_ONCE = 64
+
 
 @dataclass(frozen=True, slots=True)
 class EpochPlan:
@@ -40,12 +44,15 @@ class EpochPlan:
             return self._next_epoch(position)
         return position + self.ranks * self.batch_size
 
-    def batches(self, order: torch.Tensor, position: int, rank: int) -> Iterator[list[int]]:
+    def batches(self, order: torch.Tensor | Order, position: int, rank: int) -> Iterator[list[int]]:
         """Yield the dataset indices of ``rank``'s batches up to the end of the epoch, whose order is ``order``."""
-        places = position + rank + self.ranks * torch.arange(self.samples_left(position))
-        own = order[places % self.samples]
-        for first in range(0, self.batches_left(position) * self.batch_size, self.batch_size):
-            yield own[first : first + self.batch_size].tolist()
+        count = min(self.samples_left(position), self.batches_left(position) * self.batch_size)
+        at_once = _BATCHES_AT_ONCE * self.batch_size
+        for start in range(0, count, at_once):
+            places = position + rank + self.ranks * torch.arange(start, min(start + at_once, count))
+            own: list[int] = order[places % self.samples].tolist()  # pyright: ignore[reportUnknownMemberType]
+            for first in range(0, len(own), self.batch_size):
+                yield own[first : first + self.batch_size]
 
     def samples_left(self, position: int) -> int:
         """Return the number of samples per rank from ``position`` to the end of its epoch."""

@@ -22,6 +22,7 @@ from torch.utils.data import (
 from torchft_plus.data.by_index import IndexLoader, options_of
 from torchft_plus.data.epoch_plan import EpochPlan
 from torchft_plus.data.place import rank_in_group
+from torchft_plus.data.sampling import Order
 from torchft_plus.data.seeding import generators_kept, seed_all
 from torchft_plus.data.source import Read
 from torchft_plus.manager.training.readers import ReaderState
@@ -76,6 +77,22 @@ class EpochSource(ABC):
     def readable(self, position: int) -> int:
         """Return ``position``, or the start of the next epoch if no batch is left in this one."""
         return position
+
+    def likely_share(self, own: int) -> int | None:
+        """Return the share that a group without work should have open, if any. ``own`` is the share that it began with."""
+        return None
+
+    def plan_seek(self, share: int, position: int, near: int) -> Callable[[], None] | None:
+        """Return a function for another thread that opens ``share``, or None if it is within ``near`` batches of ``position``."""
+        return None
+
+    def follow(self, position: int, near: int) -> None:
+        """In a group without work, advance what all shares read from, if it is within ``near`` batches of ``position``."""
+        return
+
+    def cost_of_failures(self) -> str:
+        """Return a warning if opening a share takes the longer the older the run is, or else an empty string."""
+        return ""
 
     def states(self) -> Mapping[str, ReaderState]:
         """See ``Reader``."""
@@ -174,6 +191,8 @@ class SplitSource(EpochSource):
         self.samples = samples
         self.dataset, self.batch_size = split.dataset, split.batch_size
         self._loaders: dict[int, IndexLoader] = {}
+        self._ordered: tuple[int, torch.Tensor | Order] | None = None
+        """The epoch that was opened last, and its order."""
         IndexLoader(split.dataset, split.options)  # This checks the options.
 
     def read(self, share: int, position: int) -> Iterator[Read]:
@@ -214,12 +233,23 @@ class SplitSource(EpochSource):
     def keep(self, shares: Collection[int] = ()) -> None:
         for share in self._loaders.keys() - shares:
             self._loaders.pop(share).close()
+        if not shares:
+            self._ordered = None
 
     def readable(self, position: int) -> int:
         return self._plan.first_readable(position)
 
-    def _order(self, epoch: int) -> torch.Tensor:
+    def _order(self, epoch: int) -> torch.Tensor | Order:
         """Return the indices of ``epoch``, drawn so that they are the same in every process."""
+        before, order = self._ordered or (-1, torch.empty(0))
+        if before > epoch and isinstance(order, Order):
+            order.finish()  # Other shares still read it, and the sampler is about to change.
+        if before != epoch:
+            order = self._draw_order(epoch)
+            self._ordered = epoch, order
+        return order
+
+    def _draw_order(self, epoch: int) -> torch.Tensor | Order:
         sampler, seed = self._split.sampler, self._split.seed + epoch
         if sampler is None and self._split.shuffle:
             return torch.randperm(self.period, generator=torch.Generator().manual_seed(seed))
@@ -230,12 +260,7 @@ class SplitSource(EpochSource):
             generator.manual_seed(seed)
         with generators_kept():
             seed_all(seed)
-            order = torch.tensor([int(index) for index in sampler], dtype=torch.int64)
-        if len(order) != self.period:
-            raise ValueError(
-                f"the sampler yields {len(order)} indices in epoch {epoch}, but its length was {self.period}"
-            )
-        return order
+            return Order(sampler, self.period, epoch)
 
 
 def set_epoch(part: Any, epoch: int) -> None:

@@ -7,54 +7,44 @@ generator and then takes its rank's part splits the data correctly. Only map-sty
 from __future__ import annotations
 
 import itertools
-import logging
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sized
-from contextlib import closing, contextmanager
-from typing import Any
+from collections.abc import Callable, Collection, Iterator, Mapping, Sized
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
-from torchft_plus.config import DEFAULT_READER_STATE_EVERY
 from torchft_plus.data.by_index import IndexLoader, options_of
-from torchft_plus.data.checked_reader import CheckedReader
-from torchft_plus.data.closing import close_reader, keeps_workers, one_pass, stop_workers
+from torchft_plus.data.closing import close_reader
 from torchft_plus.data.committed import FollowedManager
+from torchft_plus.data.dealt import Dealt, Rounds
 from torchft_plus.data.entry import Entry
-from torchft_plus.data.epoch_source import EpochSource, epoch_takers, set_epoch
-from torchft_plus.data.private_generators import PrivateGenerators
+from torchft_plus.data.epoch_source import EpochSource, epoch_takers
+from torchft_plus.data.sampling import exhaust, forgets_epochs, lazily
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.source import Read, with_ends
+from torchft_plus.data.stream_rank import EPOCH, Stream, StreamRank
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.manager.training.step_data import NOT_DATA
 
-logger = logging.getLogger(__name__)
-
 LoaderFunction = Callable[[int, int], Any]
 """Returns the loader that rank ``rank`` of a DDP job of ``world_size`` ranks would build."""
-_END = object()
 
 
-class _Share:
-    """The loader of one virtual rank."""
+class _IndexRank:
+    """The loader of one virtual rank, if it has a batch sampler."""
 
     def __init__(self, loader: Any, first_epoch: int) -> None:
         self.loader = loader
         self.epoch = first_epoch - 1
         """The last epoch that the loader has begun."""
-        self.by_index: IndexLoader | None = None
-        self.checked: CheckedReader | None = None
-        inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrappers have that name, and ours.
-        self._unused = None if keeps_workers(inner) else inner
-        """The torch loader, unless the script has already started its workers."""
+        self.undrawn: Iterator[list[int]] = iter(())
+        """The batches that the sampler has yet to give in that epoch."""
+        self.by_index = IndexLoader(loader.dataset, options_of(loader))
 
     def close(self) -> None:
-        """End the workers that were started for this share."""
-        if self.by_index is not None:
-            self.by_index.close()
-        if self.checked is not None:
-            self.checked.close()
-            stop_workers(self._unused)
+        """End the workers that were started for this rank."""
+        self.by_index.close()
 
 
 class FunctionSource(EpochSource):
@@ -73,7 +63,7 @@ class FunctionSource(EpochSource):
         TypeError: ``function`` does not return a loader that can be iterated more than once.
     """
 
-    period = 1 << 32
+    period = EPOCH
 
     def __init__(
         self,
@@ -90,7 +80,8 @@ class FunctionSource(EpochSource):
         self.ranks, self._sets_dataset_epoch = ranks, sets_dataset_epoch
         self._ended = f"{NOT_DATA}{name}: epochs ended"
         """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
-        self._shares: dict[int, _Share] = {}
+        self._indexed: dict[int, _IndexRank] = {}
+        self._streams: dict[int, StreamRank] = {}
         first = self._build(0)
         if isinstance(first, Iterator) or not hasattr(first, "__iter__"):
             raise TypeError(
@@ -102,17 +93,15 @@ class FunctionSource(EpochSource):
         self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
         self.samples = None if self.is_stream else _length_of(self.dataset)
-        self._collator: PrivateGenerators | None = None
-        """The generators of the collator of ``first``, which is never read. If they advance, the loaders share them."""
+        self._stream: Stream | None = None
         if self.is_stream:
-            self._collator = PrivateGenerators(
-                collate_fn=getattr(getattr(first, "base_dataloader", first), "collate_fn", None)
-            )
-        self._needs_history = self.is_stream and not epoch_takers(first)
-        """Nothing tells the stream its epoch, so its order may depend on how often and how far it was read."""
-        self._lasts_one_epoch = getattr(first, "lasts_one_epoch", False) or (
-            self.is_stream and not self._needs_history
-        )
+            self._stream = Stream(manager, first, seed, lambda: self._entry.epoch, self._taken)
+        self._lasts_one_epoch = getattr(first, "lasts_one_epoch", False)
+        self._dealt = first if isinstance(first, Dealt) else None
+        """If this is set, all shares take their batches from ``_rounds``, which reads share 0 of ``_streams``."""
+        self._rounds = Rounds(_Reads(self._read_own), lambda: self.committed(manager.positions))
+        self._behind: int | None = None
+        """How many batches the last seek on another thread had to read, if it continued an earlier one."""
         try:
             with generators_kept():
                 self.batches = len(first)
@@ -120,16 +109,9 @@ class FunctionSource(EpochSource):
             self.batches = None
 
     def read(self, share: int, position: int) -> Iterator[Read]:
-        epoch, start = divmod(position, self.period)
-        own, entry = self._shares.get(share), self._entry
-        if own is None or not entry.epoch <= own.epoch < epoch or self._lasts_one_epoch:
-            self.keep(self._shares.keys() - {share})
-            own = self._shares[share] = _Share(self._build(share), min(entry.epoch, epoch))
-        first = entry.batch_to_read(epoch, start)
-        batches = (self._stream if self.is_stream else self._by_index)(share, own, epoch, first)
-        if first < start and self.batches is not None:
-            batches = _at_most(self.batches - start, batches)
-        return with_ends(batches, position)
+        if self._dealt is None:
+            return self._read_own(share, position)
+        return self._read_part(self._dealt, share, position)
 
     def committed(self, positions: Mapping[str, int]) -> int:
         return max(positions.get(self.name, 0), positions.get(self._ended, 0) * self.period)
@@ -138,7 +120,7 @@ class FunctionSource(EpochSource):
         epoch, positions = start // self.period, {self.name: start + count}
         if ends_epoch:
             positions[self._ended] = epoch + 1
-        if self._needs_history and start == epoch * self.period and epoch:
+        if self._stream and self._stream.needs_history and start == epoch * self.period and epoch:
             positions[self._length_name(epoch - 1)] = self._length(epoch - 1)
         return positions
 
@@ -149,17 +131,53 @@ class FunctionSource(EpochSource):
         return count * (self.batch_size or 0)
 
     def keep(self, shares: Collection[int] = ()) -> None:
-        for share in self._shares.keys() - shares:
-            self._shares.pop(share).close()
+        if self._dealt is not None and shares:
+            return
+        self._rounds.close()
+        for ranks in (self._streams, self._indexed):
+            for share in ranks.keys() - shares:
+                ranks.pop(share).close()
+
+    def likely_share(self, own: int) -> int | None:
+        return own if self.is_stream else None
+
+    def plan_seek(self, share: int, position: int, near: int) -> Callable[[], None] | None:
+        own, place = self._stream_of(0 if self._dealt else share), self._place(position)
+        behind, before = own.behind(*place), self._behind
+        # The run advances during a seek. The training thread reads the rest once that is short, or no longer shrinks.
+        if behind is not None and (behind <= near or (before is not None and behind >= before)):
+            return None
+        self._behind = behind
+        self._rounds.close()
+        return own.plan_seek(*place)
+
+    def follow(self, position: int, near: int) -> None:
+        if self._dealt is None or self._rounds.is_at(position):
+            return
+        own, (epoch, first) = self._stream_of(0), self._place(position)
+        behind = own.behind(epoch, first)
+        if (first if behind is None else behind) <= near:
+            self._rounds.close()
+            own.seek(epoch, first)
+
+    def cost_of_failures(self) -> str:
+        stream = self._stream
+        if stream is None or stream.has_state:
+            return ""
+        waiting = (
+            "a restarted group takes part only once it has read"
+            if self._dealt
+            else "after a failure, all groups wait while one reads"
+        )
+        return (
+            f"the training data is a stream without a state, so {waiting} "
+            f"{'all batches of the run' if stream.needs_history else 'the epoch'} so far again. The later the failure, the "
+            "longer that takes. To avoid it, give the dataset state_dict() and load_state_dict(), as Hugging Face's streams have"
+        )
 
     def states(self) -> Mapping[str, ReaderState]:
-        epoch, done = divmod(self.committed(self._manager.positions), self.period)
-        return {
-            name: ReaderState(epoch * self.period + state.position, state.json)
-            for own in self._shares.values()
-            if own.checked is not None and own.epoch == epoch
-            for name, state in own.checked.states(self._entry.batch_to_read(epoch, done)).items()
-        }
+        place = self._place(self.committed(self._manager.positions))
+        return {name: state for own in self._streams.values() for name, state in own.states(*place).items()}
 
     @property
     def _entry(self) -> Entry:
@@ -170,96 +188,63 @@ class FunctionSource(EpochSource):
             seed_all(seed_of(self._build_seed, "build"))
             return self._function(share, self.ranks)
 
-    def _by_index(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
-        loader, order, entry = own.loader, list[Any](), self._entry
+    def _place(self, position: int) -> tuple[int, int]:
+        """Return the epoch of ``position``, and the batch of the loader that is read there."""
+        epoch, done = divmod(position, self.period)
+        return epoch, self._entry.batch_to_read(epoch, done)
+
+    def _read_own(self, share: int, position: int) -> Iterator[Read]:
+        (epoch, first), start = self._place(position), position % self.period
+        read = self._stream_of(share).batches if self.is_stream else partial(self._by_index, share)
+        batches = read(epoch, first)
+        if first < start and self.batches is not None:
+            batches = _at_most(self.batches - start, batches)
+        return with_ends(batches, position)
+
+    def _read_part(self, dealt: Dealt, share: int, position: int) -> Iterator[Read]:
+        while (read := self._rounds.take(share, position)) is not None:
+            padding = self._streams[0].first_round if read.ends_epoch else None
+            yield read._replace(batch=dealt.part(read.batch, share, padding))
+            if read.ends_epoch:
+                return
+            position = read.end
+
+    def _stream_of(self, share: int) -> StreamRank:
+        assert self._stream is not None
+        if share not in self._streams:
+            name = f"{self._loader_name}: {'all' if self._dealt else f'virtual rank {share}'} of {self.ranks}"
+            self._streams[share] = StreamRank(self._stream, lambda: self._build(share), name)
+        return self._streams[share]
+
+    def _by_index(self, share: int, epoch: int, start: int) -> Iterator[Any]:
+        own, entry = self._indexed.get(share), self._entry
+        if own is None or not entry.epoch <= own.epoch < epoch or self._lasts_one_epoch:
+            self.keep(self._indexed.keys() - {share})
+            own = self._indexed[share] = _IndexRank(self._build(share), min(entry.epoch, epoch))
+        loader = own.loader
         left = [] if self._sets_dataset_epoch else [*map(id, epoch_takers(self.dataset))]
         takers = [candidate for candidate in epoch_takers(loader) if id(candidate) not in left]
+        # A sampler may keep a generator from epoch to epoch. Then earlier epochs are sampled too, but no data is read.
+        needs_history = not forgets_epochs(loader.batch_sampler, takers) or not entry.sets_sampler_epoch
         with generators_kept():
-            # A sampler may keep a generator from epoch to epoch, so earlier epochs are sampled too. No data is read.
             for sampled in range(own.epoch + 1, epoch + 1):
+                if needs_history:
+                    exhaust(own.undrawn)
                 seed_all(seed_of(self._seed(), "order", sampled))
                 for taker in takers:
                     if sampled != entry.epoch or entry.sets_sampler_epoch or taker is loader.dataset:
                         taker.set_epoch(sampled)
-                batches = iter(loader.batch_sampler)
-                if loader.generator is not None and not (sampled > entry.epoch and loader.persistent_workers):
-                    # torch's loader draws its workers' seed here, from a generator that the sampler may share.
-                    torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
-                order = [list(indices) for indices in batches]
+                if needs_history or sampled == epoch:
+                    own.undrawn = _sample(
+                        loader, has_workers=sampled > entry.epoch and loader.persistent_workers
+                    )
         own.epoch = epoch
-        own.by_index = own.by_index or IndexLoader(loader.dataset, options_of(loader))
-        return own.by_index.load_seeded(order[start:], self._seed(), share, epoch, start)
+        return own.by_index.load_seeded(
+            itertools.islice(own.undrawn, start, None), self._seed(), share, epoch, start
+        )
 
-    def _stream(self, share: int, own: _Share, epoch: int, start: int) -> Iterator[Any]:
-        """Yield the batches of ``epoch`` from ``start`` on. A ``CheckedReader`` covers one epoch."""
-        loader, base = own.loader, epoch * self.period
-        with generators_kept():
-            if self._needs_history:
-                for earlier in range(own.epoch + 1, epoch):
-                    # As far as the group that trained on it has read, which was one batch ahead.
-                    with self._iterate(loader, earlier) as batches:
-                        taken = self._entry.batch_to_read(earlier, self._length(earlier))
-                        for _ in itertools.islice(batches, taken + 1):
-                            pass
-            own.epoch = epoch
-            seed_all(seed_of(self._seed(), "order", epoch))
-            set_epoch(loader, epoch)
-            # A used loader's state cannot be told from that of one which has read nothing in this epoch.
-            stateful = hasattr(loader, "load_state_dict") and not (self._needs_history and epoch)
-            checked = own.checked = CheckedReader(
-                loader,
-                f"{self._loader_name}: virtual rank {share} of {self.ranks}",
-                lambda kind, **fields: self._manager.events.emit(kind, **fields),
-                saver=loader if stateful else None,
-                epochs=1,
-                note_every=1,
-                state_every=DEFAULT_READER_STATE_EVERY,
-                iterate=lambda position: self._iterate(loader, epoch, position),
-            )
-            saved = self._manager.reader_states.items()
-            checked.adopt({name: (at - base, text) for name, (at, text) in saved if 0 <= at - base <= start})
-            checked.seek(start)
-        with closing(checked):
-            while True:
-                with generators_kept(), self._watching_collator():
-                    read = next(checked, None)
-                if read is None:
-                    return
-                yield read[0]
-
-    @contextmanager
-    def _watching_collator(self) -> Generator[None]:
-        """A stream's batch cannot be loaded twice, so a collator's generator is reported instead of seeded."""
-        if (collator := self._collator) is not None:
-            collator.begin(None)
-        yield
-        if collator is not None and (used := collator.end(restore=False)):
-            self._collator = None
-            text = (
-                f"the batches of all virtual ranks draw from one random generator, {used[0]}, so they depend on which group "
-                "reads them. Draw from the global generators instead, for example by removing the collator's seed"
-            )
-            logger.warning("%s", text)
-            self._manager.events.emit(
-                "warning",
-                text=text,
-                reservation="a collator's own random generator may have changed the result",
-            )
-
-    @contextmanager
-    def _iterate(self, loader: Any, epoch: int, start: int = 0) -> Generator[Iterator[Any]]:
-        """Begin a pass over a stream whose next batch is number ``start``. This seeds the global generators."""
-        seed_all(seed_of(self._seed(), "order", epoch))
-
-        def seeded(batches: Iterator[Any]) -> Iterator[Any]:
-            for at in itertools.count(start):
-                seed_all(seed_of(self._seed(), "read", epoch, at))
-                if (batch := next(batches, _END)) is _END:
-                    return
-                yield batch
-
-        with one_pass(loader) as batches:
-            yield seeded(batches)
+    def _taken(self, epoch: int) -> int:
+        return self._entry.batch_to_read(epoch, self._length(epoch))
 
     def _length_name(self, epoch: int) -> str:
         return f"{NOT_DATA}{self._loader_name}: batches of epoch {epoch}"
@@ -269,6 +254,21 @@ class FunctionSource(EpochSource):
         positions = self._manager.positions
         last_epoch, last = divmod(positions.get(self.name, 0), self.period)
         return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
+
+
+class _Reads(NamedTuple):
+    """A ``Source`` that consists of a function."""
+
+    read: Callable[[int, int], Iterator[Read]]
+
+
+def _sample(loader: Any, has_workers: bool) -> Iterator[list[int]]:
+    """Begin an epoch of the loader's batch sampler, as torch does. ``has_workers``: they persist from the last epoch."""
+    batches = iter(loader.batch_sampler)
+    if loader.generator is not None and not has_workers:
+        # torch's loader draws its workers' seed here, from a generator that the sampler may share.
+        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+    return lazily(map(list, batches), loader.generator)
 
 
 def _at_most(count: int, batches: Iterator[Any]) -> Iterator[Any]:

@@ -28,6 +28,14 @@ class HuggingFaceStreams:
         self._unread: list[tuple[Any, object]] = []
         """Streams that have not started from the loaded state yet, each with its previous state."""
 
+    def make_exact(self) -> None:
+        """Make the states of the streams cover their shuffle buffers. Call before the first pass."""
+        if self._streams:
+            from torchft_plus.data.exact_shuffle import make_exact  # It imports datasets.
+
+            for stream in self._streams:
+                make_exact(stream)
+
     def rewind(self) -> None:
         """Put the streams back to their first epoch, before any state is loaded."""
         for stream, epoch in zip(self._streams, self._first_epochs, strict=True):

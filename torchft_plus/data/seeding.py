@@ -26,18 +26,18 @@ def seed_all(seed: int) -> None:
 
 
 @contextmanager
-def generators_kept() -> Generator[None]:
-    """Restore the generators that ``seed_all`` seeds when the block ends. Only for a thread that owns them."""
-    states = generator_states()
+def generators_kept(*others: torch.Generator) -> Generator[None]:
+    """Restore the generators that ``seed_all`` seeds, and ``others``, when the block ends. Only for a thread that owns them."""
+    states = generator_states(*others)
     try:
         yield
     finally:
         restore_generators(states)
 
 
-def generator_states() -> tuple[Any, ...]:
-    """Return the states of the generators that ``seed_all`` seeds."""
-    of_torch = [(generator, generator.get_state()) for generator in _torch_generators()]
+def generator_states(*others: torch.Generator) -> tuple[Any, ...]:
+    """Return the states of the generators that ``seed_all`` seeds, and of ``others``."""
+    of_torch = [(generator, generator.get_state()) for generator in (*_torch_generators(), *others)]
     return random.getstate(), np.random.get_state(), of_torch
 
 

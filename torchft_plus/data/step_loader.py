@@ -6,6 +6,7 @@ import copy
 import logging
 import math
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
@@ -151,7 +152,9 @@ class StepLoader(EpochLoop):
         self._seeded = ExitStack()
         """Restores the global generators after the step of a flat loop."""
         super().__init__(manager, name, accumulate)
-        follower = _Follower(self._first_start, self._step_finished, lambda: self._source.states())
+        follower = _Follower(
+            self._first_start, self._step_finished, self._plan_seek, lambda: self._source.states()
+        )
         self._same_batches = SameBatches(job_of(manager), name)
         manager._observe(follower, self._same_batches)  # pyright: ignore[reportPrivateUsage]
         close_with(manager, lambda: self._keep([]))
@@ -403,6 +406,9 @@ class StepLoader(EpochLoop):
                 "the number of ranks that share the data": source.ranks,
             }
         )
+        if (cost := source.cost_of_failures()) and self._groups > 1 and not self._rank:
+            logger.warning("%s", cost)
+            job_of(self._manager).warn(cost)
         self._choose_seed()
         if self.batch == "constant":
             self._parts = self._count_parts()
@@ -476,7 +482,10 @@ class StepLoader(EpochLoop):
             self._follow_seed()
             pinned = () if self._group is None or not manager.is_participating() else (self._group,)
             shards = self._calls.shards if self._group is None else pinned
-            self._keep([self._share(shard) for shard in turns.by_shard(shards)])
+            if shards:
+                self._keep([self._share(shard) for shard in turns.by_shard(shards)])
+            else:
+                self._stand_by(draw.start)
             step = self._new_step(turns, shards, self._source.batches_before(draw.start))
             yield step
             if step.outcome is None:
@@ -518,6 +527,39 @@ class StepLoader(EpochLoop):
     def _keep(self, shares: list[int]) -> None:
         self._cursors.keep(shares)
         self._chosen.keep(shares)
+
+    @property
+    def _near(self) -> int:
+        """The number of batches that a group may read and drop while the others wait."""
+        return 16 + 2 * self.accumulate
+
+    def _likely_share(self) -> int | None:
+        """Return the share that this group should have open while it has no work. A returning group mostly gets its own."""
+        index = re.search(r"\d*$", self._manager.replica_id())
+        assert index is not None
+        return self._source.likely_share(self._share(int(index[0] or 0) % self._groups))
+
+    def _stand_by(self, position: int) -> None:
+        """Close the readers of a group without work, except for one that makes it ready to take over."""
+        likely = self._likely_share() if self.batch == "constant" else None
+        if likely is None:
+            self._keep([])
+        elif self._manager.is_participating():  # Otherwise ``_plan_seek`` may be reading.
+            if self._calls.proof is None:
+                self._fill()  # This closes all readers the first time.
+            self._keep([likely])
+            self._source.follow(position, self._near)
+
+    def _plan_seek(self) -> Callable[[], None] | None:
+        """See ``Reader``."""
+        likely = self._likely_share() if self.batch == "constant" else None
+        if likely is None or not self._manager._loop.core.catching_up:  # pyright: ignore[reportPrivateUsage]
+            return None
+        self._follow_seed()
+        self._fill()  # During the seek, the steps must not need the readers.
+        self._cursors.keep()
+        self._source.keep([likely])
+        return self._source.plan_seek(likely, self._position(), self._near)
 
     def _open(self, shard: int, position: int | None = None) -> None:
         """Seek within a phase, so that a group which reads a stream again is not taken to hang."""
@@ -595,15 +637,17 @@ class StepLoader(EpochLoop):
 
 
 class _Follower(StepObserver):
-    """Passes the Manager's calls on to a loader. It is also the ``Reader`` of a stream, which seeks only when it is read."""
+    """Passes the Manager's calls on to a loader. It is also the ``Reader`` of a stream."""
 
     def __init__(
         self,
         first_start: Callable[[], None],
         step_finished: Callable[[StepOutcome], None],
+        plan_seek: Callable[[], Callable[[], None] | None],
         states: Callable[[], Mapping[str, ReaderState]],
     ) -> None:
-        self._first_start, self._step_finished, self._states = first_start, step_finished, states
+        self._first_start, self._step_finished = first_start, step_finished
+        self._plan_seek, self._states = plan_seek, states
 
     def first_start(self) -> None:
         self._first_start()
@@ -611,8 +655,8 @@ class _Follower(StepObserver):
     def step_finished(self, outcome: StepOutcome) -> None:
         self._step_finished(outcome)
 
-    def plan_seek(self) -> None:
-        return None
+    def plan_seek(self) -> Callable[[], None] | None:
+        return self._plan_seek()
 
     def states(self) -> Mapping[str, ReaderState]:
         return self._states()

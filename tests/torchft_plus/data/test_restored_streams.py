@@ -129,7 +129,10 @@ def test_a_finite_run_keeps_its_number_of_epochs():
     assert (trained, events) == (uninterrupted(LOADERS["shuffle buffer"](), 180), [])
 
 
-def test_a_lossy_state_rereads_only_the_current_epoch():
+@pytest.mark.parametrize("is_supported", [False, True])
+def test_a_lossy_state_rereads_only_the_current_epoch(monkeypatch, is_supported):
+    """The state is lossy with a version of datasets whose shuffle buffer cannot be restored."""
+    monkeypatch.setattr("torchft_plus.data.exact_shuffle.is_exact", lambda: is_supported)
     read = []
 
     def make():
@@ -137,7 +140,7 @@ def test_a_lossy_state_rereads_only_the_current_epoch():
         return StatefulDataLoader(shuffled().map(lambda row: read.append(row) or row), batch_size=2)
 
     run(make, (5 * 60 + 55, 1))
-    assert 2 * 55 < len(read) < 2 * 2 * 60
+    assert len(read) < 2 * 55 if is_supported else 2 * 55 < len(read) < 2 * 2 * 60
 
 
 def test_an_unseeded_shuffle_is_restored_from_the_state():

@@ -10,11 +10,13 @@ from typing import Any
 
 import torch
 from accelerate.data_loader import IterableDatasetShard, get_sampler, prepare_data_loader
-from accelerate.utils import concatenate, find_batch_size, slice_tensors
+from accelerate.utils import concatenate, find_batch_size, recursively_apply, slice_tensors
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler
 
 from torchft_plus.data.by_index import options_of
 from torchft_plus.data.closing import keeps_workers
+from torchft_plus.data.dataset_state import has_state
+from torchft_plus.data.dealt import Dealt
 from torchft_plus.data.epoch_source import split_of
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.integrations.common.job import Job
@@ -61,7 +63,7 @@ class VirtualLoaders:
     """Builds the loader of any virtual rank. Each gets a copy of the sampler or stream, which may keep a generator.
 
     The script's changes to the original reach the copies with the next epoch, and never those of a stream without
-    ``set_epoch``. With ``dispatch_batches``, which is the default for streams, every rank reads the whole stream. With
+    ``set_epoch``. With ``dispatch_batches``, which is the default for streams, every process reads the whole stream once. With
     ``dispatch_batches=False``, a Hugging Face stream with enough data shards is read only once.
 
     Args:
@@ -144,9 +146,11 @@ class VirtualLoaders:
         )
         own = prepared.base_dataloader
         if dispatches:
-            own = _Dispatched(own, rank, ranks, loader.drop_last, slice_fn or slice_tensors)
+            own = _Dispatched(own, ranks, loader.drop_last, slice_fn or slice_tensors)
         elif is_stream and hasattr(own.dataset, "load_state_dict"):
             own = _with_state(own, loader, config.use_stateful_dataloader)
+        elif type(own.dataset) is IterableDatasetShard and _can_resume(own.dataset.dataset):
+            own.dataset.__class__ = _ShardWithState
         # The script may change a sampler of its own between epochs, which only a new copy shows.
         own.lasts_one_epoch = not is_stream and not _is_standard(loader)
         return own
@@ -223,6 +227,11 @@ def _epoch_takers(loader: Any) -> list[Any]:
     return [*takers, dataset] if hasattr(dataset, "set_epoch") else takers
 
 
+def _can_resume(stream: Any) -> bool:
+    """Return whether a stream has a state, and no generator that Accelerate seeds when a pass begins."""
+    return has_state(stream) and (hasattr(stream, "set_epoch") or not hasattr(stream, "generator"))
+
+
 def _with_state(loader: Any, original: Any, wanted: bool) -> Any:
     """Return a ``StatefulDataLoader`` if the script uses one, so that another group need not read the epoch again."""
     if not wanted and type(original).__name__ != "StatefulDataLoader":
@@ -233,30 +242,47 @@ def _with_state(loader: Any, original: Any, wanted: bool) -> Any:
     return StatefulDataLoader(loader.dataset, loader.batch_size, **options)
 
 
-class _Dispatched:
-    """The batches of one rank under ``dispatch_batches``, where rank 0 reads for all. Here each rank reads everything."""
+class _ShardWithState(IterableDatasetShard):
+    """Accelerate's part of a stream for one rank, with the state of that stream."""
+
+    _loaded: list[Any] | None = None
+
+    def state_dict(self) -> Any:
+        return self._stream.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        self._loaded = [state]
+
+    def __iter__(self) -> Iterator[Any]:
+        loaded, self._loaded = self._loaded, None
+        if loaded is None:
+            yield from super().__iter__()
+            return
+        # Accelerate pads the last batch with the first that it has seen, so it is given that one again.
+        first = list(itertools.islice(self._stream, self.batch_size * self.num_processes))
+        self._stream.load_state_dict(loaded[0])
+        resumed: Any = copy.copy(self)
+        resumed.dataset = itertools.chain(first, self._stream)
+        yield from itertools.islice(resumed, self.batch_size, None)
+
+    @property
+    def _stream(self) -> Any:
+        return self.dataset
+
+
+class _Dispatched(Dealt):
+    """The batches of all ranks under ``dispatch_batches``, where rank 0 reads for all."""
 
     lasts_one_epoch: bool
 
-    def __init__(self, loader: Any, rank: int, ranks: int, drop_last: bool, cut: Callable[..., Any]) -> None:
-        self.base_dataloader, self._rank, self._ranks, self._drop_last = loader, rank, ranks, drop_last
+    def __init__(self, loader: Any, ranks: int, drop_last: bool, cut: Callable[..., Any]) -> None:
+        self.base_dataloader, self._ranks, self._drop_last = loader, ranks, drop_last
         self._cut, self.dataset, self.batch_size = cut, loader.dataset, loader.batch_size
 
     def __len__(self) -> int:
         return (len(self.base_dataloader) + (0 if self._drop_last else self._ranks - 1)) // self._ranks
 
-    def __iter__(self) -> Iterator[Any]:
-        rounds, padding = self._rounds(iter(self.base_dataloader)), None
-        ahead = next(rounds, None)
-        while (batch := ahead) is not None:
-            padding = self._rows(batch, 0, self._ranks) if padding is None else padding
-            size, rest = divmod(find_batch_size(batch) or 0, self._ranks)
-            ahead = next(rounds, None)
-            if rest and ahead is None and not self._drop_last:
-                batch, size = concatenate([batch, padding]), size + 1
-            yield self._rows(batch, self._rank * size, (self._rank + 1) * size)
-
-    def _rounds(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def rounds(self, batches: Iterator[Any]) -> Iterator[Any]:
         while some := list(itertools.islice(batches, self._ranks)):
             if len(some) < self._ranks and self._drop_last:
                 return
@@ -269,5 +295,11 @@ class _Dispatched:
                 ) from error
             yield joined
 
-    def _rows(self, batch: Any, start: int, stop: int) -> Any:
-        return self._cut(batch, slice(start, stop), process_index=self._rank, num_processes=self._ranks)
+    def part(self, round: Any, rank: int, padding: Callable[[], Any] | None) -> Any:
+        def rows(batch: Any, start: int, stop: int) -> Any:
+            return self._cut(batch, slice(start, stop), process_index=rank, num_processes=self._ranks)
+
+        size, rest = divmod(find_batch_size(round) or 0, self._ranks)
+        if rest and padding is not None and not self._drop_last:
+            round, size = concatenate([round, rows(padding(), 0, self._ranks)]), size + 1
+        return recursively_apply(torch.clone, rows(round, rank * size, (rank + 1) * size))

@@ -1,0 +1,62 @@
+"""Data that one rank reads for all, as under Accelerate's ``dispatch_batches``."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torchft_plus.data.source import Cursors, Read, Source
+
+
+class Dealt(ABC):
+    """What a loader function returns for such data. Its items are *rounds*, which hold a batch for every rank."""
+
+    base_dataloader: Any
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.rounds(iter(self.base_dataloader))
+
+    @abstractmethod
+    def rounds(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Join the batches of ``base_dataloader``, without reading ahead."""
+
+    @abstractmethod
+    def part(self, round: Any, rank: int, padding: Callable[[], Any] | None) -> Any:
+        """Return a copy of the batch of ``rank``. For an epoch's last round, ``padding`` returns its first."""
+
+
+class Rounds:
+    """Reads each round once for all virtual ranks of a process, so that taking over another rank costs nothing.
+
+    Args:
+        source: yields the rounds as its share 0.
+        committed: returns the position before which no round is needed any more.
+    """
+
+    def __init__(self, source: Source, committed: Callable[[], int]) -> None:
+        self._cursor, self._committed = Cursors(source), committed
+        self._read: dict[int, tuple[Read, set[int]]] = {}
+        """The rounds by position, each with the ranks that have had it."""
+
+    def take(self, rank: int, position: int) -> Read | None:
+        """Return the round at ``position``, or None after the last. A rank that asks again has it read again."""
+        committed = self._committed()
+        self._read = {at: kept for at, kept in self._read.items() if at >= committed}
+        if position not in self._read or rank in self._read[position][1]:
+            reads = self._cursor.take(0, position, 1)
+            if not reads:
+                return None
+            self._read[position] = reads[0], set()
+        read, ranks = self._read[position]
+        ranks.add(rank)
+        return read
+
+    def is_at(self, position: int) -> bool:
+        """Return whether the round at ``position`` needs no seek."""
+        return position in self._read or self._cursor.is_at(0, position)
+
+    def close(self) -> None:
+        """Forget all that was read."""
+        self._read = {}
+        self._cursor.keep()
