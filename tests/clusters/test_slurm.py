@@ -348,7 +348,8 @@ def test_scale_gets_and_returns_nodes_and_the_next_launcher_keeps_them(
     lighthouse = run.events("launcher", "spawn", replica_id="lighthouse")[0]["pids"][0]
     since = kill([int(Path(f"/proc/{lighthouse}/stat").read_text().rpartition(")")[2].split()[1])])
     run.until(lambda: slurm.ask("squeue", "-ho%t", "-j", job) == "PD", "SLURM to requeue the job")
-    slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
+    # The node may still refuse the job's credentials in the second in which it has revoked the old ones.
+    slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now+5")
     run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 3, "the next launcher", 200)
     run.await_all(time.time())
     assert [run.life(f"replica_{index}") for index in range(4)] == lives and nodes() == 3

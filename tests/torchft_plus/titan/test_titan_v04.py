@@ -149,6 +149,7 @@ def test_a_death_does_not_change_the_result_with_a_constant_batch_and_the_sdc_re
     arguments = (
         "--fault_tolerance.batch=constant",
         "--training.global_batch_size=3",
+        "--fault_tolerance.virtual_groups=3",  # Otherwise the two runs split the data as two different stock jobs do.
         "--debug.deterministic",
     )
     arguments += ("--optimizer.eps=1e-3",)  # AdamW would otherwise magnify the rounding of tiny gradients.
