@@ -17,3 +17,7 @@ class StalledError(StateError):
 
 class DisplacedError(StateError):
     """A tensor was modified during the step, so its value at the step boundary is no longer available."""
+
+
+class DigestError(StateError):
+    """A version was received completely, but its bytes are not those that the donors have described."""

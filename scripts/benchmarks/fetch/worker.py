@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import inspect
 import time
 from typing import Any
 
@@ -49,13 +50,17 @@ def digest(registry: StateRegistry) -> str:
     return found.hexdigest()
 
 
+AS_A_MANAGER = {"_hashes_once": True} if "_hashes_once" in inspect.signature(fetch_state).parameters else {}
+"""An earlier release, which may be the baseline, lacks that argument."""
+
+
 def fetch(state: dict[str, int], same_base: bool, address: str) -> dict[str, Any]:
     """Fetch into a new registry, as a restarted group does."""
     registry = make(state, 0 if same_base else 1, trained=False)
     gc.collect()
     give_back_freed_memory()
     peak, began_s = PeakMemory(), time.perf_counter()
-    report = fetch_state(registry, HEAD, [address])
+    report = fetch_state(registry, HEAD, [address], **AS_A_MANAGER)
     registry.apply_values(report.plan.manifest.values)
     registry.apply_tensors(report.plan)
     return {

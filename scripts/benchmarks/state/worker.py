@@ -140,7 +140,7 @@ class Receiver:
     def _ours(self, step: int, offer: str) -> None:
         state = importlib.import_module("torchft_plus.state")
         messages = importlib.import_module("lighthouse.common.messages")
-        report = state.fetch_state(self._registry, messages.Head(step, 1), [offer])
+        report = state.fetch_state(self._registry, messages.Head(step, 1), [offer], _hashes_once=True)
         self._registry.apply_values(report.plan.manifest.values)
         self._registry.apply_tensors(report.plan)
 

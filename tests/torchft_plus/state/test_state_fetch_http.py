@@ -9,9 +9,14 @@ from itertools import count
 from typing import Any
 
 import pytest
+import xxhash
 from state_network import Proxy, big_registry, donor_processes
 from state_replicas import InBackground, apply, fetch, head_at, serve
 
+from lighthouse.common.events import EventLog
+from lighthouse.common.timeouts import Timeouts
+from torchft_plus.manager.settings import SharedTimeouts
+from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.state import StateError, StateRegistry, StateServer
 from torchft_plus.state.donor.session import ReaderSession
 from torchft_plus.state.model.manifest import PIECE_BYTES
@@ -274,4 +279,49 @@ def test_a_slow_donor_gets_less_of_the_work(big_donor: tuple[StateServer, StateR
     assert joiner.digest() == registry.digest()
     assert not in_vain.is_set(), "the other donor was not given most of the work"
     assert passed[0] < report.size_bytes / 2
+    proxy.close()
+
+
+@pytest.mark.parametrize(("hashes_once", "times"), [(True, 2), (False, 4)])
+def test_the_bytes_that_both_sides_hash(big_donor, monkeypatch, hashes_once, times):
+    hashed, whole, running = [], xxhash.xxh3_128_digest, xxhash.xxh3_128
+
+    class Counted:
+        def __init__(self):
+            self._state = running()
+            self.digest = self._state.digest
+
+        def update(self, data):
+            hashed.append(len(data))
+            self._state.update(data)
+
+    monkeypatch.setattr(xxhash, "xxh3_128_digest", lambda data: hashed.append(len(data)) or whole(data))
+    monkeypatch.setattr(xxhash, "xxh3_128", Counted)
+    joiner, _ = big_registry(48, filled=False)
+    report = fetch(joiner, HEAD, big_donor[0].address, _hashes_once=hashes_once)
+    assert sum(hashed) / report.size_bytes == pytest.approx(times, rel=0.03)
+
+
+def test_a_manager_finds_damage_at_the_end_and_then_checks_each_piece(big_donor):
+    server, registry = big_donor
+    flips, failures, ended = [], [], threading.Semaphore(0)
+
+    def flip(data, offset):
+        if flips and len(data) > 30_000 and offset > 100_000:
+            return bytes([data[0] ^ flips.pop()]) + data[1:]
+        return data
+
+    proxy, (joiner, _) = Proxy(server.address, flip), big_registry(48, filled=False)
+    fetcher = Fetcher(
+        joiner, SharedTimeouts(Timeouts(60_000)), EventLog(None, "joiner"), failures.append, ended.release
+    )
+    for attempt in range(2):
+        flips.append(1)
+        serve(server, head := head_at(HEAD.step + 1 + attempt))
+        fetcher.start(head, [proxy.address])
+        assert ended.acquire(timeout=60)
+    assert len(failures) == 1 and "corrupted on its way" in failures[0]
+    assert fetcher.report.refetched_bytes and not flips
+    apply(joiner, fetcher.report)
+    assert joiner.digest() == registry.digest()
     proxy.close()

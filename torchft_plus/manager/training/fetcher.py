@@ -16,7 +16,7 @@ from lighthouse.common.security import Security
 from torchft_plus.device.threads import become_helper
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.settings import SharedTimeouts
-from torchft_plus.state.errors import StalledError, StateError
+from torchft_plus.state.errors import DigestError, StalledError, StateError
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.transport.pieces import PieceTransport
@@ -70,6 +70,8 @@ class Fetcher:
         self._threads: list[threading.Thread] = []
         """The thread of the last fetch, and those of earlier ones that had not ended when it began."""
         self._patience = 1
+        self._has_seen_damage = False
+        """A fetch has failed at its digest. From then on each piece has a checksum, so that damage costs only that piece."""
         self.report: FetchReport | None = None
         """The finished fetch of the wanted head."""
         self.failed = False
@@ -130,6 +132,8 @@ class Fetcher:
                     limit_s = self._patience * self._timeouts.current.transfer_stall_ms / 1000
                     reason = f"{error} (the stall limit was {limit_s:g} s: raise timeout_ms to start with a longer one)"
                     self._patience = min(2 * self._patience, _MAX_PATIENCE)
+                except DigestError as error:
+                    reason, self._has_seen_damage = str(error), True
                 except Exception as error:  # noqa: BLE001 - Report even a GPU OOM, or other groups wait.
                     reason = str(error) if isinstance(error, StateError) else repr(error)
                 logger.warning("could not fetch the state of step %d: %s", head.step, reason)
@@ -171,6 +175,7 @@ class Fetcher:
             transport=self._transport,
             _siblings=self._siblings,
             _patience=self._patience,
+            _hashes_once=not self._has_seen_damage,
         )
         self._patience = 1
         with self._lock:

@@ -24,7 +24,13 @@ from torchft_plus.state.transport.http import (
     parse_range,
     response_head,
 )
-from torchft_plus.state.transport.pieces import TRANSPORT_PATH, HttpChannel, PieceChannel, PieceTransport
+from torchft_plus.state.transport.pieces import (
+    TRANSPORT_PATH,
+    HttpChannel,
+    PieceChannel,
+    PieceTransport,
+    piece_checksum,
+)
 
 _MAX_READER_CHARACTERS = 64
 _log = logging.getLogger(__name__)
@@ -41,7 +47,8 @@ class ReaderSession:
     - ``GET .../manifest?reader=NAME&wait_ms=N``: the manifest. Waits for a step boundary.
     - ``GET .../pieces?reader=NAME&first=I&last=J``: pieces of the data, each followed by its xxh3_128 (16 bytes)
       and 48 zeros. An all-zero checksum means that the piece changed while it was sent and must be requested again.
-      With ``start=A&end=B``, only these bytes of the first and the last piece are sent.
+      With ``start=A&end=B``, only these bytes of the first and the last piece are sent. With ``checksums=0``,
+      a constant stands for the checksum of a piece that has not changed.
     - ``GET /v1/transport/NAME``: opens a ``PieceTransport``, which then carries the pieces requested with
       ``via=NAME``.
     - ``POST .../release?reader=NAME&start=A&end=B``: reports that the reader has verified this range of the data.
@@ -184,7 +191,7 @@ class ReaderSession:
         with version.hold(start, end) as hold:
             self._require(version, hold)
             for piece, memory in self._on_host(version, hold, copy=False):
-                checksum = xxhash.xxh3_128()
+                checksum = piece_checksum(is_checked=request.query.get("checksums") != "0")
                 channel.send(ahead, memory, checksum.update)
                 with self._store.changed:
                     intact = version.memory.is_intact(piece)

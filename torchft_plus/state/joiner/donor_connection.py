@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from enum import Enum
 from urllib.parse import quote
 
-import xxhash
-
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
@@ -23,7 +21,14 @@ from torchft_plus.state.transport.http import (
     ProtocolError,
     request_head,
 )
-from torchft_plus.state.transport.pieces import TRANSPORT_PATH, HttpChannel, PieceChannel, PieceTransport
+from torchft_plus.state.transport.pieces import (
+    TRANSPORT_PATH,
+    Checksum,
+    HttpChannel,
+    PieceChannel,
+    PieceTransport,
+    piece_checksum,
+)
 from torchft_plus.state.transport.stripes import pieces_between
 
 _MAX_OFFER_BYTES = 1 << 20
@@ -48,6 +53,7 @@ class _Asked:
     end: int
     releases: int
     """Number of release requests sent just before this request."""
+    is_checked: bool
 
     @property
     def pieces(self) -> list[tuple[int, int]]:
@@ -130,7 +136,7 @@ class DonorConnection(Connection):
         self._stream.write([self._request("POST", f"/release?{self._reader}&start=0&end=0")])
         self._answer(0)
 
-    def ask(self, start: int, end: int, released: Sequence[tuple[int, int]]) -> None:
+    def ask(self, start: int, end: int, released: Sequence[tuple[int, int]], is_checked: bool = True) -> None:
         """Request the bytes ``[start, end)`` of the data.
 
         Requests are pipelined: the next range may be requested before this one is received, so the donor is never
@@ -140,14 +146,16 @@ class DonorConnection(Connection):
             start: Offset of the first byte.
             end: Offset after the last byte.
             released: Byte ranges verified since the last call, which the donor no longer needs to keep.
+            is_checked: Whether each piece comes with a checksum of its own.
 
         Raises:
             OSError: The connection broke or stalled.
         """
         requests = [self._request("POST", f"/release?{self._reader}&start={a}&end={b}") for a, b in released]
         span = f"first={start // PIECE_BYTES}&last={-(-end // PIECE_BYTES)}&start={start}&end={end}"
+        span += "" if is_checked else "&checksums=0"
         requests.append(self._request("GET", f"/pieces?{self._reader}&{span}{self._via}"))
-        asked = _Asked(start, end, len(released))
+        asked = _Asked(start, end, len(released), is_checked)
         self._stream.write([b"".join(requests)])
         self._stream.expect(asked.content_bytes(self._channel))
         self._asked.append(asked)
@@ -172,10 +180,10 @@ class DonorConnection(Connection):
         self._begin_answer(200, asked.content_bytes(self._channel))
         previous_trailer: list[memoryview] = []
         """Destination of the previous piece's trailer. Reading it with the next piece saves a wait for a few bytes."""
-        before = xxhash.xxh3_128()
+        before = piece_checksum(asked.is_checked)
         sent = bytearray(TRAILER_BYTES)
         for start, end in asked.pieces:
-            checksum = xxhash.xxh3_128()
+            checksum = piece_checksum(asked.is_checked)
             memory = staging.memory(start, end)
             sent[:] = bytes(TRAILER_BYTES)
             try:
@@ -195,7 +203,7 @@ class DonorConnection(Connection):
         self,
         previous_trailer: list[memoryview],
         memory: list[memoryview],
-        checksum: xxhash.xxh3_128,
+        checksum: Checksum,
         received: Callable[[int], None],
     ) -> None:
         left_bytes = sum(map(len, previous_trailer))
@@ -227,7 +235,7 @@ def _settle(staging: ReceiveStaging, verdict: Verdict) -> Verdict:
     return verdict
 
 
-def _verdict(sent: bytearray, checksum: xxhash.xxh3_128) -> Verdict:
+def _verdict(sent: bytearray, checksum: Checksum) -> Verdict:
     received = bytes(sent)
     if received == trailer(TORN):
         return Verdict.TORN

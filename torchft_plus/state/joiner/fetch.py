@@ -18,7 +18,7 @@ from lighthouse.common.security import Security
 from torchft_plus.device.threads import become_helper, training_stream
 from torchft_plus.state.donor.relay import Offer, relay_of
 from torchft_plus.state.donor.server import DEFAULT_TRANSFER_STALL_MS
-from torchft_plus.state.errors import StalledError, StateError
+from torchft_plus.state.errors import DigestError, StalledError, StateError
 from torchft_plus.state.joiner import kept, siblings
 from torchft_plus.state.joiner.donor_choice import CHOICE_GRACE_S, DonorChoice
 from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal
@@ -73,6 +73,7 @@ def fetch_state(
     on_bytes: Callable[[int], None] = lambda count: None,
     _siblings: Sequence[str] = (),
     _patience: int = 1,
+    _hashes_once: bool = False,
 ) -> FetchReport:
     """Receive version ``head`` into the memory of the registered tensors. Blocks, so call it on a background thread.
 
@@ -107,6 +108,8 @@ def fetch_state(
         _siblings: Internal. The state servers of this rank and then of its ``siblings``.
         _patience: Internal. Multiplies the waits for donors. The other limits must stay within those of the donors,
             which close idle connections and let pins expire.
+        _hashes_once: Internal. Leaves the bytes that the manifest's digest covers without checksums for their pieces. Damage
+            is found all the same, but only at the end, and it fails the fetch with a ``DigestError``.
 
     Raises:
         StateError: The donors could not provide the whole version, it does not match the registered state, or the
@@ -128,6 +131,7 @@ def fetch_state(
         only_differing=only_differing,
         on_bytes=on_bytes,
         host_ranks=_siblings,
+        hashes_once=_hashes_once,
     )
     cancel, relay = cancel or threading.Event(), relay_of(registry)
     try:
@@ -167,6 +171,8 @@ class _Load:
     plan: LoadPlan
     stripes: Stripes
     shares: dict[str, Share]
+    undigested: list[tuple[int, int]]
+    """The byte ranges that the manifest's digest does not cover."""
 
 
 class _Fetch:
@@ -188,7 +194,9 @@ class _Fetch:
         only_differing: bool,
         on_bytes: Callable[[int], None],
         host_ranks: Sequence[str],
+        hashes_once: bool,
     ) -> None:
+        self._hashes_once = hashes_once
         self._host_ranks, self._relay = host_ranks, relay_of(registry)
         self._sibling_bytes = 0
         self._patience = patience
@@ -235,9 +243,11 @@ class _Fetch:
         plan, stripes = self._load.plan, self._load.stripes
         plan.finish()
         if plan.state_digest() != plan.manifest.state_digest:
-            raise StateError(
+            raise DigestError(
                 f"version {head_name(self._head)} was received, but its digest differs from the donors': "
                 "a tensor was modified on a donor or on this rank"
+                + ", or was corrupted on its way"
+                * self._hashes_once
             )
         return FetchReport(
             head=self._head,
@@ -298,6 +308,13 @@ class _Fetch:
         if self._load is not None:
             what += f" ({self._load.stripes.verified_bytes} of {self._load.stripes.size_bytes} bytes were received)"
         return f"{what}: " + "; ".join(self._notes)
+
+    def checks_pieces(self, start: int, end: int) -> bool:
+        """See ``FetchHost``."""
+        assert self._load is not None
+        return not self._hashes_once or any(
+            first < end and start < last for first, last in self._load.undigested
+        )
 
     def note(self, message: str) -> None:
         """Log a problem, and keep it for the report."""
@@ -412,7 +429,8 @@ class _Fetch:
         stripes = Stripes(manifest.size_bytes, present)
         if len(self._host_ranks) > 1:
             self._share_with_siblings(Offer(siblings.key_of(manifest), plan, stripes))
-        return _Load(address, plan, stripes, shares_of(self._choice.agreeing, stripes.pieces))
+        undigested = [(spec.end - spec.size_bytes, spec.end) for spec in manifest.tensors if not spec.shared]
+        return _Load(address, plan, stripes, shares_of(self._choice.agreeing, stripes.pieces), undigested)
 
     def _compared(self, count: int) -> None:
         self._check_running()

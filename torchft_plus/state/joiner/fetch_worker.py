@@ -50,6 +50,10 @@ class FetchHost(Protocol):
         """Close a connection."""
         ...
 
+    def checks_pieces(self, start: int, end: int) -> bool:
+        """Return whether the pieces of the bytes ``[start, end)`` need checksums of their own."""
+        ...
+
     def note(self, message: str) -> None:
         """Report a problem."""
         ...
@@ -188,7 +192,8 @@ class FetchWorker:
                 self._connection = self._host.connect(self.address)
                 self._announced = 0
             verified = self._stripes.verified_since(self._announced)[:_MAX_ANNOUNCED]
-            self._connection.ask(*self._stripes.span(*stripe), self._unkept + verified)
+            start, end = self._stripes.span(*stripe)
+            self._connection.ask(start, end, self._unkept + verified, self._host.checks_pieces(start, end))
             self._unkept = []
             self._announced += len(verified)
 

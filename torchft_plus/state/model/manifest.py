@@ -33,6 +33,8 @@ TRAILER_BYTES = CACHE_LINE_BYTES
 """Size of the trailer that follows a piece on the wire: its checksum, padded with zeros."""
 TORN = bytes(CHECKSUM_BYTES)
 """Sent instead of a checksum if the piece changed while it was being sent."""
+UNCHECKED = b"\x55" * CHECKSUM_BYTES
+"""Sent instead of a checksum if the reader relies on the checksums in the manifest."""
 MAX_TENSORS = 250_000
 """More tensors would exceed the size limit of the manifest's JSON."""
 MAX_DIMENSIONS = 64

@@ -10,7 +10,10 @@ import importlib
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+import xxhash
+
 from lighthouse.common.security import Security
+from torchft_plus.state.model.manifest import UNCHECKED
 from torchft_plus.state.transport.http import Stream, Views
 
 TRANSPORTS = {"nixl": "torchft_plus.state.transport.nixl"}
@@ -21,6 +24,31 @@ _HOT_BYTES = 1 << 20
 
 Seen = Callable[[memoryview], None]
 """A callback that is passed the transferred bytes in order."""
+
+
+class Checksum(Protocol):
+    """What the two ends compute from the bytes of a piece."""
+
+    def update(self, data: memoryview, /) -> None:
+        """Add the next bytes."""
+        ...
+
+    def digest(self) -> bytes:
+        """Return the checksum of all bytes so far."""
+        ...
+
+
+class _NoChecksum:
+    def update(self, data: memoryview, /) -> None:
+        pass
+
+    def digest(self) -> bytes:
+        return UNCHECKED
+
+
+def piece_checksum(is_checked: bool) -> Checksum:
+    """Return a new checksum for a piece. Unless the piece ``is_checked``, it reads nothing and is a constant."""
+    return xxhash.xxh3_128() if is_checked else _NoChecksum()
 
 
 class PieceChannel(Protocol):
