@@ -55,7 +55,7 @@ from torchft_plus.manager.training.spike_support import prepare_reductions
 from torchft_plus.manager.training.step_data import HIDDEN, DataOfSteps, StepData
 from torchft_plus.manager.training.warm_up import without_trace
 from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.process import loaded_program, scaling, standby
+from torchft_plus.process import imported, loaded_program, scaling, standby
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.codec import codec as codec_named
 from torchft_plus.reduce.layout import MEBIBYTE
@@ -600,6 +600,8 @@ class Manager:
         if outcome.applied:
             for observer in self._observers:
                 observer.step_committed(outcome, notes)
+        if outcome.contributed:
+            imported.report()
         return outcome
 
     def _decide_step(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> StepOutcome:

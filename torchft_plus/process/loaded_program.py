@@ -38,12 +38,17 @@ def note_modules() -> None:
         if not isinstance(file, str) or file in _seen_modules:
             continue
         _seen_modules.add(file)
-        if any(folder in file for folder in _INSTALLED) or name.partition(".")[0] in _OURS:
+        if is_installed(name, file):
             if "." not in name and name != "__main__" and (version := _version(name, file, members)):
                 _parts.setdefault(f"package {name}", version)
         elif file.endswith(".py") and not file.startswith(standard) and not _is_ours(file):
             with contextlib.suppress(OSError):
                 _parts.setdefault(_label(name, Path(file)), _digest(Path(file).read_bytes()))
+
+
+def is_installed(name: str, file: str) -> bool:
+    """Return whether the module ``name`` in ``file`` belongs to a library, and not to the user's project or to Python."""
+    return any(folder in file for folder in _INSTALLED) or name.partition(".")[0] in _OURS
 
 
 def fingerprint() -> dict[str, str]:

@@ -94,6 +94,9 @@ HOST_CHECK = Configured(
 )
 HOST_CHECK_ANSWER = Deadline(30.0, "An agent's answer to a check", "The launcher asks again.", Cost.NOTHING)
 ZYGOTE_IMPORTS = Deadline(600.0, "The zygote's imports", "Ranks start without it.", Cost.NOTHING)
+FIRST_STEPS = Deadline(
+    10.0, "A patched command's first steps", "A second zygote begins to repeat its imports.", Cost.NOTHING
+)
 FORK = Deadline(5.0, "The zygote to fork a rank", "The rank starts without it.", Cost.NOTHING)
 SUCCESSOR = Configured(
     "`launch.successor_timeout_s`", 1800.0, "A successor to catch up", "It is killed.", Cost.PROCESS

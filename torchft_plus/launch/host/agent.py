@@ -33,6 +33,7 @@ from torchft_plus.launch.host.rank_environment import (
     rank_environment,
 )
 from torchft_plus.launch.host.stack_reader import StackReader
+from torchft_plus.launch.host.warm_starts import WarmStarts
 from torchft_plus.launch.host.worker_environment import worker_process
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.pb import host_pb2 as pb
@@ -103,7 +104,7 @@ class HostAgent:
         return self._programs[number]
 
     @property
-    def _zygotes(self) -> list[ZygoteKeeper]:
+    def _zygotes(self) -> list[ZygoteKeeper | WarmStarts]:
         return [program.zygote for program in self._programs.values() if program.zygote is not None]
 
     @property
@@ -284,19 +285,19 @@ class HostAgent:
         environment = rank_environment(self._environment, program.run, place, number)
         environment[own_stacks.VARIABLE] = self._stacks.address
         fork = None if program.zygote is None else program.zygote.fork
+        is_warm = program.zygote is not None and program.zygote.is_warm
         if stands_by:
             environment[standby.VARIABLE] = self._run.standby_memory
         elif self._run.launch.restarts.restart == "rank":
             environment[standby.SURVIVOR_VARIABLE] = "1"
         else:
-            incarnation.add(
-                number, Rank(ChildProcess(program.command, environment, log, fork=fork)), stands_by
-            )
+            child = ChildProcess(program.command, environment, log, fork=fork)
+            incarnation.add(number, Rank(child, None, is_warm and child.forked), stands_by)
             return
         ours, theirs = socket.socketpair()
         with theirs:
             child = ChildProcess(program.command, environment, log, theirs.fileno(), fork)
-        incarnation.add(number, Rank(child, ours), stands_by)
+        incarnation.add(number, Rank(child, ours, is_warm and child.forked), stands_by)
 
     def _start_worker(self, order: pb.StartWorker) -> None:
         log = self._folder / "logs" / f"{order.pool}_{order.index}.log"

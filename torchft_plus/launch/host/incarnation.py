@@ -23,6 +23,8 @@ class Rank:
 
     child: ChildProcess
     link: socket.socket | None = None
+    is_warm: bool = False
+    """It was forked from a zygote that has its imports."""
 
 
 class HostIncarnation:
@@ -120,7 +122,7 @@ class HostIncarnation:
             incarnation=self.id,
             pids=[child.pid for child in children],
             master_port=self._master_port,
-            forked=all(child.forked for child in children),
+            forked=all(rank.is_warm for rank in self.ranks.values()),
             ready=not self._unready,
             exits=self._exits.values(),
             over=self._exits.keys() >= self.ranks.keys(),

@@ -10,12 +10,70 @@ import functools
 import importlib
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
+
+from torchft_plus.device.environment import driver_is_initialised
+from torchft_plus.process.imported import Imports
+from torchft_plus.process.patching import replaced
 
 _COUNTERS = ("_device_count_amdsmi", "_device_count_nvml")
 _IMPORT_TORCH = ("torchft_plus.preload", "torchft_plus.titan.preload")
 _FAILED = 255
+_READ_RANK = ("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero")
+
+
+def repeat_imports(imports: Imports, obstacle: Callable[[], str | None]) -> tuple[int, str] | None:
+    """Import a rank's modules. If one must not come before the script, return its index and the reason.
+
+    That module cannot be unloaded, so this process is then of no use. ``obstacle`` says why it could not fork any more.
+    """
+    for index, (name, file) in enumerate(imports.modules):
+        if name in sys.modules:
+            continue
+        threads = set(os.listdir("/proc/self/task"))
+        try:
+            with _variables_read() as read:
+                preload([name])
+        except BaseException as error:  # noqa: BLE001 - A module may also exit.
+            return index, f"importing {name} has raised {error!r}"
+        if getattr(sys.modules[name].__spec__, "origin", file) != file:
+            return index, f"the script finds {name} in another folder"
+        for variable in sorted(read):
+            first, value = imports.changed.get(variable, (len(imports.modules), None))
+            if variable in imports.of_rank or (first <= index and value != os.environ.get(variable)):
+                return index, f"importing {name} reads {variable}, which is set later"
+        is_suspect = driver_is_initialised() or not threads.issuperset(os.listdir("/proc/self/task"))
+        if is_suspect and (reason := obstacle()):
+            return index, f"with {name}, {reason}"
+    return None
+
+
+def correct_rank() -> None:
+    """In a fork, correct the rank that Lightning has read from the environment when it was imported."""
+    for name in _READ_RANK:
+        module: Any = sys.modules.get(name)
+        if module is not None and hasattr(module, "_get_rank"):
+            module.rank_zero_only.rank = module._get_rank() or 0
+
+
+@contextlib.contextmanager
+def _variables_read() -> Generator[set[str]]:
+    """Yield the names of the environment variables that are looked up within the block, except by code that copes."""
+    kind: Any = type(os.environ)
+    look_up, read = kind.__getitem__, set[str]()
+
+    def noting(environment: Any, name: Any) -> Any:
+        frame: Any = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+        while frame.f_back and frame.f_globals.get("__name__") in ("os", "collections.abc"):
+            frame = frame.f_back
+        # torch counts the GPUs again in each process.
+        if frame.f_globals.get("__name__") not in ("torch.cuda", *_READ_RANK):
+            read.add(os.fsdecode(name))
+        return look_up(environment, name)
+
+    with replaced(kind, __getitem__=noting):
+        yield read
 
 
 def preload(names: Sequence[str]) -> None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from torchft_plus.config import RunFile
 from torchft_plus.launch.host.rank_environment import common_environment, preload_of, rank_command
+from torchft_plus.launch.host.warm_starts import WarmStarts
 from torchft_plus.launch.host.zygote import python_arguments, script_arguments
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 
@@ -22,9 +25,14 @@ class Program:
         on_change: Callable[[int, str, str], None],
     ) -> None:
         self.run, self.command = run, rank_command(run)
-        self.zygote: ZygoteKeeper | None = None
+        self.zygote: ZygoteKeeper | WarmStarts | None = None
         common, arguments = common_environment(environment, run), python_arguments(self.command)
         if run.launch.patch_trainers:
             arguments = arguments or script_arguments(self.command, common.get("PATH"))
         if run.launch.zygote and arguments:
-            self.zygote = ZygoteKeeper(arguments, preload_of(run), common, log, on_change)
+            make = partial(ZygoteKeeper, arguments, preload_of(run), common, log, on_change)
+            # A version's stored program always names its modules, even if they are the default.
+            has_default = preload_of(run) == preload_of(
+                replace(run, launch=replace(run.launch, preload=None))
+            )
+            self.zygote = WarmStarts(make) if run.launch.patch_trainers and has_default else make()

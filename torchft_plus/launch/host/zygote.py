@@ -4,6 +4,9 @@
 ``python`` gets in a cold start. Its standard input is a socket to ``ZygoteKeeper``. It only imports: it creates no tensor,
 channel or thread, and does not initialise the GPU driver, because none of these would work in a fork.
 
+Its first message is a rank's ``imported.Imports``, or ``NO_IMPORTS``. If it can repeat only some of them, it answers with
+those and exits, and the keeper starts another zygote.
+
 A rank is forked twice, so that the launcher, which adopts orphans, becomes its parent. Like a rank that was started cold, it
 then outlives the zygote, dies with the launcher, and gives the launcher its exit status.
 
@@ -22,6 +25,7 @@ import shutil
 import socket
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib.machinery import SourceFileLoader
 from types import ModuleType
 from typing import Any
@@ -29,10 +33,11 @@ from typing import Any
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.device.environment import driver_is_initialised
 from torchft_plus.launch.host import prctl, preloading
-from torchft_plus.process import heap, loaded_program
+from torchft_plus.process import heap, imported, loaded_program
 from torchft_plus.process.pidfd import open_pidfd
 
 READY = b"ready"
+NO_IMPORTS = b"-"
 ORDER_BYTES = 1 << 17
 
 
@@ -68,6 +73,8 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
     with open(os.devnull, "rb") as empty:
         os.dup2(empty.fileno(), 0)
     preloading.preload(preload)
+    if (message := channel.recv(imported.MOST_BYTES)) != NO_IMPORTS:
+        _repeat_imports(imported.Imports.from_bytes(message), channel)
     loaded_program.note_modules()
     if obstacle := _obstacle():
         print(obstacle, file=sys.stderr, flush=True)
@@ -76,6 +83,19 @@ def main(launcher_pid: int, preload: list[str], arguments: list[str]) -> None:
     channel.send(READY)
     _serve(channel, launcher_pid)
     run(arguments)
+
+
+def _repeat_imports(imports: imported.Imports, channel: socket.socket) -> None:
+    if stop := preloading.repeat_imports(imports, _obstacle):
+        count, reason = stop
+        print(
+            f"preloading only {count} of {len(imports.modules)} modules: {reason}",
+            file=sys.stderr,
+            flush=True,
+        )
+        if count:
+            channel.send(replace(imports, modules=imports.modules[:count]).to_bytes())
+        os._exit(1)
 
 
 def stand_in_for(arguments: list[str]) -> None:
@@ -106,7 +126,7 @@ def _obstacle() -> str | None:
 def _serve(channel: socket.socket, launcher_pid: int) -> None:
     """Fork a rank for each order. Returns only in a forked rank."""
     while True:
-        order, descriptors, _, _ = socket.recv_fds(channel, ORDER_BYTES, 3)
+        order, descriptors, _, _ = socket.recv_fds(channel, ORDER_BYTES, 4)
         if not order:
             os._exit(0)
         for stream in (sys.stdout, sys.stderr):
@@ -130,7 +150,14 @@ def _fork_orphan() -> None:
     os.close(parent)
 
 
-def _become_rank(launcher_pid: int, variables: dict[str, str], link: int, stdin: int, output: int) -> None:
+def _become_rank(
+    launcher_pid: int,
+    variables: dict[str, str],
+    link: int,
+    stdin: int,
+    output: int,
+    report: int | None = None,
+) -> None:
     os.setsid()
     if not prctl.die_with(launcher_pid):
         os._exit(1)
@@ -149,6 +176,9 @@ def _become_rank(launcher_pid: int, variables: dict[str, str], link: int, stdin:
     os.close(stdin)
     os.close(output)
     os.environ.update(variables)
+    preloading.correct_rank()
+    if report is not None:
+        imported.watch(report, variables)
     prctl.show_as(f"{os.environ.get('REPLICA_ID', 'rank')}.{os.environ.get('RANK', 0)}", sys.orig_argv)
     # These generators were seeded at import, so all forks would draw the same numbers. Python's own reseeds itself.
     if numpy_random := sys.modules.get("numpy.random"):

@@ -13,6 +13,7 @@ from pathlib import Path
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.host import zygote
 from torchft_plus.launch.host.process import ChildProcess
+from torchft_plus.process import imported
 
 IMPORT_DEADLINE_S = deadlines.ZYGOTE_IMPORTS.s
 """Imports from a shared file system may take minutes."""
@@ -35,6 +36,7 @@ class ZygoteKeeper:
         environment: the variables that all ranks share. Libraries read some at import, so no rank may change them.
         log: the file for its output.
         on_change: called with the zygote's pid, its new state ("ready", "lost" or "unusable"), and the reason.
+        imports: the ``imported.Imports`` of a rank, which the zygote repeats as far as it can.
     """
 
     def __init__(
@@ -44,7 +46,9 @@ class ZygoteKeeper:
         environment: Mapping[str, str],
         log: Path,
         on_change: Callable[[int, str, str], None],
+        imports: bytes | None = None,
     ) -> None:
+        self._imports = imports or zygote.NO_IMPORTS
         self._command = [
             sys.executable,
             "-m",
@@ -56,6 +60,8 @@ class ZygoteKeeper:
         self._environment = _FORK_SAFE | dict(environment)
         self._log, self._on_change = log, on_change
         self._child: ChildProcess | None = None
+        self._retired: ChildProcess | None = None
+        """The zygote, if it has named fewer imports and is ending, so that another can begin with those."""
         self._channel: socket.socket | None = None
         self._ready = False
         self._due_s: float | None = 0.0
@@ -67,6 +73,11 @@ class ZygoteKeeper:
         """True while the zygote is running but cannot fork yet."""
         return self._channel is not None and not self._ready
 
+    @property
+    def is_warm(self) -> bool:
+        """True if the zygote can fork."""
+        return self._ready
+
     def poll(self, now_s: float, *, may_start: bool) -> None:
         """Start, check or reap the zygote. Never blocks.
 
@@ -77,18 +88,21 @@ class ZygoteKeeper:
         if self._child is None:
             if may_start and self._due_s is not None and now_s >= self._due_s:
                 self._start(now_s)
-        elif self._child.reap():
-            self._ended(self._child, now_s)
-        elif self.importing:
+            return
+        has_ended = self._child.reap()
+        if self.importing:
             self._await_imports(self._child, now_s)
+        if has_ended:
+            self._ended(self._child, now_s)
 
-    def fork(self, environment: Mapping[str, str], stdin: int, output: int) -> int | None:
+    def fork(self, environment: Mapping[str, str], stdin: int, output: int, *report: int) -> int | None:
         """Fork a rank as a child of this process. Return its pid, or None if it has to be started cold.
 
         Args:
             environment: the whole environment of the rank.
             stdin: the descriptor of its standard input.
             output: the descriptor of its standard output and error.
+            report: the descriptor to which it reports its imports, if any.
         """
         if not (self._ready and self._channel and self._child):
             return None
@@ -98,7 +112,7 @@ class ZygoteKeeper:
             try:
                 with theirs:
                     socket.send_fds(
-                        self._channel, [json.dumps(order).encode()], [theirs.fileno(), stdin, output]
+                        self._channel, [json.dumps(order).encode()], [theirs.fileno(), stdin, output, *report]
                     )
                 link.settimeout(FORK_DEADLINE_S)
                 pid = int(link.recv(32))
@@ -117,6 +131,7 @@ class ZygoteKeeper:
     def _start(self, now_s: float) -> None:
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.setblocking(False)
+        self._channel.send(self._imports)
         with theirs:
             self._child = ChildProcess(self._command, self._environment, self._log, stdin=theirs.fileno())
         self._due_s = now_s + IMPORT_DEADLINE_S
@@ -124,17 +139,24 @@ class ZygoteKeeper:
     def _await_imports(self, child: ChildProcess, now_s: float) -> None:
         assert self._channel is not None and self._due_s is not None
         try:
-            self._ready = self._channel.recv(16) == zygote.READY
+            answer = self._channel.recv(imported.MOST_BYTES)
         except OSError:
-            self._ready = False
-        if self._ready:
+            answer = b""
+        if answer == zygote.READY:
+            self._ready = True
             self._on_change(child.pid, "ready", "")
+        elif answer:
+            self._imports, self._due_s = answer, now_s
+            self._kill()
+            self._retired = child
         elif now_s >= self._due_s:
             self._give_up(child, f"its imports did not finish within {IMPORT_DEADLINE_S:g} s")
 
     def _ended(self, child: ChildProcess, now_s: float) -> None:
         status = child.exit_status()
-        if self.importing and status != -signal.SIGKILL:  # The same imports would fail again.
+        if child is self._retired:
+            self._retired = None
+        elif self.importing and status != -signal.SIGKILL:  # The same imports would fail again.
             self._give_up(child, "".join(child.last_lines(1)) or f"it exited with status {status}")
         elif self._due_s is not None:
             self._due_s, self._delay_s = now_s + self._delay_s, min(2 * self._delay_s, _LONGEST_BACKOFF_S)
