@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 import torch
 import xxhash
@@ -13,6 +14,17 @@ from torchft_plus.reduce.local_tensors import local_part
 def version(tensor: torch.Tensor) -> tuple[int, int]:
     """Identity and version counter. It misses writes through ``.data`` and by collectives."""
     return id(tensor), local_part(tensor)._version  # pyright: ignore[reportPrivateUsage]
+
+
+def gradient_versions(parameters: Iterable[torch.Tensor]) -> list[object]:
+    """Return ``version`` of the gradients, in a form that only ``==`` can use. Plain ones cost no Python call."""
+    gradients: list[Any] = [parameter.grad for parameter in parameters]
+    plain = torch.Tensor
+    counters = [
+        gradient._version if type(gradient) is plain else gradient is not None and version(gradient)  # pyright: ignore[reportPrivateUsage]
+        for gradient in gradients
+    ]
+    return [*map(id, gradients), *counters]
 
 
 @torch.no_grad()

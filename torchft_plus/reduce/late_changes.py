@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import chain
 from typing import Any
 
 import torch
 
-from torchft_plus.reduce.fingerprints import content, read, version
+from torchft_plus.reduce.fingerprints import content, gradient_versions, read
 
 
 class LateChanges:
@@ -31,9 +30,9 @@ class LateChanges:
         """Whether ``fired`` must be called in every hook."""
         self._parameters: Sequence[Any] = parameters
         self._hooks = hooks
-        self._at_hook: dict[int, tuple[list[int], torch.Tensor | None]] = {}
-        self._posted: list[int] = []
-        self._posted_versions: list[int] = []
+        self._at_hook: dict[int, tuple[list[object], torch.Tensor | None]] = {}
+        self._posted: list[tuple[Sequence[int], list[object]]] = []
+        """The parameters of each bucket that a hook has posted, and the versions of their gradients at that time."""
 
     def fired(self, index: int) -> None:
         """Record the gradient of parameter ``index`` as the reducer's hook sees it."""
@@ -45,13 +44,12 @@ class LateChanges:
         """Return whether a hook may post the gradients of these parameters now, and if so record them."""
         self.found = self.found or self._has_later_hooks(indices)
         if not self.found:
-            self._posted += indices
-            self._posted_versions += self._versions(indices)
+            self._posted.append((indices, self._versions(indices)))
         return not self.found
 
     def forget_posted(self) -> None:
         """Forget what hooks have posted, because it will be posted again."""
-        self._posted, self._posted_versions = [], []
+        self._posted = []
 
     def forget(self) -> None:
         """Forget all recorded gradients, which were dropped or will be posted again."""
@@ -66,36 +64,22 @@ class LateChanges:
         """
         if not self._posted and not self._at_hook:
             return False
-        self.found = self.found or self._versions(self._posted) != self._posted_versions
+        self.found = self.found or any(self._versions(indices) != then for indices, then in self._posted)
         if self._at_hook and not self.found:
             versions, contents = zip(*self._at_hook.values(), strict=True)
             now = [content(self._parameters[at].grad) for at in self._at_hook]
-            self.found = self._versions(self._at_hook) != list(chain(*versions)) or read(contents) != read(
-                now
-            )
+            has_moved = tuple(self._versions([at]) for at in self._at_hook) != versions
+            self.found = has_moved or read(contents) != read(now)
         self.thorough = self.thorough and not (self.found or (counts and self._at_hook))
         self.forget()
         return self.found
 
-    def _versions(self, indices: Iterable[int]) -> list[int]:
-        """Return ``version`` of each gradient in one flat list, which gives the garbage collector no work."""
-        parameters, plain, found = self._parameters, torch.Tensor, list[int]()
-        for at in indices:
-            gradient = parameters[at].grad
-            if type(gradient) is plain:
-                found += id(gradient), gradient._version  # pyright: ignore[reportPrivateUsage]
-            else:
-                found += (0, 0) if gradient is None else version(gradient)
-        return found
+    def _versions(self, indices: Iterable[int]) -> list[object]:
+        return gradient_versions(map(self._parameters.__getitem__, indices))
 
     def _has_later_hooks(self, indices: Sequence[int]) -> bool:
-        parameters, own = self._parameters, self._hooks
+        hooks = [self._parameters[at]._post_accumulate_grad_hooks for at in indices]
         # A parameter nearly always has only the reducer's hook, and a length is much cheaper than an iterator.
-        return bool(
-            [
-                at
-                for at in indices
-                if len(hooks := parameters[at]._post_accumulate_grad_hooks) > 1
-                and next(reversed(hooks)) != own[at]
-            ]
+        return max(map(len, hooks), default=0) > 1 and any(
+            next(reversed(own)) != self._hooks[at] for at, own in zip(indices, hooks, strict=True)
         )

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from torchft_plus.reduce.backward import BackwardWatch
-from torchft_plus.reduce.fingerprints import version
+from torchft_plus.reduce.fingerprints import gradient_versions, version
 from torchft_plus.reduce.fsdp_sync import FsdpSync
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reducer import GradientReducer
@@ -248,7 +248,7 @@ class ScriptSums(TurnSums):
                 "FSDP2's backward was not finalized inside `for batch in step`, where any batch may be the last of its "
                 "step: remove set_manual_backward_finalization(True)"
             )
-        if self._after and self._after != self._versions():
+        if self._after and self._after != gradient_versions(self._parameters):
             raise self._misuse(
                 "a gradient was changed inside `for batch in step`, where it is not averaged yet: clip, scale or clear "
                 "the gradients after that loop"
@@ -281,7 +281,4 @@ class ScriptSums(TurnSums):
         return True
 
     def _backward_ended(self) -> None:
-        self._after = self._versions()
-
-    def _versions(self) -> list[object]:
-        return [None if parameter.grad is None else version(parameter.grad) for parameter in self._parameters]
+        self._after = gradient_versions(self._parameters)

@@ -43,7 +43,9 @@ class Coverage:
             parameters: the parameters of an optimizer that is about to step.
             alone: whether no other group contributed to this step.
         """
-        held = self._held or ()
+        held, parameters = self._held or set(), list(parameters)
+        if held.issuperset(map(id, parameters)):
+            return None
         loose = [
             parameter for parameter in parameters if id(parameter) not in held and parameter.grad is not None
         ]

@@ -42,11 +42,14 @@ class ExtraStateSource(StateDictSource):
         self._active: set[str] = set()
         """Holders that have returned an entry. The others only rename keys, and are not queried in every step."""
         self._kept: Captured | None = None
+        self._signatures: list[object] | None = None
+        """Those of the active holders when ``_kept`` was made, if all have one."""
         self._frozen = self._fresh = self._changes = False
         self.look_for_entries()
 
     def look_for_entries(self) -> None:
         """Query the holders that have had no entry so far. All replicas must call this after the same steps."""
+        self._signatures = None  # They miss a write through .data, which the next comparison then finds.
         self._active.update(
             prefix for prefix in self._holders if prefix not in self._active and self._entries_of(prefix)
         )
@@ -80,7 +83,7 @@ class ExtraStateSource(StateDictSource):
         """
         before, now = self._kept, self._keep()
         self._frozen, self._fresh = False, True
-        if self.shared and before is not None and not self._changes:
+        if self.shared and before is not None and before is not now and not self._changes:
             changed = [prefix for prefix in self._active if not self._same(prefix, before, now)]
             for prefix in changed:
                 if not self._holders[prefix].can_load():
@@ -93,6 +96,13 @@ class ExtraStateSource(StateDictSource):
         return self._changes
 
     def _keep(self) -> Captured:
+        """Copy the entries, unless the signatures show that the last copy still holds."""
+        signatures = [
+            holder.signature() for prefix, holder in self._holders.items() if prefix in self._active
+        ]
+        if self._kept is not None and signatures == self._signatures:
+            return self._kept
+        self._signatures = None if any(signature is None for signature in signatures) else signatures
         kept = self._kept = super().capture()
         for name in kept.entries:
             kept.copy_tensor(name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, cast
 
@@ -17,6 +18,8 @@ from torchft_plus.state.model.composite import leaves
 EXTRA_STATE = "_extra_state"
 _STOCK = ("torch.", "torchtitan.", "torchft_plus.")
 """Their overrides and hooks rename, split or reshard tensors and add no state. Some run collectives."""
+_QUANTIZATION = ("absmax", "code", "offset", "blocksize", "quant_type", "dtype", "SCB", "has_fp16_weights")
+"""The attributes from which bitsandbytes makes its entries."""
 
 
 def is_custom(code: Any) -> bool:
@@ -41,6 +44,10 @@ class ExtraState:
     def get(self) -> dict[str, Any]:
         """Return the entries by their keys in the module's state dict."""
         return {EXTRA_STATE: self.module.get_extra_state()}
+
+    def signature(self) -> object:
+        """Return a value that stays equal as long as the entries do, or None if only the entries can show that."""
+        return None
 
     def can_load(self) -> bool:
         """Return whether the module has code that takes the entries back."""
@@ -102,12 +109,46 @@ class HookedState(ExtraState):
             tensor.copy_(values)
 
 
+class QuantizedState(HookedState):
+    """The scales of a layer of bitsandbytes. Reading them as entries would make the host wait for the device."""
+
+    def signature(self) -> object:
+        """Return the identities and versions of the scales, and the plain values beside them."""
+        layer: Any = self.module
+        inner = getattr(layer.weight, "quant_state", None)
+        owners = layer.weight, getattr(layer, "state", None), inner, getattr(inner, "state2", None)
+        values = [vars(owner).get(name) for owner in owners if owner is not None for name in _QUANTIZATION]
+        return [_Same(value) if isinstance(value, torch.Tensor) else value for value in values]
+
+
+class _Same:
+    """Equals another of its kind if the tensor is the same one, and has not been written to."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self._tensor = weakref.ref(tensor)
+        self._mark = tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version  # pyright: ignore[reportPrivateUsage]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and self._tensor() is other._tensor() and self._mark == other._mark
+
+
+def _is_only_quantized(module: nn.Module) -> bool:
+    """Return whether bitsandbytes' own method alone adds to the state dict of ``module``."""
+    saves = getattr(module._save_to_state_dict, "__module__", None)  # pyright: ignore[reportPrivateUsage]
+    return (
+        saves == "bitsandbytes.nn.modules"
+        and type(module).get_extra_state is nn.Module.get_extra_state
+        and not vars(module)["_modules"]
+        and not _customises(module, ("state_dict",), ("_state_dict_hooks", "_state_dict_pre_hooks"))
+    )
+
+
 def find_extra_state(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, ExtraState]]:
     """Yield the submodules that may add to the state dict, each with the prefix of its keys."""
     if _customises(
         module, ("state_dict", "_save_to_state_dict"), ("_state_dict_hooks", "_state_dict_pre_hooks")
     ):
-        yield prefix, HookedState(module)
+        yield prefix, (QuantizedState if _is_only_quantized(module) else HookedState)(module)
         return
     if type(module).get_extra_state is not nn.Module.get_extra_state:
         yield prefix, ExtraState(module)

@@ -84,7 +84,10 @@ class RegisteredTensors:
         """See ``Watchlist``."""
         if self._named_for is None:
             self.names()
-        present = [_NOTHING if (tensor := owned.get(key)) is None else tensor for owned, key in self._slots]
+        present = [
+            _NOTHING if key not in owned or (tensor := owned[key]) is None else tensor
+            for owned, key in self._slots
+        ]
         present += self._fixed
         for source in self._others:
             present += [_local(tensor) for _, tensor in _of(source)]
