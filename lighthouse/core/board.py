@@ -1,4 +1,4 @@
-"""Where the groups of a job meet outside their steps: barriers, and the succession of the writer. Pure.
+"""Where the groups of a job meet outside their steps: barriers, shared work, and the succession of the writer. Pure.
 
 Groups have no quorum before the first step and after the last one. There each group reports its whole ``Attendance``,
 and the reply says whether it should wait, continue or write. The board stores nothing on disk: after a restart of the
@@ -20,6 +20,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import JobView
+from lighthouse.core.shared_work import SharedWork, Work
 
 BARRIER = "barrier"
 WRITER_BARRIER = "writer"
@@ -41,6 +42,7 @@ REPORT_EVERY_MS = 1_000
 MIN_ABSENCE_MS = 2_000
 """A group has at least this long to reconnect."""
 _KEPT_MEETINGS = 8
+_KEPT_WORK = 256
 
 
 class Verdict(StrEnum):
@@ -83,6 +85,8 @@ class Attendance:
     failed: frozenset[str] = frozenset()
     waits_for: str = ""
     """A barrier, one of ``reached``, or empty."""
+    work: Work | None = None
+    """The computation that the group shares with the others right now. It then waits for nothing else."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,10 @@ class Answer:
     complete: bool = True
     """Every earlier writer had reached the call in which it was replaced."""
     awaited: tuple[str, ...] = ()
+    part: int | None = None
+    """The part of ``Attendance.work`` to compute now."""
+    results: dict[int, float] = field(default_factory=dict[int, float])
+    """Those of all groups for ``Attendance.work``."""
 
 
 @dataclass(slots=True)
@@ -111,6 +119,8 @@ class _Meeting:
     """The newest report of each group, kept after the group has gone."""
     written: set[str] = field(default_factory=set[str])
     absent_since_ms: dict[str, int] = field(default_factory=dict[str, int])
+    work: dict[tuple[str, int], SharedWork] = field(default_factory=dict[tuple[str, int], SharedWork])
+    """By key and number of parts."""
 
 
 @dataclass(slots=True)
@@ -177,6 +187,8 @@ class Board:
     def answer(self, report: Attendance, view: JobView | None, now_ms: int) -> Answer:
         """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
         meeting = self._meetings[report.head]
+        if report.work is not None:
+            return self._deal(meeting, report, report.work, now_ms)
         verdict, awaited = Verdict.CONTINUE, ()
         if resumed := _RESUMED.fullmatch(report.waits_for):
             holders = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
@@ -202,6 +214,21 @@ class Board:
             elif report.head.digest == LEAVING:
                 verdict = Verdict.RELIEVED
         return Answer(verdict, meeting.writer, meeting.term, meeting.previous, meeting.complete, awaited)
+
+    def _deal(self, meeting: _Meeting, report: Attendance, work: Work, now_ms: int) -> Answer:
+        shared = meeting.work.setdefault((work.key, work.parts), SharedWork(work.parts, now_ms))
+        if len(meeting.work) > _KEPT_WORK:
+            del meeting.work[next(iter(meeting.work))]
+        working = [
+            name
+            for name, connection in self._connections.items()
+            if connection.report.head == report.head
+            and (own := connection.report.work)
+            and own.key == work.key
+        ]
+        part = shared.deal(report.process.replica_id, work.results, working, now_ms)
+        verdict = Verdict.CONTINUE if shared.is_complete else Verdict.WAIT
+        return Answer(verdict, part=part, results=dict(shared.results))
 
     def _belongs_to_earlier_run(self, meeting: _Meeting, report: Attendance) -> bool:
         """A job that is launched again from its last checkpoint has the same head, and must write its output again."""

@@ -532,7 +532,14 @@ class ReaderStatus(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., name: _Optional[str] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ..., steps_behind: _Optional[int] = ..., silent_ms: _Optional[int] = ...) -> None: ...
 
 class BoardRequest(_message.Message):
-    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for", "leaving")
+    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for", "leaving", "work", "parts", "results")
+    class ResultsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -546,6 +553,9 @@ class BoardRequest(_message.Message):
     FAILED_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     process: Process
     head: Head
@@ -559,20 +569,34 @@ class BoardRequest(_message.Message):
     failed: _containers.RepeatedScalarFieldContainer[str]
     waits_for: str
     leaving: bool
-    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ..., leaving: bool = ...) -> None: ...
+    work: str
+    parts: int
+    results: _containers.ScalarMap[int, float]
+    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ..., leaving: bool = ..., work: _Optional[str] = ..., parts: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ...) -> None: ...
 
 class BoardReply(_message.Message):
-    __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited")
+    __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited", "part", "results")
+    class ResultsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     WRITER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     AWAITED_FIELD_NUMBER: _ClassVar[int]
+    PART_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
     verdict: str
     writer: str
     term: int
     previous: str
     complete: bool
     awaited: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, verdict: _Optional[str] = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., previous: _Optional[str] = ..., complete: bool = ..., awaited: _Optional[_Iterable[str]] = ...) -> None: ...
+    part: int
+    results: _containers.ScalarMap[int, float]
+    def __init__(self, verdict: _Optional[str] = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., previous: _Optional[str] = ..., complete: bool = ..., awaited: _Optional[_Iterable[str]] = ..., part: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ...) -> None: ...

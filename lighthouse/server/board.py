@@ -12,6 +12,7 @@ from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.board import LEAVING, Attendance, Board
 from lighthouse.core.interface import JobView
+from lighthouse.core.shared_work import Work
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
 
@@ -84,7 +85,14 @@ def _attendance(request: pb.BoardRequest) -> Attendance:
         frozenset(_names(request.written, "written")),
         frozenset(_names(request.failed, "failed")),
         request.waits_for and wire.name_in(request.waits_for, "waits_for"),
+        _work(request) if request.work else None,
     )
+
+
+def _work(request: pb.BoardRequest) -> Work:
+    if not 0 < request.parts <= wire.MAX_MEMBERS or any(part >= request.parts for part in request.results):
+        raise wire.WireError(f"parts must be from 1 to {wire.MAX_MEMBERS}, and results may name only these")
+    return Work(wire.name_in(request.work, "work"), request.parts, dict(request.results))
 
 
 def _names(values: Sequence[str], field: str) -> tuple[str, ...]:

@@ -49,6 +49,8 @@ class EpochSource(ABC):
     batch_size: int | None
     is_stream = False
     """Opening a share may have to read all that comes before the position."""
+    is_read_once = False
+    """All shares take their batches from one reader."""
 
     @abstractmethod
     def read(self, share: int, position: int) -> Iterator[Read]:

@@ -99,6 +99,7 @@ class FunctionSource(EpochSource):
         self._lasts_one_epoch = getattr(first, "lasts_one_epoch", False)
         self._dealt = first if isinstance(first, Dealt) else None
         """If this is set, all shares take their batches from ``_rounds``, which reads share 0 of ``_streams``."""
+        self.is_read_once = self._dealt is not None
         self._rounds = Rounds(_Reads(self._read_own), lambda: self.committed(manager.positions))
         self._behind: int | None = None
         """How many batches the last seek on another thread had to read, if it continued an earlier one."""
@@ -142,7 +143,7 @@ class FunctionSource(EpochSource):
         return own if self.is_stream else None
 
     def plan_seek(self, share: int, position: int, near: int) -> Callable[[], None] | None:
-        own, place = self._stream_of(0 if self._dealt else share), self._place(position)
+        own, place = self._stream_of(0 if self.is_read_once else share), self._place(position)
         behind, before = own.behind(*place), self._behind
         # The run advances during a seek. The training thread reads the rest once that is short, or no longer shrinks.
         if behind is not None and (behind <= near or (before is not None and behind >= before)):
@@ -166,7 +167,7 @@ class FunctionSource(EpochSource):
             return ""
         waiting = (
             "a restarted group takes part only once it has read"
-            if self._dealt
+            if self.is_read_once
             else "after a failure, all groups wait while one reads"
         )
         return (
@@ -212,7 +213,7 @@ class FunctionSource(EpochSource):
     def _stream_of(self, share: int) -> StreamRank:
         assert self._stream is not None
         if share not in self._streams:
-            name = f"{self._loader_name}: {'all' if self._dealt else f'virtual rank {share}'} of {self.ranks}"
+            name = f"{self._loader_name}: {'all' if self.is_read_once else f'virtual rank {share}'} of {self.ranks}"
             self._streams[share] = StreamRank(self._stream, lambda: self._build(share), name)
         return self._streams[share]
 

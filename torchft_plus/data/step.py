@@ -91,6 +91,8 @@ class Step:
         """The batches of the running turn."""
         self._index = self._virtual_rank = 0
         """The place of the running batch in ``_turn``, and the rank of the stock job whose turn that is."""
+        self._played: Sequence[int] = ()
+        """The places in ``_turn`` of the batches that this group computes."""
         self._shard = 0
         self._role = Role.FILLS
         self._read_turns: dict[int, list[Any]] = {}
@@ -133,7 +135,7 @@ class Step:
             raise UnsupportedLoopError("call step.weigh() inside `for batch in step`, before the backward")
         if self._role is not Role.FILLS:
             self._is_weighed = True
-            done = tokens * (self._index + 1) / len(self._turn)
+            done = tokens * (self._played.index(self._index) + 1) / len(self._turn)
             self._set_weight(tokens, self._before_turn + done if whole_turn else self._before_batch + tokens)
 
     def add(self, **values: float | torch.Tensor) -> None:
@@ -282,7 +284,7 @@ class Step:
             return
         if self._turn and self._role is not Role.COUNTS:
             sums.clear()
-        self._turn, self._role, self._shard = batches, role, shard
+        self._turn, self._played, self._role, self._shard = batches, own, role, shard
         self._virtual_rank, self._before_turn = turns.virtual_rank(shard), self._weight
         sums.turn_begins(counts=role is Role.COUNTS)
         with generators_kept():

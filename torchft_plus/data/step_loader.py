@@ -437,7 +437,9 @@ class StepLoader(EpochLoop):
         if shards := self._calls.policy.shards:  # Another loader of this Manager has decided.
             return max(1, shards // self._groups)
         # Every group with a part opens the virtual rank's loader, which can take long for a stream.
-        return 1 if self._chosen.is_stream else min(self.accumulate, _MAX_PARTS, MAX_SHARDS // self._groups)
+        if self._chosen.is_stream and not self._chosen.is_read_once:
+            return 1
+        return min(self.accumulate, _MAX_PARTS, MAX_SHARDS // self._groups)
 
     def _needs_whole_turns(self) -> bool:
         """Return whether a batch can depend on those before it in its turn, as it does through BatchNorm's buffers."""

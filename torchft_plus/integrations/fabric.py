@@ -279,6 +279,7 @@ class _Replicated(Convertible, Checkpointing):
             random_seed=seed,
             batch=batch,
             sets_dataset_epoch=False,
+            splits_turns=True,
         )
         place = self.batch_to_device if move_to_device else lambda batch: batch
         self._loader = TrainingLoader(self._job, self._guard, own, place)

@@ -33,10 +33,11 @@ from torchft_plus.integrations.hf.token_weights import TokenWeights
 from torchft_plus.integrations.hf.trainer_callbacks import Callbacks, WriterRole
 from torchft_plus.integrations.hf.trainer_data import TrainerLoaders
 from torchft_plus.integrations.hf.trainer_entry import stock_entry
+from torchft_plus.integrations.hf.trainer_evaluation import sharing_evaluations
 from torchft_plus.integrations.hf.trainer_hub import HubUploads
 from torchft_plus.integrations.hf.trainer_loss import RunningLoss
 from torchft_plus.integrations.hf.trainer_schedule import SharedSchedule
-from torchft_plus.integrations.hf.trainer_totals import JobTotals
+from torchft_plus.integrations.hf.trainer_totals import CountedOnce, JobTotals
 from torchft_plus.integrations.hf.trainer_turns import TrainerTurns
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -221,6 +222,7 @@ class FaultTolerantMixin(HubUploads):
             default_batch="elastic" if self._own_split else "constant",
             obstacle=self._own_split,
             likely_obstacle=one_turn_code.in_trainer(self),
+            splits_turns=not (self.is_deepspeed_enabled or one_turn_code.follows_accumulation(self)),
         )
 
     def _shared_with_loaders(self) -> list[object]:
@@ -257,6 +259,7 @@ class FaultTolerantMixin(HubUploads):
         """Wrap methods on the instance, so that the versions of a subclass also run for the further turns."""
         training_step, loader, weights = self.training_step, self._training_loader(), self._token_weights
         groups = loader.world_size // self.args.world_size
+        self._replace_methods(floating_point_ops=CountedOnce(self.floating_point_ops))
 
         def train_on(model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
             return weights.run(partial(training_step, model, inputs), num_items_in_batch, groups)
@@ -488,7 +491,7 @@ class FaultTolerantMixin(HubUploads):
         self._job.locate()  # for eval_on_start
         if not self._job.holds_state:
             return None
-        with self.manager.busy("validating"):
+        with self.manager.busy("validating"), sharing_evaluations(self, self._job.services):
             return super()._evaluate(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:

@@ -46,6 +46,15 @@ OTHER_LEAVERS = Deadline(
     "It saves without them.",
     Cost.NOTHING,
 )
+LATE_GROUP = Deadline(
+    2.0, "A group to begin its part of an evaluation", "Another group takes it.", Cost.NOTHING
+)
+OTHER_PARTS = Deadline(
+    5.0,
+    "The other groups' parts of an evaluation, beyond three times the duration of one's own",
+    "The group computes them too.",
+    Cost.NOTHING,
+)
 OTHER_GROUPS = Configured(
     "`busy_timeout_ms`",
     1800,

@@ -143,6 +143,7 @@ class Job:
         obstacle: str = "",
         likely_obstacle: str = "",
         sets_dataset_epoch: bool = True,
+        splits_turns: bool = False,
         kind: type[FrameworkLoader] = FrameworkLoader,
     ) -> StepLoader:
         """Convert the training loader.
@@ -159,6 +160,7 @@ class Job:
             obstacle: what makes "constant" impossible in this script, if anything.
             likely_obstacle: what seems to do so. It counts only if nothing asks for a constant batch.
             sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
+            splits_turns: whether several groups may each compute some batches of one virtual rank's step.
             kind: the class of the loader, unless the mode is "elastic".
 
         Raises:
@@ -188,6 +190,7 @@ class Job:
                     build or split(),
                     LoaderHooks(split, lambda: self._expected, self.before_backward, self.after_backward),
                     sets_dataset_epoch,
+                    splits_turns,
                     batch=mode,
                     accumulate=accumulate,
                     seed=seed if random_seed is None else random_seed,

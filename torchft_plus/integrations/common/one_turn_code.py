@@ -21,6 +21,7 @@ _LIBRARIES = {
     "lightning_fabric",
     "pytorch_lightning",
 }
+_KNOW_PLACE = {"sync_gradients", "gradient_accumulation_steps", "gradient_state"}
 _USE_GRADIENTS = {"grad", "clip_grad_norm_", "clip_grad_value_"}
 
 
@@ -29,6 +30,11 @@ def in_trainer(trainer: object) -> str:
     if _USE_GRADIENTS & _names(trainer, ["training_step"], after=("training_step", "backward")):
         return "a training_step that uses the gradients"
     return _manager_call(_names(trainer, ["training_step", "compute_loss"]), "allreduce")
+
+
+def follows_accumulation(trainer: object) -> bool:
+    """Return whether a subclass of Hugging Face's Trainer may treat a batch by its place in the accumulation."""
+    return bool(_KNOW_PLACE & _names(trainer, ["training_step", "compute_loss", "_prepare_inputs"]))
 
 
 def in_lightning(module: object, callbacks: Iterable[object]) -> str:

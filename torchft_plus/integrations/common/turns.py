@@ -52,7 +52,7 @@ class FrameworkStep(Step):
 
     @property
     def turn(self) -> list[Any]:
-        """The batches of the running turn."""
+        """The batches of the running turn. If the groups split turns, others may compute some of them."""
         return self._turn
 
     @property
@@ -61,9 +61,14 @@ class FrameworkStep(Step):
         return self._index
 
     @property
+    def begins_turn(self) -> bool:
+        """Whether the running batch is this group's first of its turn."""
+        return self._index == self._played[0]
+
+    @property
     def ends_turn(self) -> bool:
-        """Whether the running batch is the last of its turn."""
-        return self._index == len(self._turn) - 1
+        """Whether the running batch is this group's last of its turn."""
+        return self._index == self._played[-1]
 
     @property
     def virtual_rank(self) -> int:
@@ -128,7 +133,11 @@ class FrameworkStep(Step):
 
 
 class FrameworkLoader(StepLoader):
-    """A ``StepLoader`` of ``FrameworkStep`` objects. ``options`` are those of ``StepLoader``."""
+    """A ``StepLoader`` of ``FrameworkStep`` objects.
+
+    With ``splits_turns``, the framework can compute some batches of a turn without the others. ``options`` are those of
+    ``StepLoader``.
+    """
 
     _adds_script_seed = True
 
@@ -138,10 +147,11 @@ class FrameworkLoader(StepLoader):
         data: LoaderFunction | Split,
         hooks: LoaderHooks,
         sets_dataset_epoch: bool,
+        splits_turns: bool,
         **options: Any,
     ) -> None:
         self._hooks, self._sets_dataset_epoch = hooks, sets_dataset_epoch
-        self._filler_epoch = -1
+        self._splits_turns, self._filler_epoch = splits_turns, -1
         super().__init__(manager, data, **options)
 
     def close_readers(self) -> None:
@@ -156,8 +166,7 @@ class FrameworkLoader(StepLoader):
         return self._hooks.split()
 
     def _needs_whole_turns(self) -> bool:
-        """The framework counts the batches of a turn, and may divide their losses by its tokens."""
-        return True
+        return not self._splits_turns or super()._needs_whole_turns()
 
     def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> FrameworkStep:
         return FrameworkStep(turns, shards, self.epoch, first_batch, self._hooks)

@@ -2,11 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from torchft_plus.torchft_api.manager import Manager
 
 _TOKENS, _FLOS = "num_input_tokens_seen", "total_flos"
+
+
+class CountedOnce:
+    """A trainer's ``floating_point_ops``, which walks the model. We need it before a backward, and Trainer asks again after."""
+
+    def __init__(self, count: Callable[[Any], Any]) -> None:
+        self._count = count
+        self._last: tuple[object, Any] | None = None
+
+    def __call__(self, inputs: Any) -> Any:
+        last, self._last = self._last, None
+        if last is not None and last[0] is inputs:
+            return last[1]
+        self._last = inputs, self._count(inputs)
+        return self._last[1]
 
 
 class JobTotals:

@@ -45,6 +45,8 @@ class TrainerTurns:
         """The step whose batches are running."""
         self._turn: tuple[list[Any], Any] = [], None
         """What ``get_batch_samples`` has returned for the running turn."""
+        self._calls = 0
+        """How often Trainer has called ``training_step`` in the running step."""
         self._is_weighed = False
         self._watching = ExitStack()
         """In this process's first step, lasts from the end of a backward to the next one, or to the end of ``training_step``."""
@@ -70,13 +72,24 @@ class TrainerTurns:
         self.step, step.advice = step, f"Under Trainer, that loop calls training_step(). {_FIX}"
         step.let_fsdp_defer()
         next(step)
+        self._calls = 0
         return self._begin_turn(step)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
-        """Train on a batch of the first turn. After the last one, run the other turns, and return the job's loss."""
+        """Train on a batch of the first turn. After the last one, run the other turns, and return the job's loss.
+
+        Trainer also makes this call for batches that other groups compute. This group's last batch of the turn waits for
+        the last call, in which Trainer lets the gradients be reduced.
+        """
         step, state, loss = self.step, self._trainer.state, 0.0
         assert step is not None
-        self._compute(step, model, inputs, num_items_in_batch)
+        place, self._calls = self._calls, self._calls + 1
+        is_last = self._calls == len(step.turn)
+        if not is_last and (step.index != place or step.ends_turn):
+            return torch.full((), loss, device=self._trainer.args.device)
+        self._compute(
+            step, model, inputs if step.index == place else self._turn[0][step.index], num_items_in_batch
+        )
         if step.advance(lambda _: self._compute_further(step, model)):
             self.step, sums = None, step.sums
             if step.outcome is not None and step.outcome.applied:
@@ -104,7 +117,7 @@ class TrainerTurns:
         return self._turn
 
     def _compute_further(self, step: FrameworkStep, model: Any) -> None:
-        batches, items = self._turn if step.index else self._begin_turn(step)
+        batches, items = self._begin_turn(step) if step.begins_turn else self._turn
         accelerator = self._trainer.accelerator
         accelerator.gradient_state._set_sync_gradients(step.ends_turn)
         syncs = step.ends_turn or accelerator.gradient_state.plugin_kwargs.get("sync_each_batch", False)

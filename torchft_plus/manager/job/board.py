@@ -20,6 +20,7 @@ from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
 from lighthouse.core.board import LEAVING, REPORT_EVERY_MS, Answer, Attendance, Verdict
+from lighthouse.core.shared_work import Work
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
 from torchft_plus.manager import process_end
@@ -170,6 +171,8 @@ class BoardLink:
             reply.previous,
             reply.complete,
             tuple(reply.awaited),
+            reply.part if reply.HasField("part") else None,
+            dict(reply.results),
         )
         with self._changed:
             self._answered, self._answer = self._sent, answer
@@ -178,7 +181,7 @@ class BoardLink:
 
 
 def _request(job_id: str, attendance: Attendance) -> pb.BoardRequest:
-    head = attendance.head
+    head, work = attendance.head, attendance.work or Work("", 0)
     return pb.BoardRequest(
         job_id=job_id,
         process=wire.process_out(attendance.process),
@@ -193,4 +196,7 @@ def _request(job_id: str, attendance: Attendance) -> pb.BoardRequest:
         failed=attendance.failed,
         waits_for=attendance.waits_for,
         leaving=head is not None and head.digest == LEAVING,
+        work=work.key,
+        parts=work.parts,
+        results=work.results,
     )

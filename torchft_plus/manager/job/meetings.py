@@ -26,6 +26,7 @@ from lighthouse.core.board import (
     Answer,
     Verdict,
 )
+from lighthouse.core.shared_work import Work
 from torchft_plus.manager import process_end
 from torchft_plus.manager.job.board import BoardLink
 from torchft_plus.manager.job.role import Role
@@ -210,6 +211,13 @@ class Meetings:
             time.sleep(_POLL_S[1] / 10)
         return answer
 
+    def report_work(self, work: Work | None) -> Answer | None:
+        """Return the board's answer about a shared computation, or None if there is none. None ends this group's part."""
+        if self._link is None or work is None:
+            self.attend(wait=False)
+            return None
+        return self._link.ask(deadlines.WRITERS_REPORT.s, **(self._state() | {"work": work}))
+
     def count_barrier(self) -> None:
         """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
         self._follow_head()
@@ -316,6 +324,7 @@ class Meetings:
         return {
             "head": replace(role.head, digest=LEAVING) if role.head and role.is_leaving else role.head,
             "committed": role.committed,
+            "work": None,
             "writer": role.writer if role.head is not None or role.is_writer_group else "",
             "term": role.term,
             "members": role.members if waits_for else (),

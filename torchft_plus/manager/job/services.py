@@ -6,6 +6,7 @@ import contextlib
 import logging
 import math
 import sys
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
@@ -14,6 +15,7 @@ import torch
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
+from lighthouse.core.shared_work import Work
 from torchft_plus.manager import exit_report
 from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
@@ -24,6 +26,7 @@ from torchft_plus.manager.job.moment import Moment
 from torchft_plus.manager.job.notes import Notes
 from torchft_plus.manager.job.prelude import PRELUDE
 from torchft_plus.manager.job.role import Role
+from torchft_plus.manager.job.shared_work import Parts
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
@@ -158,6 +161,29 @@ class JobServices:
             return
         self.exchange(None)
         self.from_leader(lambda: self._meetings.barrier(only_writer=training))
+
+    @property
+    def sharing_groups(self) -> int:
+        """The number of groups that have contributed to the last step, if this one has just committed it. Otherwise 1."""
+        outcome, role = self._manager.last_outcome, self.role
+        is_between_steps = role.committed and role.holds_state and not (self._is_in_step or self._left)
+        return outcome.contributors if outcome is not None and is_between_steps else 1
+
+    def share_work(self, name: str, parts: int, compute: Callable[[int], float]) -> list[float]:
+        """Return ``compute`` of each part, some of them from other groups that make this call. Call on all ranks.
+
+        This group computes the parts of any group that fails or is too slow.
+        """
+        key = self._meetings.key_of(f"{name} {self.settings.version}")
+        shared = Parts(parts, lambda results: self._meetings.report_work(Work(key, parts, results)))
+        try:
+            while (part := self.from_leader(shared.next_part)) is not None:
+                began_s = time.monotonic()
+                result = compute(part)
+                shared.computed(part, result, time.monotonic() - began_s)
+        finally:
+            self._meetings.report_work(None)
+        return self.from_leader(lambda: shared.results)
 
     def pass_barriers(self) -> None:
         """Call before the next step, if ``barrier`` is used between steps. It releases groups in one that the writer skips."""

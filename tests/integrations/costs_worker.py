@@ -1,0 +1,221 @@
+"""Jobs that count their work: ``costs_worker.py JOB OPTIONS``. With the option ``stock`` they do not use this package."""
+
+import json
+import os
+import signal
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+
+import torch
+import transformers
+from torch import nn
+from torch.utils.data import DataLoader
+
+OPTIONS = json.loads(sys.argv[2])
+FOLDER, IS_STOCK = Path(OPTIONS["folder"]), OPTIONS.get("stock", False)
+GROUP, RANK = os.environ.get("REPLICA_ID", "stock"), int(os.environ["RANK"])
+LIFE = len(list(FOLDER.glob(f"fault-{GROUP}.0-*")))
+WORK = Counter()
+
+
+def note(kind, **fields):
+    if RANK == 0:
+        with (FOLDER / f"{kind}.jsonl").open("a") as file:
+            file.write(json.dumps({"group": GROUP, "life": LIFE, **fields}) + "\n")
+
+
+def die(group):
+    if group == GROUP and not LIFE:
+        if RANK == 0:
+            (FOLDER / f"fault-{GROUP}.0-1").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def await_file(path):
+    end_s = time.monotonic() + 30
+    while not (IS_STOCK or path.exists()) and time.monotonic() < end_s:
+        time.sleep(0.05)
+
+
+def make_trainer(model, data, callback, held_out=None, **settings):
+    if IS_STOCK:
+        kind = transformers.Trainer
+    else:
+        from torchft_plus.integrations.transformers import Trainer as kind
+    quiet = {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "report_to": []}
+    arguments = transformers.TrainingArguments(str(FOLDER / "output"), **quiet, **settings)
+    return kind(model, arguments, train_dataset=data, eval_dataset=held_out, callbacks=[callback])
+
+
+class Regressor(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = nn.Linear(2, 1)
+
+    def forward(self, x, labels):
+        WORK["trained" if self.training else "evaluated"] += 1
+        if not self.training:
+            time.sleep(0.02)
+            if WORK["evaluations"] == 1 and WORK["evaluated"] == 2:
+                die("replica_2")
+                await_file(FOLDER / "fault-replica_2.0-1")  # Otherwise this group might take its part first.
+        return {"loss": (self.layer(x)[:, 0] - labels).square().mean()}
+
+
+def row(number):
+    return {"x": [number % 7 / 7, number % 11 / 11], "labels": number % 5 / 5}
+
+
+def rows(shards):
+    return (row(1000 * shard + number) for shard in shards for number in range(OPTIONS["rows"]))
+
+
+def tokenize(sample):
+    WORK["rows"] += 1
+    return sample
+
+
+def failures():
+    """replica_1 dies late in a shuffled stream, and replica_2 within the second evaluation, which is the last."""
+    if GROUP == "replica_2" and LIFE:
+        return
+    import datasets
+
+    class Watch(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            outcome = None if IS_STOCK else trainer.manager.last_outcome
+            groups = outcome and outcome.contributors
+            note(
+                "steps",
+                step=state.global_step,
+                groups=groups,
+                rows=WORK.pop("rows", 0),
+                trained=WORK.pop("trained", 0),
+            )
+            if state.global_step == OPTIONS["kill"]:
+                die("replica_1")
+            if outcome and groups < 3 and state.global_step < 2 * args.eval_steps:
+                time.sleep(0.4)
+
+        def on_evaluate(self, args, state, control, metrics, **_):
+            note(
+                "evaluations",
+                step=state.global_step,
+                loss=metrics["eval_loss"],
+                batches=WORK.pop("evaluated", 0),
+            )
+            WORK["evaluations"] += 1
+
+    stream = datasets.IterableDataset.from_generator(
+        rows, gen_kwargs={"shards": list(range(OPTIONS["shards"]))}
+    )
+    trainer = make_trainer(
+        Regressor(),
+        stream.shuffle(seed=1, buffer_size=16).map(tokenize),
+        Watch(),
+        [row(number) for number in range(119)],
+        per_device_train_batch_size=2,
+        per_device_eval_batch_size=2,
+        gradient_accumulation_steps=2,
+        learning_rate=0.01,
+        adam_epsilon=0.05,
+        max_steps=OPTIONS["steps"],
+        eval_strategy="steps",
+        eval_steps=OPTIONS["steps"] // 2,
+        dataloader_num_workers=OPTIONS.get("workers", 0),
+        accelerator_config={"dispatch_batches": OPTIONS["dispatches"]},
+    )
+    trainer.train()
+    trainer.evaluate()
+    torch.save(trainer.model.state_dict(), FOLDER / f"weights-{GROUP}-{RANK}.pt")
+
+
+# --- the calls of a step ---
+
+STEPS, COUNTED = 24, range(18, 22)
+"""The first steps, and those whose number is a power of two, have further checks."""
+
+
+def llama():
+    """It has the 291 tensors of Llama 3 8B, but only the host's work counts."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=32, **sizes))
+
+
+def texts():
+    return [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(64, (100, 8))]
+
+
+def count_calls(step):
+    def count(frame, event, argument):
+        WORK["calls"] += event in ("call", "c_call")
+
+    sys.setprofile(count if step in COUNTED else None)
+    if step == COUNTED.stop:
+        note("calls", calls=WORK["calls"] / len(COUNTED))
+
+
+def trainer():
+    class Watch(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            count_calls(state.global_step)
+
+    settings = {"per_device_train_batch_size": 1, "max_steps": STEPS, "ddp_find_unused_parameters": False}
+    make_trainer(llama(), texts(), Watch(), **settings).train()
+
+
+def accelerate():
+    if IS_STOCK:
+        from accelerate import Accelerator
+    else:
+        from torchft_plus.integrations.accelerate import Accelerator
+    accelerator, model = Accelerator(cpu=True, **({} if IS_STOCK else {"batch": "constant"})), llama()
+    model, optimizer, loader = accelerator.prepare(
+        model, torch.optim.AdamW(model.parameters()), DataLoader(texts())
+    )
+    steps = ([batch] for batch in loader) if IS_STOCK else loader.steps()
+    for done, step in zip(range(1, STEPS + 1), steps, strict=False):
+        for batch in step:
+            accelerator.backward(model(**batch).loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        count_calls(done)
+    accelerator.end_training()
+
+
+def lightning():
+    import lightning as L
+
+    class Module(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = llama().train()
+
+        def training_step(self, batch):
+            return self.model(**batch).loss
+
+        def on_train_batch_end(self, *_):
+            count_calls(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    if IS_STOCK:
+        place = {"strategy": "ddp", "devices": int(os.environ["WORLD_SIZE"])}
+    else:
+        from torchft_plus.integrations.lightning import FaultTolerantStrategy
+
+        place = {"strategy": FaultTolerantStrategy(), "devices": 1}
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    L.Trainer(accelerator="cpu", max_steps=STEPS, **place, **quiet).fit(Module(), DataLoader(texts()))
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]]()
+    sys.stdout.flush()
+    if IS_STOCK:  # torch's DDP can hang while the interpreter exits.
+        os._exit(0)

@@ -1,0 +1,78 @@
+"""Counts the work of a step, of a failure and of an evaluation under the frameworks, beside their stock jobs."""
+
+import statistics
+
+import pytest
+import torch
+from framework_runs import HERE, run
+
+from torchft_plus.integrations.hf.trainer_evaluation import split_samples
+
+LONG = pytest.mark.long
+MOST_CALLS = {"trainer": 1.03, "accelerate": 1.03, "lightning": 1.03}
+"""Calls of Python and C functions on the training thread in a step, over the stock job's."""
+
+
+def both(folder, job, groups, ranks=1, **options):
+    options |= {"script": HERE / "costs_worker.py", "deadline_s": 400}
+    return (
+        run(folder / "stock", job, 1, groups * ranks, stock=True, **options),
+        run(folder / "ours", job, groups, ranks, **options),
+    )
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "job", ["trainer", *(pytest.param(job, marks=LONG) for job in ("accelerate", "lightning"))]
+)
+def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, job):
+    stock, ours = (min(row["calls"] for row in one.rows("calls")) for one in both(tmp_path, job, 2))
+    assert ours / stock <= MOST_CALLS[job]
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({}, id="dispatched"),
+        pytest.param({"ranks": 2, "rows": 400}, id="two ranks", marks=LONG),
+        pytest.param({"workers": 2}, id="workers", marks=LONG),
+        pytest.param({"dispatches": False}, id="by shards", marks=LONG),
+        pytest.param({"dispatches": False, "shards": 2, "rows": 803}, id="by batches", marks=LONG),
+    ],
+)
+def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, options):
+    """The first epoch ends after the first failure, mostly with a padded batch."""
+    options = {"dispatches": True, "shards": 6, "rows": 271, "kill": 50, "steps": 150} | options
+    stock, ours = both(tmp_path, "failures", 3, **options)
+    for weights in ours.weights():
+        torch.testing.assert_close(weights, stock.weights()[0], rtol=0, atol=1e-5)
+
+    steps = ours.rows("steps")
+    of_batch = statistics.median(row["rows"] for row in steps) / 2
+    assert any(row["life"] and row["groups"] == 3 for row in steps)
+    assert max(row["rows"] for row in steps) <= 50 * of_batch * (1 if options["dispatches"] else 2)
+    if options["dispatches"]:
+        assert (
+            statistics.median(row["trained"] for row in steps if row["groups"] == 2 and not row["life"]) == 3
+        )
+
+    first, *_, shared, alone = (row for row in ours.rows("evaluations") if row["group"] == "replica_0")
+    assert shared["loss"] == pytest.approx(alone["loss"], rel=1e-6)
+    batches = [row["batches"] for row in ours.rows("evaluations") if row["step"] == first["step"]]
+    assert sum(batches) < 2 * alone["batches"], "a group repeats only the part of one that is very slow"
+    assert (ours.folder / "fault-replica_2.0-1").exists()
+
+
+@pytest.mark.parametrize(("samples", "size", "parts"), [(119, 4, 3), (1000, 8, 4), (7, 4, 3), (3, 4, 2)])
+def test_the_parts_of_an_evaluation_have_the_batches_of_the_whole(samples, size, parts):
+    def batches(indices):
+        return [indices[start : start + size] for start in range(0, len(indices), size)]
+
+    found = [batches([at for piece in part for at in piece]) for part in split_samples(samples, size, parts)]
+    assert sorted(batch for part in found for batch in part) == (
+        batches([*range(samples)]) if samples >= size else []
+    )
+    assert all(len(part) <= samples / size / parts + 2 for part in found)
