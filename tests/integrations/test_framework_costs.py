@@ -7,6 +7,7 @@ import torch
 from framework_runs import HERE, run
 
 from torchft_plus.integrations.hf.trainer_evaluation import split_samples
+from torchft_plus.state import StateError, StateRegistry
 
 LONG = pytest.mark.long
 MOST_CALLS = {"trainer": 1.03, "accelerate": 1.03, "lightning": 1.03}
@@ -76,3 +77,29 @@ def test_the_parts_of_an_evaluation_have_the_batches_of_the_whole(samples, size,
         batches([*range(samples)]) if samples >= size else []
     )
     assert all(len(part) <= samples / size / parts + 2 for part in found)
+
+
+@LONG
+def test_the_scales_of_quantized_layers_are_read_only_when_they_have_changed(monkeypatch):
+    import bitsandbytes as bnb
+
+    model = torch.nn.Sequential(*(bnb.nn.Linear4bit(64, 64).to("cpu") for _ in range(3)))
+    read, as_dict = [], bnb.functional.QuantState.as_dict
+    monkeypatch.setattr(
+        bnb.functional.QuantState,
+        "as_dict",
+        lambda *given, **named: read.append(1) or as_dict(*given, **named),
+    )
+    registry = StateRegistry()
+    registry.register_module("model", model)
+
+    def step():
+        read.clear()
+        registry.movement.boundary(applied=False)
+        registry.movement.begin(catching_up=False, replayed=False)
+        return len(read)
+
+    assert [step() for _ in range(20)][-3:] == [0, 0, 0]
+    model[1].weight.quant_state.absmax.add_(1)
+    with pytest.raises(StateError, match="has an entry that changes"):
+        step()

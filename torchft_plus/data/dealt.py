@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torchft_plus.data.source import Cursors, Read, Source
+from torchft_plus.data.source import Cursors, Read
 
 
 class Dealt(ABC):
@@ -17,6 +17,9 @@ class Dealt(ABC):
     def __iter__(self) -> Iterator[Any]:
         return self.rounds(iter(self.base_dataloader))
 
+    def __len__(self) -> int:
+        raise TypeError("the number of rounds is unknown")
+
     @abstractmethod
     def rounds(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Join the batches of ``base_dataloader``, without reading ahead."""
@@ -26,16 +29,24 @@ class Dealt(ABC):
         """Return a copy of the batch of ``rank``. For an epoch's last round, ``padding`` returns its first."""
 
 
+class _OneShare:
+    def __init__(self, read: Callable[[int], Iterator[Read]]) -> None:
+        self._read = read
+
+    def read(self, share: int, position: int) -> Iterator[Read]:
+        return self._read(position)
+
+
 class Rounds:
     """Reads each round once for all virtual ranks of a process, so that taking over another rank costs nothing.
 
     Args:
-        source: yields the rounds as its share 0.
+        read: yields the rounds from a position to the end of its epoch.
         committed: returns the position before which no round is needed any more.
     """
 
-    def __init__(self, source: Source, committed: Callable[[], int]) -> None:
-        self._cursor, self._committed = Cursors(source), committed
+    def __init__(self, read: Callable[[int], Iterator[Read]], committed: Callable[[], int]) -> None:
+        self._cursor, self._committed = Cursors(_OneShare(read)), committed
         self._read: dict[int, tuple[Read, set[int]]] = {}
         """The rounds by position, each with the ranks that have had it."""
 

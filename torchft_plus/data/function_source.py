@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sized
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
@@ -100,7 +100,7 @@ class FunctionSource(EpochSource):
         self._dealt = first if isinstance(first, Dealt) else None
         """If this is set, all shares take their batches from ``_rounds``, which reads share 0 of ``_streams``."""
         self.is_read_once = self._dealt is not None
-        self._rounds = Rounds(_Reads(self._read_own), lambda: self.committed(manager.positions))
+        self._rounds = Rounds(partial(self._read_own, 0), lambda: self.committed(manager.positions))
         self._behind: int | None = None
         """How many batches the last seek on another thread had to read, if it continued an earlier one."""
         try:
@@ -255,12 +255,6 @@ class FunctionSource(EpochSource):
         positions = self._manager.positions
         last_epoch, last = divmod(positions.get(self.name, 0), self.period)
         return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
-
-
-class _Reads(NamedTuple):
-    """A ``Source`` that consists of a function."""
-
-    read: Callable[[int, int], Iterator[Read]]
 
 
 def _sample(loader: Any, has_workers: bool) -> Iterator[list[int]]:

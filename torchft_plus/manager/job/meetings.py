@@ -216,7 +216,8 @@ class Meetings:
         if self._link is None or work is None:
             self.attend(wait=False)
             return None
-        return self._link.ask(deadlines.WRITERS_REPORT.s, **(self._state() | {"work": work}))
+        question: dict[str, Any] = self._state() | {"work": work}
+        return self._link.ask(deadlines.WRITERS_REPORT.s, **question)
 
     def count_barrier(self) -> None:
         """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
