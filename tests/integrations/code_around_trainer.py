@@ -42,7 +42,7 @@ def disturb(step):
     if step == KILLS[other] + 2:
         wait_for(f"{other}-back")
     if step > KILLS[other]:
-        time.sleep(0.3)
+        time.sleep(0.6)
 
 
 def new_folder():

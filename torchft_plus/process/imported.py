@@ -51,8 +51,9 @@ class _Watch:
 
     def end(self) -> Imports:
         os.putenv, os.unsetenv = self._put, self._unset
-        modules = [(name, file) for name, file in _complete_modules() if name not in self._inherited]
-        modules = [(name, file) for name, file in modules if is_installed(name, file)]
+        modules = [
+            (name, file) for name, file in _complete_modules(self._inherited) if is_installed(name, file)
+        ]
 
         def first_after(before: set[str]) -> int:
             return next(
@@ -67,7 +68,9 @@ class _Watch:
     def _noting(self, change: Any) -> Any:
         def noted(name: str | bytes, *value: str | bytes) -> None:
             if os.fsdecode(name) not in self._before_change:
-                self._before_change[os.fsdecode(name)] = {module for module, _ in _complete_modules()}
+                self._before_change[os.fsdecode(name)] = {
+                    module for module, _ in _complete_modules(self._inherited)
+                }
             change(name, *value)
 
         return noted
@@ -93,11 +96,13 @@ def report() -> None:
         watched.link.send(watched.end().to_bytes(), socket.MSG_DONTWAIT)
 
 
-def _complete_modules() -> Iterator[tuple[str, str]]:
-    """Yield the name and file of each module that ``import name`` would load, and that is not still running."""
+def _complete_modules(inherited: set[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and file of each new module that ``import name`` would load, and that is not still running."""
     running: list[str] = []
     found: list[tuple[str, str]] = []
     for name, module in sys.modules.copy().items():
+        if name in inherited:
+            continue
         with contextlib.suppress(AttributeError):  # Lazy modules import something when an attribute is read.
             spec = object.__getattribute__(module, "__dict__").get("__spec__")
             if getattr(spec, "_initializing", False):
