@@ -135,7 +135,7 @@ def failures():
 
 # --- the calls of a step ---
 
-STEPS, COUNTED = 24, range(18, 22)
+STEPS, COUNTED = 24, range(18, 23)
 """The first steps, and those whose number is a power of two, have further checks."""
 
 
@@ -152,11 +152,11 @@ def texts():
 
 def count_calls(step):
     def count(frame, event, argument):
-        WORK["calls"] += event in ("call", "c_call")
+        WORK[step] += event in ("call", "c_call")
 
     sys.setprofile(count if step in COUNTED else None)
     if step == COUNTED.stop:
-        note("calls", calls=WORK["calls"] / len(COUNTED))
+        note("calls", calls=[WORK[counted] for counted in COUNTED])
 
 
 def trainer():

@@ -41,7 +41,15 @@ NATIVE = {
     "_raw_saved_other": (torch.ones(1, requires_grad=True) * torch.ones(1)).grad_fn,
 }
 """The names that appear in no Python source, each with an object that has it."""
-OUR_HOOKS = {"_check_batch", "_committed", "_count", "_fill", "_path_to_stage", "_stored_positions"}
+OUR_HOOKS = {
+    "_check_batch",
+    "_committed",
+    "_count",
+    "_fill",
+    "_needs_whole_turns",
+    "_path_to_stage",
+    "_stored_positions",
+}
 """Methods that override those of our own classes."""
 
 
