@@ -65,7 +65,7 @@ def _evaluate(
     if len(parts) < 2:
         return loop(loader, *args, **options)
     name, metrics = f"{options.get('metric_key_prefix', 'eval')}_loss", dict[str, float]()
-    named = options_of(loader.base_dataloader) | {"persistent_workers": False}
+    named: dict[str, Any] = options_of(loader.base_dataloader) | {"persistent_workers": False}
     drop_last, size = trainer.args.dataloader_drop_last, trainer.args.eval_batch_size
 
     def loss_of(part: int) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -253,7 +253,7 @@ class _ShardWithState(IterableDatasetShard):
     def load_state_dict(self, state: Any) -> None:
         self._loaded = [state]
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Generator[Any]:
         loaded, self._loaded = self._loaded, None
         if loaded is None:
             yield from super().__iter__()
