@@ -121,3 +121,11 @@ def test_early_imports_that_a_rank_cannot_bear_are_given_up(make):
     host.run()
     host.poll()
     assert not host.starts.is_warm and host.run()[0] == []
+
+
+def test_a_cycle_that_has_only_one_way_in_is_preloaded(make):
+    host = make("early = 1\nfrom last import seen")
+    Path("site-packages/last.py").write_text("from middle import early\nseen = early")
+    host.run()
+    host.await_zygote()
+    assert host.run() == [ALL, 1]

@@ -31,13 +31,15 @@ def repeat_imports(imports: Imports, obstacle: Callable[[], str | None]) -> tupl
     for index, (name, file) in enumerate(imports.modules):
         if name in sys.modules:
             continue
-        threads = set(os.listdir("/proc/self/task"))
+        threads, read = set(os.listdir("/proc/self/task")), set[str]()
         try:
-            with _variables_read() as read:
+            with _noting_variables(read):
                 preload([name])
         except BaseException as error:  # noqa: BLE001 - A module may also exit.
-            return index, f"importing {name} has raised {error!r}"
-        if getattr(sys.modules[name].__spec__, "origin", file) != file:
+            # A module in a cycle may load only through the one that the rank began with, which comes later.
+            if "partially initialized module" not in str(error):
+                return index, f"importing {name} has raised {error!r}"
+        if getattr(getattr(sys.modules.get(name), "__spec__", None), "origin", file) != file:
             return index, f"the script finds {name} in another folder"
         for variable in sorted(read):
             first, value = imports.changed.get(variable, (len(imports.modules), None))
@@ -58,22 +60,21 @@ def correct_rank() -> None:
 
 
 @contextlib.contextmanager
-def _variables_read() -> Generator[set[str]]:
-    """Yield the names of the environment variables that are looked up within the block, except by code that copes."""
+def _noting_variables(read: set[str]) -> Generator[None]:
+    """Add the environment variables that the block looks up to ``read``. torch and Lightning read theirs again in a fork."""
     kind: Any = type(os.environ)
-    look_up, read = kind.__getitem__, set[str]()
+    look_up = kind.__getitem__
 
     def noting(environment: Any, name: Any) -> Any:
         frame: Any = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
         while frame.f_back and frame.f_globals.get("__name__") in ("os", "collections.abc"):
             frame = frame.f_back
-        # torch counts the GPUs again in each process.
         if frame.f_globals.get("__name__") not in ("torch.cuda", *_READ_RANK):
             read.add(os.fsdecode(name))
         return look_up(environment, name)
 
     with replaced(kind, __getitem__=noting):
-        yield read
+        yield
 
 
 def preload(names: Sequence[str]) -> None:
