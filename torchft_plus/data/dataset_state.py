@@ -6,13 +6,13 @@ import copy
 import inspect
 import itertools
 import logging
-import pickle
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from torchft_plus.data.closing import close_reader, one_pass, stop_workers
+from torchft_plus.data.reader_state import from_json, to_json
 from torchft_plus.manager.training.readers import MAX_STATE_BYTES
 
 logger = logging.getLogger(__name__)
@@ -44,8 +44,8 @@ class StreamLoader:
     """Yields the batches of ``loader``. A state applies to the next pass, and must be loaded before the first.
 
     torch takes a batch from each worker in turn, beginning with worker 0. So the state consists of the workers' states when a
-    round has begun, and the number of batches since. A stream whose ``state_dict`` fails has the state of a new loader,
-    which a ``CheckedReader`` finds out.
+    round has begun, and the number of batches since. If the stream's ``state_dict`` fails, a restored loader starts
+    from the beginning. ``CheckedReader`` notices the wrong batches, and reads the epoch again.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
@@ -55,11 +55,11 @@ class StreamLoader:
         self.worker_init_fn: Callable[[int], object] | None = loader.worker_init_fn
         self._loaded: Mapping[str, Any] = {}
         """The state until the next batch is yielded."""
-        self._round: list[bytes | None] = []
-        """Each worker's pickled state before the running round. Empty until a batch is yielded."""
+        self._round: list[str | None] = []
+        """Each worker's state, as JSON, before the running round. Empty until a batch is yielded."""
         self._since_round = 0
         self._running: Generator[Any] | None = None
-        self._pickled = _Pickler()
+        self._encode = _Encoder()
         self.base_dataloader._iterator = None
         if self.num_workers:
             self.base_dataloader.collate_fn = _AddsState(loader.collate_fn)
@@ -77,8 +77,8 @@ class StreamLoader:
         """Return the state after the batch that was yielded last."""
         if not self._round:
             return dict(self._loaded)
-        texts = self._round if self.num_workers else [self._pickled(self.dataset)]
-        return {"streams": [text and pickle.loads(text) for text in texts], "batches": self._since_round}
+        texts = self._round if self.num_workers else [self._encode(self.dataset)]
+        return {"streams": [text and from_json(text)[1] for text in texts], "batches": self._since_round}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of ``state_dict``. A state of another number of workers is ignored."""
@@ -100,7 +100,7 @@ class StreamLoader:
         with one_pass(self.base_dataloader) as batches:
             yield None
             self._loaded, self._since_round = {}, 0
-            self._round = [None if state is None else pickle.dumps(state) for state in states]
+            self._round = [None if state is None else to_json(state) for state in states]
             yield from itertools.islice(self._noting(batches), skipped, None) if self.num_workers else batches
 
     def _noting(self, batches: Iterator[_WithState]) -> Iterator[Any]:
@@ -108,54 +108,49 @@ class StreamLoader:
         for batch, worker, state in batches:
             if worker <= previous:
                 self._round, self._since_round = list(newest), 0
-            newest[worker], previous = state.text, worker
+            newest[worker], previous = state, worker
             self._since_round += 1
             yield batch
 
 
-class _Pickler:
-    """Returns a stream's pickled state. Once that has failed or was too large to be shared, it returns None."""
+class _Encoder:
+    """Returns a stream's state as JSON. Once a state could not be taken or shared, it always returns None."""
 
     _has_given_up = False
 
-    def __call__(self, dataset: Any) -> bytes | None:
+    def __call__(self, dataset: Any) -> str | None:
         if self._has_given_up:
             return None
         try:
-            text = pickle.dumps(dataset.state_dict())
-            if len(text) <= MAX_STATE_BYTES:
+            text = to_json(dataset.state_dict())
+            if text is not None and len(text) <= MAX_STATE_BYTES:
                 return text
-            problem = f"has {len(text)} bytes, above the limit of {MAX_STATE_BYTES}"
+            problem = f"must consist of plain values and tensors, and fit into {MAX_STATE_BYTES} bytes"
         except Exception as error:  # noqa: BLE001 - The stock job never calls this method.
             problem = f"cannot be taken ({error!r})"
-        logger.warning("the state of the stream %s, so a failure makes a group read the epoch again", problem)
+        logger.warning(
+            "the state of the stream %s. A failure will make a group read the epoch again", problem
+        )
         self._has_given_up = True
         return None
-
-
-class _Pickled:
-    """Keeps torch's ``pin_memory`` out of a state."""
-
-    def __init__(self, text: bytes | None) -> None:
-        self.text = text
 
 
 class _WithState(NamedTuple):
     batch: Any
     worker: int
-    state: _Pickled
+    state: str | None
 
 
 class _AddsState:
     """The ``collate_fn`` of a worker."""
 
     def __init__(self, collate: Callable[[Any], Any]) -> None:
-        self._collate, self._pickled = collate, _Pickler()
+        self._collate, self._encode = collate, _Encoder()
 
     def __call__(self, samples: Any) -> _WithState:
         info = get_worker_info()
         assert info is not None
-        return _WithState(self._collate(samples), info.id, _Pickled(self._pickled(info.dataset)))
+        return _WithState(self._collate(samples), info.id, self._encode(info.dataset))
 
 
 class _LoadsState:
