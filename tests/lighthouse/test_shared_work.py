@@ -1,4 +1,4 @@
-"""Groups share a computation through the board, and each gets all results whoever fails."""
+"""Groups split a computation through the Lighthouse. Each group gets all results, even if another group fails."""
 
 import sys
 import time

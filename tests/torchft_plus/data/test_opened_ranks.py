@@ -65,7 +65,7 @@ class Lossy(WithState):
 
 class Failing(WithState):
     def state_dict(self):
-        raise NotImplementedError
+        raise RuntimeError("this stream cannot be saved")
 
 
 class NeedsArguments(WithState):
