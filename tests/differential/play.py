@@ -25,9 +25,10 @@ _FRAMEWORKS_ON = {"cpu": ".venv-frameworks", "cuda": ".venv-frameworks-cuda"}
 
 
 class Player:
-    """``shared`` is a ``SharedRuns``."""
+    """``shared`` is a ``SharedRuns``. With ``counts_work``, see ``jobs/work.py``."""
 
-    def __init__(self, shared):
+    def __init__(self, shared, counts_work=False):
+        self._counts_work = counts_work
         self._shared = shared
         self._tools = shared("tools of the differential test", _make_tools)
         self._interpreter = functools.cache(self._make_interpreter)
@@ -37,6 +38,10 @@ class Player:
         job = case.stock_job()
         stock = self._shared(job, functools.partial(self._stock, job))
         return judge(case, stock, self._ours(case, folder))
+
+    def play_both(self, case, folder):
+        """Return the results of the stock job and of our run."""
+        return self._stock(case.stock_job(), folder / "stock"), self._ours(case, folder / "ours")
 
     def _stock(self, case, folder):
         with self._launch(case, folder / "stock", _torchrun, _stock_imports(case)) as launch:
@@ -74,6 +79,7 @@ class Player:
 
         def start(address):
             plan = {"case": vars(case), "address": address, "folder": home, "assets": self._tools}
+            plan["counts_work"] = self._counts_work
             (folder / "plan.json").write_text(
                 json.dumps(plan | {"run_file": folder / "run.toml"}, default=str)
             )

@@ -62,6 +62,8 @@ class Case:
     """Longer than a heartbeat, a build and the watchdog's short limit may take. The stock job would wait for 30 minutes."""
     hidden_state: bool = _trait(False, False, False, True)
     """The script changes the forward once, in a way that no restarted group can receive. That group must stay out."""
+    shuffle_buffer: bool = _trait(False, True)
+    """The stream is Hugging Face's, and is shuffled by a buffer that its ``state_dict`` leaves out."""
 
     def has(self, **traits):
         """Return whether each trait has the given value, or one of the given tuple."""
@@ -160,6 +162,7 @@ _NEEDS = [
     ({"pause_s": (45, 150)}, {"condition": PAUSES, "ranks": 2, "fault": "none"}),
     # A resumed stock job would lose that state too, and only a constant batch has the proof.
     ({"hidden_state": True}, {"fault": "kill", "condition": "none", "batch": "constant"}),
+    ({"shuffle_buffer": True}, {"data": "stream", "front_end": ("plain", *FRAMEWORKS)}),
 ]
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+from differential.jobs.work import Work
 from differential.traits import Case
 
 _ANSWER_DEADLINE_S = 900
@@ -30,6 +31,9 @@ class Job:
         self.is_stock = "REPLICA_ID" not in os.environ
         self.is_ported = not self.is_stock and not self.case.front_end.startswith("patched_")
         self.on_cpu = self.case.device == "cpu"
+        self.counts_work = plan["counts_work"]
+        """Whether the model has many tensors, and each process notes its work beside the plan."""
+        self._work = Work(Path(os.environ["PLAN"]).parent, self.on_cpu) if self.counts_work else None
         self._test = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._test.bind("")
         self._test.connect(plan["address"])
@@ -46,6 +50,8 @@ class Job:
     def report(self, step, samples):
         """Report a batch of a step, which counts from 1, and wait until the test lets this rank go on."""
         group = int(os.environ.get("REPLICA_ID", "0").rpartition("_")[2])
+        if self._work:
+            self._work.note(group, step)
         report = [group, int(os.environ["RANK"]), os.getpid(), step, samples]
         self._test.send(json.dumps(report).encode())
         self._test.recv(16)

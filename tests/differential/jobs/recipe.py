@@ -1,5 +1,6 @@
 """The model and data of every front end but TorchTitan. No two batches are equal."""
 
+import itertools
 import os
 
 import torch
@@ -39,9 +40,20 @@ class Stream(IterableDataset):
         return (self._samples[index] for index in self._indices)
 
 
+def shuffled_stream(count, rank, world_size):
+    import datasets.distributed
+
+    samples = Samples(count)
+    ids = datasets.Dataset.from_dict({"ids": range(count)}).to_iterable_dataset(num_shards=4)
+    stream = ids.shuffle(seed=1, buffer_size=3 * BATCH).map(lambda row: samples[row["ids"]])
+    return datasets.distributed.split_dataset_by_node(stream, rank, world_size)
+
+
 def make_dataset(case, rank=0, world_size=1):
     """Only a stream is split here. An epoch of other data ends with a short batch."""
     of_rank = STEPS // EPOCHS * case.accumulate * BATCH
+    if case.shuffle_buffer:
+        return shuffled_stream(of_rank * GROUPS * case.ranks, rank, world_size)
     if case.data == "stream":
         return Stream(Samples(of_rank * GROUPS * case.ranks), rank, world_size)
     return Samples((of_rank - 1) * GROUPS * case.ranks)
@@ -75,6 +87,12 @@ class LowRank(nn.Module):
         return self.frozen(inputs) + self.up(self.down(inputs))
 
 
+def deep_layers():
+    """With these, the model has about as many tensors as Llama 3 8B."""
+    widths = [_WIDTH, *[64] * 143, _WIDTH]
+    return nn.Sequential(*(nn.Linear(*pair) for pair in itertools.pairwise(widths)))
+
+
 class Classifier(nn.Module):
     """``steps_done`` returns the script's count of steps."""
 
@@ -86,6 +104,7 @@ class Classifier(nn.Module):
             self.first = adapter(self.first)
         self.norm = nn.BatchNorm1d(_WIDTH) if job.case.buffers else nn.Identity()
         self.head = nn.Linear(_WIDTH, 4)
+        self.deep = deep_layers() if job.counts_work else nn.Identity()
         self.temperature = 1.0
         self._hook, self._has_hidden_state = job.case.hook, job.case.hidden_state
         self._report = lambda ids: job.report(steps_done() + 1, ids.tolist())
@@ -93,7 +112,7 @@ class Classifier(nn.Module):
     def forward(self, ids, inputs, labels):
         if self.training:
             self._report(ids)
-        logits = self.head(self.norm(self.first(inputs.to(self.head.weight.dtype))).tanh())
+        logits = self.head(self.deep(self.norm(self.first(inputs.to(self.head.weight.dtype)))).tanh())
         return {"loss": nn.functional.cross_entropy(logits.float() / self.temperature, labels)}
 
     def training_begins(self):

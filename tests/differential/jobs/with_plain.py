@@ -30,6 +30,8 @@ def stock(job, case):
     for epoch in range(EPOCHS):
         if case.data == "map":
             loader.sampler.set_epoch(epoch)
+        if case.shuffle_buffer:
+            loader.dataset.set_epoch(epoch)
         for count, batch in enumerate(loader, 1):
             ends_step = count % case.accumulate == 0
             with contextlib.nullcontext() if ends_step or model is inner else model.no_sync():

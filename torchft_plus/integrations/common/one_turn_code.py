@@ -41,9 +41,20 @@ def in_lightning(module: object, callbacks: Iterable[object]) -> str:
     """Return a description of such code in a ``LightningModule`` or its callbacks, or an empty string."""
     if _USE_GRADIENTS & _names(module, ["backward"], after=("backward",)):
         return "a backward that uses the gradients"
-    anywhere = {name for owner in (module, *callbacks) for name in _names(owner, dir(type(owner)))}
+    anywhere = {name for owner in (module, *callbacks) for name in names_in_methods(owner)}
     in_batch = _names(module, ["training_step", "on_before_backward", "backward"])
     return _manager_call(anywhere, "set_weight") or _manager_call(in_batch, "allreduce")
+
+
+def reads_partial_gradients(module: object, callbacks: Iterable[object]) -> bool:
+    """Return whether a hook of Lightning may read the gradients between two batches of a step."""
+    hooks = ["on_after_backward", "on_train_batch_end"]
+    return any(_USE_GRADIENTS & _names(owner, hooks) for owner in (module, *callbacks))
+
+
+def names_in_methods(owner: object) -> set[str]:
+    """Return the attributes and variables that the script's own methods of ``owner`` name."""
+    return _names(owner, dir(type(owner)))
 
 
 def _manager_call(names: set[str], method: str) -> str:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import copy
+import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from torchft_plus.data.epoch_source import epoch_takers
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.seeding import generator_states, restore_generators
+from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.settings import SettingsError
@@ -40,6 +44,22 @@ class Place:
         """Return the world size."""
         self.is_read = True
         return self._world_size
+
+
+class _SameInEveryEpoch:
+    """Takes the epoch in place of a stream that repeats its order, so that no earlier epoch is read again."""
+
+    def set_epoch(self, epoch: int) -> None:
+        """Do nothing."""
+
+
+def _leave_epoch_of_stream(loader: Any) -> None:
+    """Lightning tells only samplers the epoch, so a stream keeps its order unless the script calls its ``set_epoch``."""
+    if not isinstance(loader.dataset, IterableDataset):
+        return
+    takers = [taker for taker in epoch_takers(loader) if taker is not loader.dataset]
+    is_hugging_face = isinstance(loader.dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ()))
+    loader.epoch_takers = [*takers, _SameInEveryEpoch()] if is_hugging_face else takers
 
 
 class VirtualLoaders:
@@ -92,7 +112,15 @@ class VirtualLoaders:
                 "trainer.world_size"
             )
         self._package.fabric("utilities.data._auto_add_worker_init_fn")(loader, rank)
+        if isinstance(loader, DataLoader) and not self._script_sets_epoch:
+            _leave_epoch_of_stream(loader)
         return loader
+
+    @cached_property
+    def _script_sets_epoch(self) -> bool:
+        trainer = self._trainer
+        owners = (trainer.lightning_module, trainer.datamodule, *trainer.callbacks)
+        return any("set_epoch" in one_turn_code.names_in_methods(owner) for owner in owners)
 
     def _first(self, request: Callable[[], Any]) -> Any:
         strategy, self._generators = self._trainer.strategy, generator_states()
