@@ -10,15 +10,17 @@ _HEADS = 2
 _WORDS = 512
 
 
-def tiny_llama(tokens):
+def tiny_llama(tokens, layers=1):
     """``tokens`` is the size of a micro-batch."""
     build_layers = flavors._build_llama3_layers
 
-    def one_layer(**sizes):
+    def narrow_layers(**sizes):
         sizes["rope"].dim = _WIDTH // _HEADS
-        return build_layers(**sizes | {"n_layers": 1, "dim": _WIDTH, "hidden_dim": _WIDTH, "n_heads": _HEADS})
+        return build_layers(
+            **sizes | {"n_layers": layers, "dim": _WIDTH, "hidden_dim": _WIDTH, "n_heads": _HEADS}
+        )
 
-    with mock.patch.object(flavors, "_build_llama3_layers", one_layer):
+    with mock.patch.object(flavors, "_build_llama3_layers", narrow_layers):
         config = llama3_debugmodel(tokens)
     model = config.model
     model.dim = model.tok_embeddings.embedding_dim = model.lm_head.in_features = _WIDTH

@@ -44,7 +44,7 @@ def make_source(job):
 
 def make_config(job):
     case = job.case
-    config = tiny_llama(_TOKENS)
+    config = tiny_llama(_TOKENS, layers=8 if job.counts_work else 1)
     if job.is_stock and job.on_cpu:
         from torchft_plus.titan.v04.attention import use_plain_attention
 
