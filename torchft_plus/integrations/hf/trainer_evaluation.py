@@ -5,12 +5,17 @@ from __future__ import annotations
 import inspect
 import itertools
 import math
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from numbers import Number
 from typing import Any
 
+import numpy as np
+import torch
 import transformers
+from torch import nn
 from torch.utils.data import DataLoader, SequentialSampler, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
@@ -20,6 +25,10 @@ from torchft_plus.process.patching import replaced
 
 _SEE_BATCHES = ("evaluation_loop", "prediction_step", "compute_loss", "get_eval_dataloader")
 """A subclass that overrides one of these may collect metrics of its own, as TRL's trainers do."""
+_LIBRARIES = ("torch", "transformers", "peft", "accelerate", "deepspeed", "torchft_plus")
+_DEPTH = 2
+_ITEMS = 64
+"""A module's attributes are searched ``_DEPTH`` containers deep, and each container this far."""
 
 
 def sharing_evaluations(trainer: Any, services: JobServices) -> AbstractContextManager[None]:
@@ -68,7 +77,11 @@ def _evaluate(
     named: dict[str, Any] = options_of(loader.base_dataloader) | {"persistent_workers": False}
     drop_last, size = trainer.args.dataloader_drop_last, trainer.args.eval_batch_size
 
+    others = set(range(len(parts)))
+    """The parts that this group has not evaluated."""
+
     def loss_of(part: int) -> float:
+        others.discard(part)
         subset = Subset(loader.dataset, [index for indices in parts[part] for index in indices])
         own = trainer.accelerator.prepare(DataLoader(subset, size, drop_last=drop_last, **named))
         # The filter would hide how many batches a part's mean covers.
@@ -76,13 +89,46 @@ def _evaluate(
             metrics.update(loop(own, *args, **options).metrics)
         return metrics.get(name, math.nan)
 
+    before = _collected_by(trainer.model)
     losses = services.share_work(f"{name} of {len(loader.dataset)}", len(parts), loss_of)
+    if len(others) == len(parts):
+        loss_of(0)  # Only a forward shows whether the model collects.
+    if any(services.exchange(before != _collected_by(trainer.model))):
+        for part in sorted(others):  # The model collects a metric, so it must see every batch.
+            loss_of(part)
     if not all(map(math.isfinite, losses)):
         return loop(loader, *args, **options)
     counts = [sum(map(len, part[:1] if drop_last else part)) for part in parts]
     metrics[name] = sum(loss * count for loss, count in zip(losses, counts, strict=True)) / sum(counts)
     trainer.callback_handler.eval_dataloader = loader
     return EvalLoopOutput(None, None, metrics, len(loader.dataset))  # pyright: ignore[reportArgumentType]
+
+
+def _collected_by(model: nn.Module) -> list[object]:
+    """Return a summary that changes when a module outside the libraries counts or appends something in its forward."""
+    own = (
+        module for module in model.modules() if type(module).__module__.partition(".")[0] not in _LIBRARIES
+    )
+    return [
+        _summary(value, _DEPTH)
+        for module in own
+        for name, value in vars(module).items()
+        if name not in ("training", "_parameters", "_modules")
+    ]
+
+
+def _summary(value: Any, depth: int) -> object:
+    if isinstance(value, torch.Tensor):
+        return id(value), 0 if value.is_inference() else value._version  # pyright: ignore[reportPrivateUsage]
+    if isinstance(value, Number):
+        return repr(value)
+    if isinstance(value, np.ndarray):
+        return value.flat[:_ITEMS].tobytes()  # pyright: ignore[reportUnknownMemberType]
+    inner: Any = (
+        value if isinstance(value, dict | list | tuple | set | deque) else getattr(value, "__dict__", {})
+    )
+    items: Iterable[Any] = getattr(inner, "values", lambda: inner)()
+    return len(inner), [_summary(item, depth - 1) for item in itertools.islice(items, _ITEMS if depth else 0)]
 
 
 def _parts_of(trainer: Any, loader: Any, groups: int) -> list[list[range]]:
