@@ -1,5 +1,6 @@
 """Jobs that count their work: ``costs_worker.py JOB OPTIONS``. With the option ``stock`` they do not use this package."""
 
+import importlib
 import json
 import os
 import signal
@@ -45,8 +46,22 @@ def make_trainer(model, data, callback, held_out=None, **settings):
     else:
         from torchft_plus.integrations.transformers import Trainer as kind
     quiet = {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "report_to": []}
-    arguments = transformers.TrainingArguments(str(FOLDER / "output"), **quiet, **settings)
+    arguments = transformers.TrainingArguments(str(FOLDER / "output"), **quiet | settings)
     return kind(model, arguments, train_dataset=data, eval_dataset=held_out, callbacks=[callback])
+
+
+def fit(module, loader, **settings):
+    import lightning as L
+
+    if IS_STOCK:
+        strategy = "ddp"
+    else:
+        from torchft_plus.integrations.lightning import FaultTolerantStrategy
+
+        strategy = FaultTolerantStrategy()
+    place = {"accelerator": "cpu", "strategy": strategy, "devices": int(os.environ["WORLD_SIZE"])}
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    L.Trainer(**place, **quiet, **settings).fit(module, loader)
 
 
 class Regressor(nn.Module):
@@ -54,10 +69,12 @@ class Regressor(nn.Module):
         super().__init__()
         torch.manual_seed(0)
         self.layer = nn.Linear(2, 1)
+        self.seen = []
 
     def forward(self, x, labels):
         WORK["trained" if self.training else "evaluated"] += 1
         if not self.training:
+            self.seen += labels.tolist() if OPTIONS.get("collects") else []
             time.sleep(0.02)
             if WORK["evaluations"] == 1 and WORK["evaluated"] == 2:
                 die("replica_2")
@@ -97,7 +114,7 @@ def failures():
             )
             if state.global_step == OPTIONS["kill"]:
                 die("replica_1")
-            if outcome and groups < 3 and state.global_step < 2 * args.eval_steps:
+            if outcome and groups < OPTIONS["whole"] and state.global_step < 2 * args.eval_steps:
                 time.sleep(0.4)
 
         def on_evaluate(self, args, state, control, metrics, **_):
@@ -106,7 +123,9 @@ def failures():
                 step=state.global_step,
                 loss=metrics["eval_loss"],
                 batches=WORK.pop("evaluated", 0),
+                seen=sorted(trainer.model.seen),
             )
+            trainer.model.seen.clear()
             WORK["evaluations"] += 1
 
     stream = datasets.IterableDataset.from_generator(
@@ -116,7 +135,7 @@ def failures():
         Regressor(),
         stream.shuffle(seed=1, buffer_size=16).map(tokenize),
         Watch(),
-        [row(number) for number in range(119)],
+        [row(number) for number in range(OPTIONS["held_out"])],
         per_device_train_batch_size=2,
         per_device_eval_batch_size=2,
         gradient_accumulation_steps=2,
@@ -131,6 +150,90 @@ def failures():
     trainer.train()
     trainer.evaluate()
     torch.save(trainer.model.state_dict(), FOLDER / f"weights-{GROUP}-{RANK}.pt")
+
+
+# --- an absent group ---
+
+ABSENCE_STEPS, ACCUMULATE = 30, 4
+
+
+def absence_step_ended(step, manager, logged):
+    """replica_1 dies after step 3, and returns after step 8."""
+    outcome = manager and manager.last_outcome
+    groups = outcome and outcome.contributors
+    note("steps", step=step, groups=groups, trained=WORK.pop("trained", 0), logged=logged)
+    if step == 3:
+        die("replica_1")
+    if step == 8:
+        (FOLDER / "may-return").touch()
+    if outcome and groups < 3 and step >= 8:
+        time.sleep(0.5)
+
+
+def absence_data():
+    if LIFE:
+        await_file(FOLDER / "may-return")
+    return [{name: torch.tensor(value) for name, value in row(number).items()} for number in range(480)]
+
+
+def zero_absence():
+    from accelerate_on_cpus import use_deepspeed_on_cpus
+
+    class Watch(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            absence_step_ended(state.global_step, None if IS_STOCK else trainer.manager, {})
+
+    use_deepspeed_on_cpus()
+    zero = {"stage": OPTIONS["stage"], "reduce_bucket_size": 500}
+    sizes = ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps")
+    trainer = make_trainer(
+        Regressor(),
+        absence_data(),
+        Watch(),
+        use_cpu=False,
+        deepspeed={"zero_optimization": zero, **dict.fromkeys(sizes, "auto")},
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=ACCUMULATE,
+        learning_rate=0.01,
+        adam_epsilon=0.05,
+        max_steps=ABSENCE_STEPS,
+    )
+    trainer.train()
+    with importlib.import_module("deepspeed").zero.GatheredParameters(trainer.model.parameters()):
+        torch.save(trainer.model.state_dict(), FOLDER / f"weights-{GROUP}-{RANK}.pt")
+
+
+def lightning_absence():
+    import lightning as L
+
+    class Module(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = Regressor()
+
+        def on_after_batch_transfer(self, batch, _):
+            batch["x"] *= 2
+            return batch
+
+        def training_step(self, batch, index):
+            loss = self.model(**batch)["loss"]
+            self.log("own", loss, on_step=True, on_epoch=True)
+            self.log("all", loss, on_step=True, on_epoch=True, sync_dist=True)
+            self.log("most", loss, on_step=False, on_epoch=True, sync_dist=True, reduce_fx="max")
+            return {"loss": loss, "index": index}
+
+        def on_train_batch_end(self, outputs, batch, index):
+            assert outputs["index"] == index
+            if (index + 1) % ACCUMULATE == 0:
+                logged = {name: float(value) for name, value in self.trainer.callback_metrics.items()}
+                absence_step_ended(self.global_step, getattr(self.trainer.strategy, "manager", None), logged)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 0.01, eps=0.05)
+
+    module = Module()
+    fit(module, DataLoader(absence_data(), 2), max_steps=ABSENCE_STEPS, accumulate_grad_batches=ACCUMULATE)
+    torch.save(module.state_dict(), FOLDER / f"weights-{GROUP}-{RANK}.pt")
 
 
 # --- the calls of a step ---
@@ -204,14 +307,7 @@ def lightning():
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters())
 
-    if IS_STOCK:
-        place = {"strategy": "ddp", "devices": int(os.environ["WORLD_SIZE"])}
-    else:
-        from torchft_plus.integrations.lightning import FaultTolerantStrategy
-
-        place = {"strategy": FaultTolerantStrategy(), "devices": 1}
-    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
-    L.Trainer(accelerator="cpu", max_steps=STEPS, **place, **quiet).fit(Module(), DataLoader(texts()))
+    fit(Module(), DataLoader(texts()), max_steps=STEPS)
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ MOST_CALLS = {"trainer": 1.03, "accelerate": 1.06, "lightning": 1.03}
 
 
 def both(folder, job, groups, ranks=1, **options):
-    options |= {"script": HERE / "costs_worker.py", "deadline_s": 400}
+    options |= {"script": HERE / "costs_worker.py", "deadline_s": 800, "whole": groups}
     return (
         run(folder / "stock", job, 1, groups * ranks, stock=True, **options),
         run(folder / "ours", job, groups, ranks, **options),
@@ -40,7 +40,10 @@ def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, 
     "options",
     [
         pytest.param({}, id="dispatched"),
-        pytest.param({"ranks": 2, "rows": 400}, id="two ranks", marks=LONG),
+        pytest.param({"ranks": 2, "rows": 400, "held_out": 119}, id="two ranks", marks=LONG),
+        pytest.param({"kill": 6000, "steps": 6100, "rows": 20_000}, id="step 6000", marks=LONG),
+        pytest.param({"groups": 4}, id="four groups", marks=LONG),
+        pytest.param({"collects": True}, id="a model that collects", marks=LONG),
         pytest.param({"workers": 2}, id="workers", marks=LONG),
         pytest.param({"dispatches": False}, id="by shards", marks=LONG),
         pytest.param({"dispatches": False, "shards": 2, "rows": 803}, id="by batches", marks=LONG),
@@ -48,25 +51,64 @@ def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, 
 )
 def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, options):
     """The first epoch ends after the first failure, mostly with a padded batch."""
-    options = {"dispatches": True, "shards": 6, "rows": 271, "kill": 50, "steps": 150} | options
-    stock, ours = both(tmp_path, "failures", 3, **options)
+    options = {
+        "dispatches": True,
+        "shards": 6,
+        "rows": 271,
+        "kill": 50,
+        "steps": 150,
+        "held_out": 118,
+    } | options
+    groups = options.pop("groups", 3)
+    stock, ours = both(tmp_path, "failures", groups, **options)
     for weights in ours.weights():
         torch.testing.assert_close(weights, stock.weights()[0], rtol=0, atol=1e-5)
 
     steps = ours.rows("steps")
     of_batch = statistics.median(row["rows"] for row in steps) / 2
-    assert any(row["life"] and row["groups"] == 3 for row in steps)
+    assert any(row["life"] and row["groups"] == groups for row in steps)
     assert max(row["rows"] for row in steps) <= 50 * of_batch * (1 if options["dispatches"] else 2)
-    if options["dispatches"]:
-        assert (
-            statistics.median(row["trained"] for row in steps if row["groups"] == 2 and not row["life"]) == 3
-        )
+    if options["dispatches"] and groups == 3:
+        down = [row["trained"] for row in steps if row["groups"] == 2 and not row["life"]]
+        assert statistics.median(down) == 3
 
-    first, *_, shared, alone = (row for row in ours.rows("evaluations") if row["group"] == "replica_0")
-    assert shared["loss"] == pytest.approx(alone["loss"], rel=1e-6)
+    evaluations = [row for row in ours.rows("evaluations") if row["group"] == "replica_0"]
+    for own, theirs in zip(evaluations, stock.rows("evaluations"), strict=True):
+        assert own["loss"] == pytest.approx(theirs["loss"], rel=1e-5)
+    first, *_, alone = evaluations
+    assert (ours.folder / "fault-replica_2.0-1").exists()
+    if options.get("collects"):
+        assert first["seen"] == alone["seen"] != []
+        return
     batches = [row["batches"] for row in ours.rows("evaluations") if row["step"] == first["step"]]
     assert sum(batches) < 2 * alone["batches"], "a group repeats only the part of one that is very slow"
-    assert (ours.folder / "fault-replica_2.0-1").exists()
+    if groups == 4:
+        assert statistics.median(batches) <= 1.1 * stock.rows("evaluations")[0]["batches"]
+
+
+@LONG
+@pytest.mark.e2e
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("job", "options"),
+    [
+        pytest.param("lightning_absence", {}, id="lightning"),
+        pytest.param("lightning_absence", {"ranks": 2}, id="lightning with two ranks"),
+        *(pytest.param("zero_absence", {"stage": stage}, id=f"zero {stage}") for stage in range(3)),
+        pytest.param("zero_absence", {"stage": 3, "ranks": 2}, id="zero 3"),
+    ],
+)
+def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, job, options):
+    """Two of three groups compute twelve batches."""
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    stock, ours = both(tmp_path, job, 3, **options)
+    for weights in ours.weights():
+        torch.testing.assert_close(weights, stock.weights()[0], rtol=0, atol=1e-5)
+    steps = ours.rows("steps")
+    assert any(row["life"] and row["groups"] == 3 for row in steps)
+    assert statistics.median(row["trained"] for row in steps if 5 <= row["step"] <= 8) == 6
+    logged = [row["logged"] for row in steps if row["group"] == "replica_0"]
+    assert logged == [pytest.approx(row["logged"], abs=1e-5) for row in stock.rows("steps")]
 
 
 @pytest.mark.parametrize(("samples", "size", "parts"), [(119, 4, 3), (1000, 8, 4), (7, 4, 3), (3, 4, 2)])

@@ -41,6 +41,8 @@ class FrameworkStep(Step):
     ) -> None:
         super().__init__(turns, shards, epoch, first_batch)
         self.is_first_turn = True
+        self.has_split_turn = False
+        """Whether this group has computed only some batches of a turn that counts."""
         self.advice = ""
         """Ends the errors about what the script has done with a batch, and names the framework's way to do it."""
         self._batches = self._with_hooks(self._batches, hooks)
@@ -69,6 +71,11 @@ class FrameworkStep(Step):
     def ends_turn(self) -> bool:
         """Whether the running batch is this group's last of its turn."""
         return self._index == self._played[-1]
+
+    @property
+    def is_whole_turn(self) -> bool:
+        """Whether this group computes all batches of the running turn."""
+        return len(self._played) == len(self._turn)
 
     @property
     def virtual_rank(self) -> int:
@@ -125,6 +132,7 @@ class FrameworkStep(Step):
 
     def _with_hooks(self, batches: Iterator[Any], hooks: LoaderHooks) -> Iterator[Any]:
         for batch in batches:
+            self.has_split_turn |= self.counts and not self.is_whole_turn
             yield batch
             if self.is_first_turn and self.ends_turn:
                 self.is_first_turn = False

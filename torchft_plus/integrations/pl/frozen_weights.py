@@ -33,7 +33,8 @@ class FrozenWeights:
         may_be_teacher = sum(parameter.numel() for parameter in self._frozen) <= 2 * sum(trained.values())
         self._trials = _TRIAL_STEPS if may_be_teacher else 0
         """The number of further steps in which a copy is kept although nothing has changed yet."""
-        self._changes = False
+        self.changes = False
+        """Whether a batch was seen to change them."""
         self._sample: list[torch.Tensor] = []
         self._copies: list[torch.Tensor] | None = None
         """The values when the running step began, if they were kept."""
@@ -43,9 +44,9 @@ class FrozenWeights:
         """Call before the step's first batch."""
         self._sample = [probe.clone() for probe in self._probe()]
         self._copies = None
-        if self._changes or (self._trials and holds_state):
+        if self.changes or (self._trials and holds_state):
             self._trials = max(0, self._trials - 1)
-            device = None if self._changes else "cpu"
+            device = None if self.changes else "cpu"
             self._copies = [local_part(parameter).to(device=device, copy=True) for parameter in self._frozen]
 
     @torch.no_grad()
@@ -56,7 +57,7 @@ class FrozenWeights:
             UnsupportedLoopError: they are the first, and no copy was kept.
         """
         self.check_sample()
-        if not self._changes:
+        if not self.changes:
             return
         if self._copies is None:
             raise UnsupportedLoopError(
@@ -69,7 +70,7 @@ class FrozenWeights:
     @torch.no_grad()
     def check_sample(self) -> None:
         """Note whether the sample has changed since the step began. This waits for the device."""
-        self._changes = self._changes or not all(map(torch.equal, self._sample, self._probe()))
+        self.changes = self.changes or not all(map(torch.equal, self._sample, self._probe()))
 
     def _probe(self) -> list[torch.Tensor]:
         return [local_part(parameter).flatten()[:_PROBED_VALUES] for parameter in self._probed]

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import csv
 import math
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,8 @@ class _Logged:
     """The arguments of ``_ResultCollection.log``, without the batch size."""
     calls: list[tuple[torch.Tensor, int]] = field(default_factory=list[tuple[torch.Tensor, int]])
     """The values and batch sizes in the running turn."""
+    place: int = 0
+    """The place in its turn of the batch that has made the last of ``calls``."""
     own: dict[str, torch.Tensor | float] | None = None
     """The ``parts`` of the first turn of this step that counts and has logged the name."""
 
@@ -43,21 +45,33 @@ class _Logged:
         given = self.options["reduce_fx"]
         return (given if isinstance(given, str) else given.__name__).lower().replace("avg", "mean")
 
-    def parts(self, rank: int) -> dict[str, torch.Tensor | float]:
-        """Return the running turn as numbers whose sums over the virtual ranks ``result`` can read."""
+    def parts(self, rank: int, place: int | None) -> dict[str, torch.Tensor | float]:
+        """Return the running turn as numbers whose sums over the virtual ranks ``result`` can read.
+
+        Args:
+            rank: the virtual rank.
+            place: that of the last call's batch, if other groups compute some batches of the turn.
+        """
         values, reduction = torch.stack([value for value, _ in self.calls]), self.reduction
-        parts: dict[str, torch.Tensor | float]
+        parts: dict[str, torch.Tensor | float] = {}
+        if place is not None and (self.options["on_step"] or reduction in ("max", "min")):
+            parts[f"at{rank}.{place}"] = values[-1]
+        elif reduction in ("max", "min"):
+            parts[f"last{rank}"] = values[-1]
+        elif self.options["on_step"]:
+            parts |= {"last": values[-1], "ranks": 1.0}
         if reduction in ("max", "min"):
-            return {f"last{rank}": values[-1], f"total{rank}": getattr(values, reduction)()}
-        parts = {"last": values[-1], "ranks": 1.0} if self.options["on_step"] else {}
-        if self.options["on_epoch"]:
+            parts[f"total{rank}.{place}"] = getattr(values, reduction)()
+        elif self.options["on_epoch"]:
             total = sum(value * size if reduction == "mean" else value for value, size in self.calls)
             parts |= {"total": total, "size": float(sum(size for _, size in self.calls))}
         return parts
 
     def result(self, sums: Mapping[str, float]) -> tuple[float, float, int]:
         """Return the value of the step's last batch, and the value and batch size that the step adds to the epoch."""
+        of_split_turns = _last_values(sums)
         if (reduction := self.reduction) in ("max", "min"):
+            sums = {**sums, **{f"last{rank}": value for rank, value in of_split_turns.items()}}
             best = max if reduction == "max" else min
             last, total = (
                 best(value for part, value in sums.items() if part.startswith(kind))
@@ -65,9 +79,11 @@ class _Logged:
             )
             return last, total, 1
         last, total, size = (sums.get(part, 0.0) for part in ("last", "total", "size"))
+        last += sum(of_split_turns.values())
         if reduction == "sum":
             return last, total, 1
-        return last / sums.get("ranks", 1.0), total / (size or 1), round(size)
+        ranks = sums.get("ranks", 0.0) + len(of_split_turns)
+        return last / (ranks or 1), total / (size or 1), round(size)
 
 
 class JobLogs:
@@ -81,9 +97,36 @@ class JobLogs:
     @contextmanager
     def recording(self, step: FrameworkStep, batch: Any) -> Generator[None]:
         """Run a ``training_step`` within the block. ``torchmetrics`` objects have their own state, and pass through."""
+
+        def record(logged: _Logged, value: torch.Tensor, size: int | None) -> None:
+            if size is None:
+                size = (
+                    self._size_of(batch) if logged.options["on_epoch"] and logged.reduction == "mean" else 1
+                )
+            logged.calls.append((value, size))
+            logged.place = step.index
+            if step.is_first_turn:
+                self._show(logged, value)
+
+        with self._intercepting(record):
+            yield
+        if step.ends_turn:
+            self._send(step)
+
+    def showing(self) -> AbstractContextManager[None]:
+        """Return a block for a ``training_step`` whose values count in another group."""
+        return self._intercepting(lambda logged, value, _: self._show(logged, value))
+
+    def _show(self, logged: _Logged, value: torch.Tensor) -> None:
+        """Hooks may read a value before the step has ended."""
+        if logged.options["on_step"]:
+            self._log(logged, value, _NEUTRAL[logged.reduction], 0)
+
+    @contextmanager
+    def _intercepting(self, take: Callable[[_Logged, torch.Tensor, int | None], None]) -> Generator[None]:
         results = self._results
 
-        def record(fx: str, name: str, value: Any, **options: Any) -> None:
+        def log(fx: str, name: str, value: Any, **options: Any) -> None:
             if not isinstance(value, torch.Tensor) or options["enable_graph"]:
                 type(results).log(results, fx, name, value, **options)
                 return
@@ -91,20 +134,13 @@ class JobLogs:
             logged = self._logged.setdefault(name, _Logged(fx, name, options))
             if logged.reduction not in _NEUTRAL or options != logged.options:
                 type(results).log(results, fx, name, value, **options)  # Lightning explains the mistake.
-            if size is None:
-                size = self._size_of(batch) if options["on_epoch"] and logged.reduction == "mean" else 1
-            value = value.detach().to(torch.promote_types(value.dtype, torch.float32))
-            logged.calls.append((value, size))
-            if step.is_first_turn and options["on_step"]:  # Hooks may read it before the step has ended.
-                self._log(logged, value, _NEUTRAL[logged.reduction], 0)
+            take(logged, value.detach().to(torch.promote_types(value.dtype, torch.float32)), size)
 
-        results.log = torch.compiler.disable(record)  # pyright: ignore[reportUnknownMemberType]
+        results.log = torch.compiler.disable(log)  # pyright: ignore[reportUnknownMemberType]
         try:
             yield
         finally:
             del results.log
-        if step.ends_turn:
-            self._send(step)
 
     def step_ended(self, step: FrameworkStep) -> None:
         """Log the job's values. A name that no virtual rank has sent, such as one that only the writer logs, stays local."""
@@ -122,7 +158,8 @@ class JobLogs:
     def _send(self, step: FrameworkStep) -> None:
         for name, logged in self._logged.items():
             if logged.calls and step.counts:
-                parts, options = logged.parts(step.virtual_rank), logged.options
+                place = None if step.is_whole_turn else logged.place
+                parts, options = logged.parts(step.virtual_rank, place), logged.options
                 logged.own = logged.own or parts
                 if step.virtual_rank == 0 or (options["sync_dist"] and not options["rank_zero_only"]):
                     step.add(**{f"{part} {name}": value for part, value in parts.items()})
@@ -136,6 +173,14 @@ class JobLogs:
         type(results).log(results, logged.fx, logged.name, added, **options)
         if options["on_step"]:
             results[f"{logged.fx}.{logged.name}"]._forward_cache = last
+
+
+def _last_values(sums: Mapping[str, float]) -> dict[int, float]:
+    """Return the last value that each virtual rank has logged, of those whose turn several groups have shared."""
+    found = {
+        tuple(map(int, part[2:].split("."))): value for part, value in sums.items() if part.startswith("at")
+    }
+    return {rank: found[rank, place] for rank, place in sorted(found)}
 
 
 def continue_csv(logger: Any, keep: bool) -> None:

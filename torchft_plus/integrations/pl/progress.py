@@ -59,11 +59,8 @@ class TrainingLoader:
             yield from ((batch, self._loader.batches_done - 1) for batch in self._job.batches())
             return
         for step in self._job.steps():
-            self._turns.step = step
-            next(step)
-            for index, batch in enumerate(step.turn):  # Each backward advances the step.
+            for index, batch in enumerate(self._turns.first_turn(step)):
                 refuse({"a batch that is None": batch is None}, "Filter such samples in the dataset")
-                step.seed()
                 yield batch, step.first_batch + index
 
     def locate(self) -> bool:
@@ -78,7 +75,7 @@ class TrainingLoader:
     def batch_begins(self) -> None:
         """Make Lightning step after a turn that is short. It does not know where a stream ends."""
         loop = self._trainer.fit_loop.epoch_loop
-        ends_turn = self._loader.ends_step if self._turns is None else self._turns.step.ends_turn
+        ends_turn = self._loader.ends_step if self._turns is None else self._turns.is_last_place
         loop.batch_progress.is_last_batch |= ends_turn and not self._draws_late and loop._should_accumulate()
 
     def step_ended(self) -> None:

@@ -27,7 +27,7 @@ from torchft_plus.integrations.pl.manual import BatchLoader, ManualLoop
 from torchft_plus.integrations.pl.package import Launcher, Package, environment_of_group
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.integrations.pl.progress import TrainingLoader
-from torchft_plus.integrations.pl.turns import Turns, obstacle_in, takes_iterator
+from torchft_plus.integrations.pl.turns import Turns, can_split_turns, obstacle_in, takes_iterator
 from torchft_plus.manager.training.step_data import OTHER_ORDER
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
@@ -229,6 +229,7 @@ class FaultTolerant(Checkpointing):
             obstacle=obstacle_in(self.lightning_module),
             likely_obstacle=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
             sets_dataset_epoch=False,
+            splits_turns=is_automatic and can_split_turns(trainer),
             kind=FrameworkLoader if is_automatic else BatchLoader,
         )
         refuse(

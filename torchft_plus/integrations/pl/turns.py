@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections import OrderedDict
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves  # pyright: ignore[reportPrivateImportUsage]
+from torch.utils._pytree import tree_leaves, tree_map_only  # pyright: ignore[reportPrivateImportUsage]
 
+from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.turns import FrameworkStep
 from torchft_plus.integrations.pl.frozen_weights import FrozenWeights
 from torchft_plus.integrations.pl.logs import JobLogs
@@ -22,10 +24,18 @@ _ONE_TURN_FIX = (
     "Under Lightning that loop is training_step and the backward, which a group runs for other groups' batches too. Move "
     'code that uses gradients to on_before_optimizer_step, or pass batch="wait" to the strategy'
 )
+_SPLIT_TEACHER = (
+    "training_step changes a parameter that was frozen after the set-up, and several groups have shared one rank's batches: "
+    "freeze it in the module's __init__, or update it in on_train_batch_end"
+)
 
 
 class Turns:
     """Runs the batches of a step. Lightning's loop gets the first turn, and the others see only the hooks of a batch.
+
+    If other groups compute some batches of the first turn, Lightning's loop still gets them, because its hooks expect
+    the outputs. Such a batch is only *shown*: it has no backward. This group's last batch of the turn is computed at the
+    turn's last place, where Lightning lets the gradients be reduced.
 
     Args:
         trainer: Lightning's trainer.
@@ -37,6 +47,10 @@ class Turns:
         self._logs = JobLogs(trainer.fit_loop.epoch_loop._results, trainer.strategy.root_device)
         self.step: FrameworkStep
         """The running step, or the last one."""
+        self._place: int | None = None
+        """The place of Lightning's batch in the first turn. None while this class feeds the batches itself."""
+        self._places = 0
+        """The length of the first turn."""
         self._hooked = [
             owner
             for owner in (*trainer.callbacks, trainer.lightning_module)
@@ -46,6 +60,27 @@ class Turns:
         self._frozen: FrozenWeights | None = None
         self._before_hooks: list[tuple[Any, int]] = []
         self._hooks_change_batch = self._has_repeated_hooks = False
+
+    def first_turn(self, step: FrameworkStep) -> Iterator[Any]:
+        """Begin ``step``, and yield the batches for Lightning's loop. Each backward advances the step."""
+        self.step = step
+        next(step)
+        self._places = len(step.turn)
+        for self._place, batch in enumerate(step.turn):
+            step.seed()
+            # Hooks may change a batch, and this group may yet have to compute it.
+            yield copy.deepcopy(batch) if self._only_shows else batch
+
+    @property
+    def is_last_place(self) -> bool:
+        """Whether Lightning's batch is the last of the first turn."""
+        return self._place == self._places - 1
+
+    @property
+    def _only_shows(self) -> bool:
+        step = self.step
+        is_due = step.index == self._place and step.ends_turn == self.is_last_place
+        return self._place is not None and not is_due
 
     def batch_moved(self, batch: Any) -> None:
         """Call with a batch that is on its device."""
@@ -66,23 +101,37 @@ class Turns:
 
     def training_step(self, run: Callable[[], Any], batch: Any) -> Any:
         """Return the result of ``run``, which calls the module's ``training_step``."""
-        if self.step.index == 0:
+        step = self.step
+        begins_further_turn = step.begins_turn and not step.is_first_turn
+        if begins_further_turn or self._place == 0:
             self._turn_begins()
-        self.step.seed("forward")  # Only the first turn has run all hooks, which may draw random numbers.
-        with self._logs.recording(self.step, batch), self._earlier_turns_hidden():
+        step.seed("forward")  # Only the first turn has run all hooks, which may draw random numbers.
+        if self._only_shows:
+            with self._logs.showing():
+                return tree_map_only(torch.Tensor, torch.Tensor.detach, run())
+        with self._logs.recording(step, batch), self._gradients_hidden(begins_further_turn):
             return run()
 
     def backward(self, loss: torch.Tensor, run: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
         """Return ``run(loss)``, which is the backward of Lightning's batch. After the turn's last, finish the step."""
         step = self.step
-        if step.index == 0:
+        if self._place == 0:
             step.gradients_were_cleared()
 
         def run_noted(loss: torch.Tensor) -> torch.Tensor:
             step.note_loss(loss)
             return run(loss)
 
-        loss = run_noted(loss)
+        if not self._only_shows:
+            loss = run_noted(loss)
+        elif not self.is_last_place:
+            return loss
+        else:
+            step.seed()
+            self._place = None
+            run_noted(self._loss_of(step.turn[step.index]))
+        if step.ends_turn and self.is_last_place:
+            self._place = None
         try:
             has_ended = step.advance(lambda batch: run_noted(self._loss_of(batch)))
         except UnsupportedLoopError as error:
@@ -91,29 +140,27 @@ class Turns:
             self._logs.step_ended(step)
             assert self._frozen is not None
             self._frozen.check_sample()
+            if self._frozen.changes and step.has_split_turn:
+                self._warn(
+                    _SPLIT_TEACHER, "a step's batches saw other frozen parameters than in the stock job"
+                )
         return loss
 
     @contextmanager
-    def _earlier_turns_hidden(self) -> Generator[None]:
-        """Begin a further turn without gradients, as its rank would, so that a ``zero_grad`` there drops none."""
-        is_further = self.step.index == 0 and not self.step.is_first_turn
-        hidden = [(optimized, optimized.grad) for optimized in self._optimized()] if is_further else []
+    def _gradients_hidden(self, hides: bool) -> Generator[None]:
+        """A further turn begins without gradients, as its rank would, so that a ``zero_grad`` there drops none."""
+        hidden = [(optimized, optimized.grad) for optimized in _optimized(self._trainer)] if hides else []
         for parameter, _ in hidden:
             parameter.grad = None
         yield
         for parameter, gradient in hidden:
             parameter.grad = gradient
 
-    def _optimized(self) -> list[torch.Tensor]:
-        return [
-            parameter for group in self._trainer.optimizers[0].param_groups for parameter in group["params"]
-        ]
-
     def _turn_begins(self) -> None:
         trainer = self._trainer
         if self._frozen is None:
             reshard_all()  # After a validation, FSDP2 holds gathered parameters in place of the shards.
-            self._frozen = FrozenWeights(trainer.lightning_module.parameters(), self._optimized())
+            self._frozen = FrozenWeights(trainer.lightning_module.parameters(), _optimized(trainer))
         if self.step.is_first_turn:
             self._frozen.step_begins(trainer.strategy.manager.is_participating())
         else:
@@ -137,6 +184,21 @@ class Turns:
                     owner.on_train_batch_start(trainer, trainer.lightning_module, batch, index)
         arguments = loop._build_kwargs(OrderedDict(), batch, index)
         return loop.automatic_optimization._training_step(arguments).closure_loss
+
+
+def can_split_turns(trainer: Any) -> bool:
+    """Return whether a batch can be computed without those before it in its turn.
+
+    A ``training_step`` may update a frozen parameter, such as a teacher's, and a hook may read the gradients so far.
+    """
+    module = trainer.lightning_module
+    trained = {id(parameter) for parameter in _optimized(trainer) if parameter.requires_grad}
+    has_frozen = any(id(parameter) not in trained for parameter in module.parameters())
+    return not (has_frozen or one_turn_code.reads_partial_gradients(module, trainer.callbacks))
+
+
+def _optimized(trainer: Any) -> list[torch.Tensor]:
+    return [parameter for group in trainer.optimizers[0].param_groups for parameter in group["params"]]
 
 
 def obstacle_in(module: Any) -> str:
