@@ -21,6 +21,7 @@ from torch.nn import Parameter
 from torchft_plus.communicators.base import Communicator, Operation
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.config import conflicts
+from torchft_plus.process.allocator import keep_freed_blocks
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
@@ -156,6 +157,8 @@ class GradientReducer:
         """While True, gradients are ignored: the backward belongs to no step."""
         self._lock = threading.Lock()
         device = local_part(self._parameters[0][1].detach()).device
+        if device.type == "cpu":
+            keep_freed_blocks()
         self._streams = streams_for(device)
         self._gate = LaunchGate(device, after_backward, has_stages=codec is not None)
         self._buckets = [self._staged(bucket) for bucket in self._layout.buckets]

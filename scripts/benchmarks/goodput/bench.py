@@ -17,7 +17,7 @@ from benchmarks.goodput.jobs import CHECKPOINT_EVERY, Job, SupervisedGroups, Tor
 from benchmarks.goodput.launched import LaunchedGroups
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ChildFailed, wait_until
-from benchmarks.harness.machine import busy_s, own_s
+from benchmarks.harness.machine import busy_s, own_s, page_faults
 from benchmarks.harness.report import counted, progress
 from benchmarks.harness.stage import Stage
 from benchmarks.systems.groups import GROUPS, VARIANTS
@@ -94,13 +94,16 @@ class _Row:
         options = self._options
         try:
             wait_until(self._settle, f"{self._name} to train with all groups")
+            faults_before = page_faults(self._job.pids())
             undisturbed = self._play(options.undisturbed_seconds, [])
+            faults = page_faults(self._job.pids()) - faults_before
             strikes = schedule(self._job.names, options.seconds, options.kill_every, options.seed)
             disturbed = self._play(options.seconds, strikes)
             self._compare(disturbed.end)
         except ChildFailed as error:
             return {"name": self._name, "ended_early": str(error)}
-        return {"name": self._name, **self._account(undisturbed, disturbed), **self._cores, "ended_early": ""}
+        row = {"name": self._name, **self._account(undisturbed, disturbed), **self._cores, "ended_early": ""}
+        return row | {"page_faults": faults / max(1, undisturbed.batches(self._job.steps()))}
 
     def _settle(self) -> bool:
         """Supervise the job. Return whether all groups train together."""
@@ -208,6 +211,7 @@ def _cells(row: dict[str, Any], rows: list[dict[str, Any]]) -> dict[str, object]
         "total losses": row["total_losses"],
         "digests that differ": f"{row['digests_differ']} of {compared}" if compared is not None else "-",
         "CPU ms a batch": _cpu_ms(row),
+        "page faults a batch, undisturbed": f"{row['page_faults']:.0f}" if "page_faults" in row else "-",
         "others' cores": " / ".join(f"{cores:.2f}" for cores in row["others_cores"]),
     }
 

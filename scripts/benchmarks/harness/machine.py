@@ -32,6 +32,15 @@ def own_s(pids: list[int]) -> float:
     return total_s
 
 
+def page_faults(pids: list[int]) -> int:
+    """Minor page faults of ``pids``, some of which may have exited."""
+    total = 0
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            total += int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[7])
+    return total
+
+
 class OtherLoad:
     """Measures the CPU use, since creation, of all processes but ``own`` and this one.
 
