@@ -35,11 +35,13 @@ MOMENTS = ("program up", "in a quorum", "state fetched", "joiner's first commit"
 
 def add_options(parser: ArgumentParser) -> None:
     option(parser, "--kills", 10, "kills per row")
-    option(
-        parser,
+    parser.add_argument(
         "--programs",
-        ["demo", "plain", *SHARDED],
-        "TorchTitan's demo, the README's script, two FSDP groups",
+        nargs="+",
+        choices=["demo", "plain", *SHARDED, "patched"],
+        default=["demo", "plain", *SHARDED],
+        help="TorchTitan's demo, the README's script, two FSDP groups, or an unchanged script with Hugging Face's Trainer, "
+        "which needs TORCHFT_PLUS_PYTHON to name a Python with transformers (default: %(default)s)",
     )
     option(parser, "--starts", list(STARTS), "ways to restart a group")
     parser.add_argument("--before", metavar="COMMIT", help="measure this commit too, with its defaults")
@@ -55,6 +57,8 @@ def measure(options: Namespace) -> Result:
     for program, name, checkout, more in counted(planned, "row"):
         arguments, groups = programs[program]
         with closing(_Run(checkout, [*arguments, *more], groups, scratch / f"{program}-{name}")) as run:
+            if (program, name) == ("patched", "zygote"):
+                run.await_second_zygote()
             rows.append({"program": program, "start": name, **run.measure(options.kills, name == "standby")})
         progress(*_cells(rows[-1]).values())
     return {"rows": rows}
@@ -71,6 +75,10 @@ def _without_chaos(name: str, scratch: Path) -> str:
 
 def _program(name: str, scratch: Path) -> tuple[list[str], int]:
     """Its run file with overrides, and the number of its groups."""
+    if name == "patched":
+        command = ["python", str(Path(__file__).with_name("trainer_script.py")), str(scratch / "output")]
+        run_file = _without_chaos("plain_pytorch.toml", scratch)
+        return [run_file, "--launch.patch_trainers=true", "--launch.command", json.dumps(command)], GROUPS
     if name in SHARDED:
         return [*_titan("llama3_debug_cpu_fsdp.toml", scratch), *SHARDED[name]], 2
     return _titan("llama3_debug_cpu.toml", scratch) if name == "demo" else _plain(scratch), GROUPS
@@ -141,6 +149,15 @@ class _Run:
             "memory_mb": memory_mb,
             "wrong": summary["lost_step_count"] + summary["digests"]["unequal"] + abs(len(failures) - kills),
         }
+
+    def await_second_zygote(self) -> None:
+        """Wait for the zygote that repeats the imports of the first ranks."""
+
+        def is_ready() -> bool:
+            time.sleep(0.3)
+            return sum(one["state"] == "ready" for one in self._events("launcher", "zygote")) >= 2
+
+        wait_until(is_ready, "the second zygote", [self._launcher])
 
     def _await_calm(self, since_s: float, standbys: int) -> None:
         """Wait until this many standbys have been ready, and all groups have then committed a few steps together."""
