@@ -8,9 +8,9 @@ from functools import partial
 import fork_server
 
 from torchft_plus import cli
-from torchft_plus.launch import lighthouse_keeper
 from torchft_plus.launch.host import zygote_keeper
 from torchft_plus.launch.host.process import ChildProcess
+from torchft_plus.launch.own_lighthouse import lighthouse_keeper
 from torchft_plus.process import heap
 
 

@@ -27,7 +27,7 @@ NOT_DEADLINES = {
     "torchft_plus/config/strict_table.py": "_MOST_SECONDS",
     "torchft_plus/device/environment.py": "_WATCHDOG_MARGIN_S",
     "torchft_plus/manager/core/relay.py": "WATCHED_MS",
-    "torchft_plus/manager/faults.py": "CLOCK_JUMP_S",
+    "torchft_plus/manager/injected/faults.py": "CLOCK_JUMP_S",
     "torchft_plus/manager/job/meetings.py": "_BUSY_AFTER_MS",
     "torchft_plus/reduce/recorded_work.py": "PATIENCE_S",
     "torchft_plus/render/slurm.py": "WARNING_S",
@@ -41,7 +41,7 @@ PARTS_OF_FORMULAS = {
     "lighthouse/client.py": "MIN_SILENCE_MS",
     "lighthouse/core/board.py": "MIN_ABSENCE_MS",
     "lighthouse/core/interface.py": "join_timeout_ms restart_timeout_ms",
-    "torchft_plus/launch/lighthouse_probe.py": "_SHORTEST_PATIENCE_S",
+    "torchft_plus/launch/own_lighthouse/lighthouse_probe.py": "_SHORTEST_PATIENCE_S",
 }
 """Defaults and lower bounds that a ``Configured`` describes."""
 

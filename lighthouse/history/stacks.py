@@ -17,7 +17,7 @@ RUNNING, HOLDS_GIL, STOPPED, UNREAD = "running", "holds_gil", "stopped", "unread
 MOST_FRAMES, MOST_THREADS = 48, 3
 _PLUMBING = (PYTHON, "torch", "torchft_plus", "lighthouse")
 _WAITS = tuple(f"torchft_plus/{name}/" for name in ("manager", "communicators", "reduce"))
-_INJECTED = "torchft_plus/manager/hangs.py"
+_INJECTED = "torchft_plus/manager/injected/hangs.py"
 _ZYGOTE = "torchft_plus/launch/host/zygote.py"
 _DISPATCH = ("torch/_ops.py", "torch/_library/", "torch/_compile.py", "torch/_dynamo/", "torch/utils/_")
 

@@ -23,7 +23,7 @@ from daemons import PORTS, ApiServer, Etcd, eventually
 from lighthouse.cli import COMMANDS
 from torchft_plus.cli import main
 from torchft_plus.launch.backends.kubernetes import KubernetesBackend
-from torchft_plus.launch.fleet import Loss
+from torchft_plus.launch.cluster.fleet import Loss
 
 FILE = str(ROOT / "configs/llama3_debug_cpu_fsdp.toml")
 PATCHES = ROOT / "configs/kubernetes"

@@ -20,9 +20,9 @@ from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
 
 from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
-from torchft_plus.launch.agent_server import AgentServer
 from torchft_plus.launch.backends.base import AgentCommand
 from torchft_plus.launch.backends.ssh import SshBackend
+from torchft_plus.launch.cluster.agent_server import AgentServer
 from torchft_plus.launch.host.main import REPLACED
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.pb import host_pb2 as pb

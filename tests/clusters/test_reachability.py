@@ -12,11 +12,11 @@ from lighthouse.common.messages import Process
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from lighthouse.history.pulse import Pulse
 from torchft_plus.config import RunFile
-from torchft_plus.launch.fleet import Arrival
-from torchft_plus.launch.host_watch import HostWatch
-from torchft_plus.launch.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.cluster.fleet import Arrival
+from torchft_plus.launch.cluster.host_watch import HostWatch
+from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.cluster.reachability import Patience, Silence, lost_hosts
 from torchft_plus.launch.policy.interface import HostLost, HostUp
-from torchft_plus.launch.reachability import Patience, Silence, lost_hosts
 from torchft_plus.pb import host_pb2 as pb
 
 

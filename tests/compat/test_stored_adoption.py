@@ -16,8 +16,8 @@ from torchft_plus import SettingsError
 from torchft_plus.cli import main
 from torchft_plus.commands import updating
 from torchft_plus.config import ConfigError
-from torchft_plus.launch import versions
-from torchft_plus.manager import fixed_settings, same_program
+from torchft_plus.launch.updates import versions
+from torchft_plus.manager.start import fixed_settings, same_program
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process import loaded_program, version
 from torchft_plus.state import StateRegistry

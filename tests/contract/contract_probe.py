@@ -92,7 +92,7 @@ class Actions:
         time.sleep(self._fault.seconds)
 
     def spike(self):
-        from torchft_plus.manager import faults
+        from torchft_plus.manager.injected import faults
 
         faults.scale_next_backward(faults.SPIKE)
 

@@ -125,7 +125,7 @@ class Disturbance:
         if action == "scale":
             assert not cli.main(["scale", argument, "--address", os.environ["TORCHFT_LIGHTHOUSE"]])
         elif action == "spike":
-            from torchft_plus.manager import faults
+            from torchft_plus.manager.injected import faults
 
             faults.scale_next_backward(faults.SPIKE)
         elif action == "sleep":

@@ -13,7 +13,7 @@ from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
-from torchft_plus.manager import process_end
+from torchft_plus.manager.end import process_end
 from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.loading import CheckpointMismatch
 

@@ -28,11 +28,11 @@ from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import Summary
 from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.incarnations import Incarnation
+from torchft_plus.launch.cluster.incarnations import Incarnation
 from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.policy import interface as policy
 from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.manager import exit_report, process_end
+from torchft_plus.manager.end import exit_report, process_end
 from torchft_plus.manager.job import checkpoints, meetings
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.pb import peer_pb2

@@ -32,8 +32,8 @@ from lighthouse.history.run import RunHistory
 from lighthouse.history.stack_text import event_fields
 from lighthouse.history.stacks import Frame, RankName, Stack
 from lighthouse.page.document import document
+from torchft_plus.launch.display.launcher_page import LauncherPage
 from torchft_plus.launch.host.ports import PortPicker
-from torchft_plus.launch.launcher_page import LauncherPage
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 SLACK_S = 4.0

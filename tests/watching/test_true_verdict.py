@@ -8,8 +8,8 @@ from made_up import BEGAN, begin, event, history_of, step
 
 from lighthouse.history.report import report_of
 from torchft_plus.config.chaos import Chaos
-from torchft_plus.launch.chaos import ChaosSchedule, describe
-from torchft_plus.launch.start_watch import StartWatch
+from torchft_plus.launch.display.start_watch import StartWatch
+from torchft_plus.launch.faults.chaos import ChaosSchedule, describe
 
 AB = ["a", "b"]
 

@@ -24,7 +24,7 @@ from torchft_plus.config import ConfigError, RunFile, read_document, toml_file
 from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.launch.check import check, check_for_elsewhere
 from torchft_plus.launch.host.main import longest_shutdown_s
-from torchft_plus.launch.lighthouse_keeper import quorum_arguments
+from torchft_plus.launch.own_lighthouse.lighthouse_keeper import quorum_arguments
 from torchft_plus.launch.run import load_for_launch
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.render import LAUNCHER_PORT, kubernetes, skypilot, slurm

@@ -17,7 +17,7 @@ from pathlib import Path
 from lighthouse.common.command_line import PROGRAM, BadUse, Parser, whole
 from torchft_plus.config.run_file import NO_FILE, Launch
 from torchft_plus.config.strict_table import parse_overrides
-from torchft_plus.launch.program import entry_point
+from torchft_plus.launch.updates.program import entry_point
 
 _RENDEZVOUS = "the launcher chooses each group's address and port"
 _LOGS = "each rank's output goes to logs/ in the run folder"

@@ -22,14 +22,14 @@ from torchft_plus.config import ConfigError, RunFile, check_lighthouse
 from torchft_plus.config.chaos import selected
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.run_file import NO_FILE
-from torchft_plus.launch.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.check import check
+from torchft_plus.launch.display.view import standard_console
+from torchft_plus.launch.faults.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.host.main import serve
 from torchft_plus.launch.recovery_needs import describe_recovery
 from torchft_plus.launch.run import launch, load_for_launch, supervise, train
 from torchft_plus.launch.run_paths import for_host, for_launcher
-from torchft_plus.launch.view import standard_console
-from torchft_plus.launch.watchdog import hang_limits
+from torchft_plus.launch.watch.watchdog import hang_limits
 from torchft_plus.process import fault_orders
 
 _RUN = """\

@@ -16,8 +16,8 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
 from torchft_plus.commands.run_arguments import read_command
 from torchft_plus.config import RunFile
-from torchft_plus.launch import versions
 from torchft_plus.launch.run_paths import for_host
+from torchft_plus.launch.updates import versions
 
 _DESCRIPTION = """\
 Restart the groups one at a time on the present code and run file, or on another command. The first group is a canary.

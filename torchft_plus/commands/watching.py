@@ -23,7 +23,7 @@ from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, add_place, locate
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.launch.event_folder import read_history
+from torchft_plus.launch.events.event_folder import read_history
 
 Report = dict[str, Any]
 _REPORT = """\

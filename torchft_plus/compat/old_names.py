@@ -64,6 +64,24 @@ _HOMES = {
     "titan.trainer_v02": "titan.v02.trainer",
     "titan.trainer_v03": "titan.v03.trainer",
 }
+_GROUPED = {
+    "launch.cluster": "agent_server fleet remote_fleet host_checks host_watch reachability incarnations successors exit_cause",
+    "launch.events": "backlog event_folder event_follower foreign_logs",
+    "launch.display": "echo view launcher_page start_watch",
+    "launch.own_lighthouse": "lighthouse_keeper lighthouse_probe lighthouse_reporter",
+    "launch.watch": "watchdog stack_collector stack_triggers slow_watch",
+    "launch.updates": "updater versions version_site project_files program",
+    "launch.faults": "chaos chaos_plan",
+    "manager.start": "state_settings alone other_groups group_store fixed_settings same_program memory_table",
+    "manager.end": "exit_report process_end survivor",
+    "manager.injected": "faults hangs verify_observer",
+}
+"""Packages whose modules were once in the package above."""
+_HOMES |= {
+    f"{package.partition('.')[0]}.{module}": f"{package}.{module}"
+    for package, modules in _GROUPED.items()
+    for module in modules.split()
+}
 MOVED = MovedModules(
     homes={
         f"torchft_plus.{old}": " ".join(f"torchft_plus.{home}" for home in homes.split())

@@ -18,8 +18,8 @@ from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.chaos import event_kinds
 from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.device.environment import VISIBLE, slice_devices
-from torchft_plus.launch import versions
-from torchft_plus.launch.program import entry_point, option_without_path
+from torchft_plus.launch.updates import versions
+from torchft_plus.launch.updates.program import entry_point, option_without_path
 
 
 def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[str]:

@@ -13,11 +13,11 @@ from enum import Enum
 from lighthouse.history.output import Claim, writer_failed
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
-from torchft_plus.launch.incarnations import Incarnation
+from torchft_plus.launch.cluster.incarnations import Incarnation
+from torchft_plus.launch.display.start_watch import UNPATCHED
 from torchft_plus.launch.policy.groups import Phase, SupervisedGroup
 from torchft_plus.launch.policy.interface import End, Finishing
 from torchft_plus.launch.policy.scaling import names_of
-from torchft_plus.launch.start_watch import UNPATCHED
 
 FIRST_NOTICE_PAUSE_S = 30.0
 """A healthy script saves its model and exits within this time, so it causes no message."""

@@ -28,14 +28,14 @@ from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.backends.kubernetes import KubernetesRun
-from torchft_plus.launch.backlog import Backlog
-from torchft_plus.launch.chaos import Schedule
 from torchft_plus.launch.check import check
+from torchft_plus.launch.display.launcher_page import LauncherPage
+from torchft_plus.launch.display.view import View, standard_console
+from torchft_plus.launch.events.backlog import Backlog
+from torchft_plus.launch.faults.chaos import Schedule
 from torchft_plus.launch.handover import check_adoptable
-from torchft_plus.launch.launcher_page import LauncherPage
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.supervisor import LighthouseFailed, RunResult, Supervisor
-from torchft_plus.launch.view import View, standard_console
 
 
 class RunEnded(ConfigError):

@@ -11,7 +11,7 @@ from torchft_plus.config import Launch, RunFile
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.unused_keys import SET_BY_LAUNCHER
 from torchft_plus.config.workers import WorkerPool
-from torchft_plus.launch.program import entry_point, takes_code
+from torchft_plus.launch.updates.program import entry_point, takes_code
 
 _Table = TypeVar("_Table", Launch, WorkerPool)
 

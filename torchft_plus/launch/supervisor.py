@@ -30,22 +30,24 @@ from lighthouse.history.summary import Summary
 from lighthouse.tools import ADDRESS_FILE
 from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
-from torchft_plus.launch import versions
 from torchft_plus.launch.backends.choice import make_fleet
-from torchft_plus.launch.backlog import Backlog
-from torchft_plus.launch.chaos import ChaosSchedule, Injection, Schedule, describe
 from torchft_plus.launch.clock import LoopClock
-from torchft_plus.launch.event_follower import EventFollower
-from torchft_plus.launch.exit_cause import cause_of
-from torchft_plus.launch.fleet import Arrival
+from torchft_plus.launch.cluster.exit_cause import cause_of
+from torchft_plus.launch.cluster.fleet import Arrival
+from torchft_plus.launch.cluster.host_checks import HostChecks
+from torchft_plus.launch.cluster.host_watch import HostWatch
+from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations, signal_name
+from torchft_plus.launch.cluster.remote_fleet import Superseded
+from torchft_plus.launch.cluster.successors import SuccessorWatch
+from torchft_plus.launch.display.start_watch import StartWatch
+from torchft_plus.launch.events.backlog import Backlog
+from torchft_plus.launch.events.event_follower import EventFollower
+from torchft_plus.launch.faults.chaos import ChaosSchedule, Injection, Schedule, describe
 from torchft_plus.launch.handover import HandoverWriter, read_handover
-from torchft_plus.launch.host_checks import HostChecks
-from torchft_plus.launch.host_watch import HostWatch
-from torchft_plus.launch.incarnations import Incarnation, Incarnations, signal_name
 from torchft_plus.launch.job_end import JobEnd
-from torchft_plus.launch.lighthouse_keeper import LighthouseKeeper
-from torchft_plus.launch.lighthouse_probe import LighthouseProbe
-from torchft_plus.launch.lighthouse_reporter import LighthouseReporter
+from torchft_plus.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
+from torchft_plus.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
+from torchft_plus.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.interface import (
     BlockHosts,
@@ -86,13 +88,11 @@ from torchft_plus.launch.policy.interface import (
     Terminate,
     Unwound,
 )
-from torchft_plus.launch.remote_fleet import Superseded
-from torchft_plus.launch.slow_watch import SlowWatch
-from torchft_plus.launch.stack_collector import StackCollector
-from torchft_plus.launch.start_watch import StartWatch
-from torchft_plus.launch.successors import SuccessorWatch
-from torchft_plus.launch.updater import Updater
-from torchft_plus.launch.watchdog import Watchdog
+from torchft_plus.launch.updates import versions
+from torchft_plus.launch.updates.updater import Updater
+from torchft_plus.launch.watch.slow_watch import SlowWatch
+from torchft_plus.launch.watch.stack_collector import StackCollector
+from torchft_plus.launch.watch.watchdog import Watchdog
 from torchft_plus.launch.workers import Workers
 from torchft_plus.pb import host_pb2 as pb
 

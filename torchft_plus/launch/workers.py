@@ -19,8 +19,8 @@ from lighthouse.history.workers import WorkerRecord
 from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.config.workers import WorkerPool
-from torchft_plus.launch.fleet import Fleet
-from torchft_plus.launch.incarnations import signal_name
+from torchft_plus.launch.cluster.fleet import Fleet
+from torchft_plus.launch.cluster.incarnations import signal_name
 from torchft_plus.pb import host_pb2 as pb
 
 _LOCAL = "local"

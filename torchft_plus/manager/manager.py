@@ -20,11 +20,12 @@ from lighthouse.common.messages import Head
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
 from torchft_plus.device.usage import peak_usage
-from torchft_plus.manager import fixed_settings, process_end, same_program, verify_observer
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
+from torchft_plus.manager.end import process_end
+from torchft_plus.manager.injected import verify_observer
 from torchft_plus.manager.job import single_use
 from torchft_plus.manager.job.autosave import make_autosave
 from torchft_plus.manager.job.checkpoints import Save
@@ -34,9 +35,10 @@ from torchft_plus.manager.job.place import group_in_run, refuse_split_if_alone
 from torchft_plus.manager.job.ranks import GroupRanks
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.steps import iterate_steps
-from torchft_plus.manager.memory_table import memory_table
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.start import fixed_settings, same_program
+from torchft_plus.manager.start.memory_table import memory_table
 from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.generators import GlobalGenerators
 from torchft_plus.manager.training.outcome import (

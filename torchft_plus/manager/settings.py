@@ -21,7 +21,7 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
 from torchft_plus.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options, resolve_options
-from torchft_plus.manager.other_groups import ONLY_GROUP, sign_of_other_groups
+from torchft_plus.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
 from torchft_plus.process import succession, version
 
 logger = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class Settings(Options):
     ) -> Settings:
         """Build the settings, taking missing arguments from the environment. ``options`` are fields of ``Options``.
 
-        With ``may_run_alone``, a job of one group needs no Lighthouse address. ``manager.alone`` then completes the settings.
+        With ``may_run_alone``, a job of one group needs no Lighthouse address. ``manager.start.alone`` then completes the settings.
 
         Raises:
             SettingsError: If a setting is missing or invalid, or conflicts with another.

@@ -1,4 +1,4 @@
-"""How an agent makes a rank inject a fault (``manager.faults``): through a named pipe in the events folder."""
+"""How an agent makes a rank inject a fault (``manager.injected.faults``): through a named pipe in the events folder."""
 
 from __future__ import annotations
 

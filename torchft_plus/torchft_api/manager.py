@@ -16,10 +16,10 @@ from torch.distributed import ReduceOp
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
-from torchft_plus.manager.alone import with_own_lighthouse
 from torchft_plus.manager.job.script_checkpoints import ScriptCheckpoints
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.manager.start.alone import with_own_lighthouse
 from torchft_plus.manager.training.outcome import (
     Left,
     ManagerError,

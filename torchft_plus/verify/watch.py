@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from lighthouse.common.exit_status import NOT_REPRODUCIBLE
 from lighthouse.history.event import Event
-from torchft_plus.launch.chaos import Injection
+from torchft_plus.launch.faults.chaos import Injection
 from torchft_plus.process.verify_orders import ALL, Marks
 
 _LOOK_EVERY_S, _PROGRESS_EVERY_S = 0.1, 30.0

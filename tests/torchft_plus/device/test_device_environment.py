@@ -25,9 +25,9 @@ from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHO
 from torchft_plus.device.interfaces import nearest_interface
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.rank_environment import Place, rank_environment
-from torchft_plus.manager import state_settings
 from torchft_plus.manager.settings import Settings, SettingsError
-from torchft_plus.manager.state_settings import StateSettings
+from torchft_plus.manager.start import state_settings
+from torchft_plus.manager.start.state_settings import StateSettings
 from torchft_plus.state import StateRegistry, StateServer, fetch_state
 
 CUDA, HIP, ROCR = (f"{name}_VISIBLE_DEVICES" for name in ("CUDA", "HIP", "ROCR"))

@@ -16,8 +16,8 @@ from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.spool import flush_all
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
-from torchft_plus.launch import event_follower
-from torchft_plus.launch.event_follower import EventFollower
+from torchft_plus.launch.events import event_follower
+from torchft_plus.launch.events.event_follower import EventFollower
 
 
 @pytest.fixture(autouse=True)

@@ -33,7 +33,7 @@ from torchft_plus.launch.policy.interface import (
     Start,
     Terminate,
 )
-from torchft_plus.launch.slow_watch import find_slow
+from torchft_plus.launch.watch.slow_watch import find_slow
 
 
 class Run(RestartPolicy):

@@ -9,7 +9,7 @@ from rich.console import Console
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
-from torchft_plus.launch.view import View, message_of
+from torchft_plus.launch.display.view import View, message_of
 
 
 def event(source: str, kind: str, **fields: Any) -> Event:

@@ -16,7 +16,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.launch.check import check
-from torchft_plus.launch.event_folder import read_history
+from torchft_plus.launch.events.event_folder import read_history
 from torchft_plus.launch.handover import check_adoptable
 from torchft_plus.launch.host.worker_environment import worker_process
 from torchft_plus.launch.run_paths import for_host

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch.optim import Optimizer, lr_scheduler
 
-from torchft_plus.manager import fixed_settings
 from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.manager.start import fixed_settings
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.process import version
 from torchft_plus.state.model.registry import StateRegistry

@@ -15,7 +15,7 @@ from titan_runs import ROOT
 
 from torchft_plus.cli import main
 from torchft_plus.config import RunFile
-from torchft_plus.launch.chaos import ChaosSchedule
+from torchft_plus.launch.faults.chaos import ChaosSchedule
 
 pytestmark = pytest.mark.titan
 SLURM, KUBERNETES = "configs/reference_mi300_slurm.toml", "configs/reference_mi355_kubernetes.toml"

@@ -18,8 +18,8 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.spool import Spool
 from torchft_plus.config import RunFile
 from torchft_plus.config.paths import escape
+from torchft_plus.launch.cluster.fleet import Loss
 from torchft_plus.launch.errands import errand
-from torchft_plus.launch.fleet import Loss
 
 
 @dataclass(frozen=True, slots=True)

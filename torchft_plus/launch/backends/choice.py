@@ -14,9 +14,9 @@ from torchft_plus.launch.backends.kubernetes import RUN_VARIABLE, KubernetesBack
 from torchft_plus.launch.backends.monarch import MonarchBackend
 from torchft_plus.launch.backends.slurm import SlurmBackend
 from torchft_plus.launch.backends.ssh import SshBackend
-from torchft_plus.launch.event_follower import EventFollower
-from torchft_plus.launch.fleet import Fleet, LocalFleet
-from torchft_plus.launch.remote_fleet import RemoteFleet
+from torchft_plus.launch.cluster.fleet import Fleet, LocalFleet
+from torchft_plus.launch.cluster.remote_fleet import RemoteFleet
+from torchft_plus.launch.events.event_follower import EventFollower
 
 
 def numbered_hosts(run: RunFile, count: int = 0) -> list[str]:

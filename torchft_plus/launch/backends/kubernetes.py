@@ -18,7 +18,7 @@ from lighthouse.common.kubernetes import RUN_VARIABLE as RUN_VARIABLE
 from lighthouse.common.web_api import ApiError
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import Backend
-from torchft_plus.launch.fleet import Loss
+from torchft_plus.launch.cluster.fleet import Loss
 
 logger = logging.getLogger(__name__)
 

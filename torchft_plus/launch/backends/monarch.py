@@ -14,7 +14,7 @@ from typing import Any
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, Backend
-from torchft_plus.launch.fleet import Loss
+from torchft_plus.launch.cluster.fleet import Loss
 
 _END_S = 2 * deadlines.CLEAN_UP.s
 

@@ -15,7 +15,7 @@ from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import AgentCommand, CommandBackend
 from torchft_plus.launch.backends.slurm_growth import ExtraNodes
-from torchft_plus.launch.fleet import Loss
+from torchft_plus.launch.cluster.fleet import Loss
 
 
 class SlurmBackend(CommandBackend):

@@ -19,7 +19,6 @@ from lighthouse.common.spool import Spool
 from lighthouse.history.stacks import RankName
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.options import DEFAULT_AUTOSAVE_VARIABLE
-from torchft_plus.launch import versions
 from torchft_plus.launch.errands import errand
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.checker import Checker
@@ -36,6 +35,7 @@ from torchft_plus.launch.host.stack_reader import StackReader
 from torchft_plus.launch.host.warm_starts import WarmStarts
 from torchft_plus.launch.host.worker_environment import worker_process
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.launch.updates import versions
 from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.process import own_stacks, standby
 from torchft_plus.process.fault_orders import send_fault

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchft_plus.launch.exit_cause import SEARCHED_LINES, explaining_lines
+from torchft_plus.launch.cluster.exit_cause import SEARCHED_LINES, explaining_lines
 from torchft_plus.launch.host import activity
 from torchft_plus.launch.host.process import ChildProcess
 from torchft_plus.pb import host_pb2 as pb
@@ -66,7 +66,7 @@ class HostIncarnation:
         self._exits[rank] = pb.RankExit(rank=rank, status=2, last_lines=[message])
 
     def keep(self, number: int, rank: Rank, variables: Mapping[str, str]) -> None:
-        """Add a surviving rank of the previous incarnation, and send it the new ``variables`` (``manager.survivor``)."""
+        """Add a surviving rank of the previous incarnation, and send it the new ``variables`` (``manager.end.survivor``)."""
         self.ranks[number] = rank
         self._unready.add(number)
         _send(rank, json.dumps(variables).encode())

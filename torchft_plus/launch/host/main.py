@@ -36,7 +36,7 @@ from lighthouse.common.security import Security
 from lighthouse.common.spool import Spool
 from torchft_plus.config import RunFile
 from torchft_plus.launch.clock import LoopClock
-from torchft_plus.launch.event_follower import EventFollower
+from torchft_plus.launch.events.event_follower import EventFollower
 from torchft_plus.launch.host.agent import HostAgent
 from torchft_plus.launch.host.notices import NoticeWatch
 from torchft_plus.launch.host.uplink import Uplink

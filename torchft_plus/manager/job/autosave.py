@@ -25,7 +25,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
-from torchft_plus.manager import exit_report, fixed_settings, process_end
+from torchft_plus.manager.end import exit_report, process_end
 from torchft_plus.manager.job import autosave_guards as guards
 from torchft_plus.manager.job import autosave_record as records
 from torchft_plus.manager.job.autosave_claim import Claim, ClaimLost
@@ -43,6 +43,7 @@ from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.storage import MARKER, LocalStorage
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.manager.start import fixed_settings
 from torchft_plus.manager.training.outcome import Ended, StepOutcome, StepPlan
 from torchft_plus.process.loaded_program import fingerprint
 from torchft_plus.process.verify_orders import AUTOSAVE, own_autosave

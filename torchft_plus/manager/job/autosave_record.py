@@ -12,9 +12,9 @@ from typing import Any
 
 from lighthouse.common.formats import check_format
 from lighthouse.history.programs import changed_parts, some
-from torchft_plus.manager.fixed_settings import differences
 from torchft_plus.manager.job.folder import RankFolder
 from torchft_plus.manager.job.storage import LocalStorage
+from torchft_plus.manager.start.fixed_settings import differences
 
 FORMAT = 1
 RECORD = "job.json"

@@ -23,7 +23,7 @@ from lighthouse.core.board import LEAVING, REPORT_EVERY_MS, Answer, Attendance, 
 from lighthouse.core.shared_work import Work
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
-from torchft_plus.manager import process_end
+from torchft_plus.manager.end import process_end
 from torchft_plus.manager.settings import Settings
 
 logger = logging.getLogger(__name__)

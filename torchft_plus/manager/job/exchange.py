@@ -13,8 +13,8 @@ import torch.distributed as dist
 from lighthouse.common.deadlines import START_S
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.manager import group_store
 from torchft_plus.manager.runtime import Runtime
+from torchft_plus.manager.start import group_store
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.reduce.within_group import WithinGroup
 

@@ -27,7 +27,7 @@ from lighthouse.core.board import (
     Verdict,
 )
 from lighthouse.core.shared_work import Work
-from torchft_plus.manager import process_end
+from torchft_plus.manager.end import process_end
 from torchft_plus.manager.job.board import BoardLink
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.settings import Settings, SharedTimeouts

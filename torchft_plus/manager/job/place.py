@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import re
 
-from torchft_plus.manager.other_groups import ONLY_GROUP
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.start.other_groups import ONLY_GROUP
 
 GROUPS_ENV = "NUM_REPLICA_GROUPS"
 """Set by ``torchft-plus run``, and read by torchft's scripts."""

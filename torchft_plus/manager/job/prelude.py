@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Generator
 from functools import partial
 
-from torchft_plus.manager import exit_report
+from torchft_plus.manager.end import exit_report
 from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.settings import Settings, SharedTimeouts

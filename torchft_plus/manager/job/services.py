@@ -16,7 +16,7 @@ import torch
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.core.shared_work import Work
-from torchft_plus.manager import exit_report
+from torchft_plus.manager.end import exit_report
 from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.manager.job.exchange import GroupExchange

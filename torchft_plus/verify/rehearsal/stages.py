@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from enum import Enum
 
 from lighthouse.history.event import Event
-from torchft_plus.launch.chaos import Injection
+from torchft_plus.launch.faults.chaos import Injection
 from torchft_plus.verify.rehearsal.measurements import Measurements
 
 FIRST_STEPS = 10

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.history.event import Event
-from torchft_plus.launch.fleet import Fleet
+from torchft_plus.launch.cluster.fleet import Fleet
 from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 from torchft_plus.pb import host_pb2 as pb
 

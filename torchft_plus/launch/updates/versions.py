@@ -18,9 +18,9 @@ from typing import Any
 from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.run_file import NO_FILE
-from torchft_plus.launch import project_files, version_site
 from torchft_plus.launch.host.rank_environment import preload_of
-from torchft_plus.launch.program import entry_point, option_without_path
+from torchft_plus.launch.updates import project_files, version_site
+from torchft_plus.launch.updates.program import entry_point, option_without_path
 from torchft_plus.process import version
 
 FOLDER = "versions"

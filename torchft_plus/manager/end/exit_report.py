@@ -24,7 +24,7 @@ from lighthouse.common import exit_status, wire
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
-from torchft_plus.manager import process_end
+from torchft_plus.manager.end import process_end
 from torchft_plus.manager.settings import Settings
 from torchft_plus.process import succession
 

@@ -20,7 +20,7 @@ from lighthouse.common.events import EventLog, event_line
 from lighthouse.common.log_file import Gap, QueuedLog, limit_of
 from lighthouse.common.spool import Spool, flush_all
 from lighthouse.history.event import Event, parse_event, source_of
-from torchft_plus.launch.foreign_logs import ForeignLogs
+from torchft_plus.launch.events.foreign_logs import ForeignLogs
 
 SEARCH_EVERY_S = 1.0
 _QUEUE_BYTES = 256 << 20

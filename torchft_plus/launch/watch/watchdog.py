@@ -12,10 +12,10 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.progress import ReplicaProgress
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import RunFile
-from torchft_plus.launch.fleet import Fleet
-from torchft_plus.launch.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.cluster.fleet import Fleet
+from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.job_end import JobEnd
-from torchft_plus.launch.lighthouse_probe import LighthouseProbe
+from torchft_plus.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vitals

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
-from torchft_plus.launch.chaos import Injection
+from torchft_plus.launch.faults.chaos import Injection
 from torchft_plus.manager.core.spikes import WARM_UP_STEPS
 
 RECOVERY_S = deadlines.CHAOS_RECOVERY.s

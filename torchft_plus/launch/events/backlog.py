@@ -12,7 +12,7 @@ from pathlib import Path
 from lighthouse.common.spool import Spool
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
-from torchft_plus.launch.event_folder import events_so_far, read_history
+from torchft_plus.launch.events.event_folder import events_so_far, read_history
 
 SLICE_S = 0.02
 """How long the reading thread competes with the supervisor after one call of ``work``."""

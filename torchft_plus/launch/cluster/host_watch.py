@@ -9,11 +9,11 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.history.progress import RunProgress
 from torchft_plus.config import RunFile
-from torchft_plus.launch.fleet import Arrival, Fleet, Loss
-from torchft_plus.launch.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.cluster.fleet import Arrival, Fleet, Loss
+from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations
+from torchft_plus.launch.cluster.reachability import Patience, Silence, lost_hosts
 from torchft_plus.launch.policy.interface import HostLost, HostUp
-from torchft_plus.launch.reachability import Patience, Silence, lost_hosts
-from torchft_plus.launch.watchdog import hang_limits
+from torchft_plus.launch.watch.watchdog import hang_limits
 from torchft_plus.pb import host_pb2 as pb
 
 

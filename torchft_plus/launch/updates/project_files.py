@@ -11,7 +11,7 @@ from itertools import islice
 from pathlib import Path
 
 import lighthouse
-from torchft_plus.launch.version_site import CONFIGURATION, SUFFIXES, located
+from torchft_plus.launch.updates.version_site import CONFIGURATION, SUFFIXES, located
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ _ROOT_MARKS = (".git", "pyproject.toml", "setup.py")
 _WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp")
 _NOT_SOURCE = ("__pycache__", "site-packages", "dist-packages", "node_modules")
 _INSTALLED = (
-    Path(__file__).resolve().parents[1],
+    Path(__file__).resolve().parents[2],
     Path(lighthouse.__file__).resolve().parent,
     Path(sysconfig.get_path("stdlib")).resolve(),
 )

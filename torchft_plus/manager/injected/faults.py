@@ -25,7 +25,7 @@ import torch
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from torchft_plus.communicators.base import Communicator
 from torchft_plus.communicators.gloo_sockets import break_connections, connections
-from torchft_plus.manager.hangs import Hang
+from torchft_plus.manager.injected.hangs import Hang
 from torchft_plus.process import fault_orders
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.donor import session

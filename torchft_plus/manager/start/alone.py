@@ -24,8 +24,8 @@ from torch.distributed import DistError, TCPStore
 from lighthouse.common.addresses import join_address, parse_address, route_to
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.security import Security
-from torchft_plus.manager import group_store
 from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.manager.start import group_store
 
 
 def with_own_lighthouse(settings: Settings) -> Settings:

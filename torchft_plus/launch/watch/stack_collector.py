@@ -14,9 +14,9 @@ from lighthouse.history.progress import RunProgress
 from lighthouse.history.stack_text import REQUESTED, event_fields, stack_lines
 from lighthouse.history.stacks import UNREAD, Doing, RankName, Stack, by_suspicion, stacks_in
 from torchft_plus.config import RunFile
-from torchft_plus.launch.fleet import Fleet
-from torchft_plus.launch.incarnations import Incarnations
-from torchft_plus.launch.stack_triggers import StackTriggers, Trigger
+from torchft_plus.launch.cluster.fleet import Fleet
+from torchft_plus.launch.cluster.incarnations import Incarnations
+from torchft_plus.launch.watch.stack_triggers import StackTriggers, Trigger
 from torchft_plus.pb import host_pb2 as pb
 
 GATHER_PAUSE_S = 0.5

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.events import EventLog
 from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.fleet import Fleet
-from torchft_plus.launch.incarnations import Incarnations
+from torchft_plus.launch.cluster.fleet import Fleet
+from torchft_plus.launch.cluster.incarnations import Incarnations
 from torchft_plus.launch.policy.interface import HostLost, HostUp
 from torchft_plus.pb import host_pb2 as pb
 

@@ -13,7 +13,7 @@ from lighthouse.common.addresses import is_wildcard, join_address, parse_address
 from lighthouse.common.events import EventLog
 from lighthouse.history.event import Event
 from torchft_plus.config import RunFile
-from torchft_plus.launch.event_follower import EventFollower
+from torchft_plus.launch.events.event_follower import EventFollower
 from torchft_plus.launch.host.agent import HostAgent
 from torchft_plus.launch.host.notices import NoticeWatch
 from torchft_plus.pb import host_pb2 as pb

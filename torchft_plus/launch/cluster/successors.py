@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from lighthouse.history.progress import RunProgress
-from torchft_plus.launch.exit_cause import cause_of
-from torchft_plus.launch.incarnations import Incarnations, signal_name
+from torchft_plus.launch.cluster.exit_cause import cause_of
+from torchft_plus.launch.cluster.incarnations import Incarnations, signal_name
 from torchft_plus.launch.policy.interface import PolicyEvent, PredecessorGone, SuccessorExited, TookOver
 
 

@@ -23,8 +23,8 @@ from lighthouse.history.slowdown import Slowdown
 from lighthouse.history.stack_text import REQUESTED, stacks_message
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import duration, percent, transfer
-from torchft_plus.launch.echo import Echo
-from torchft_plus.launch.launcher_page import LauncherPage
+from torchft_plus.launch.display.echo import Echo
+from torchft_plus.launch.display.launcher_page import LauncherPage
 
 _REFRESH_EVERY_S = 0.5
 _PLAIN_LINE_EVERY_S = 5.0

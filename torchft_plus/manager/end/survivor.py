@@ -34,7 +34,8 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.gloo_sockets import break_connections, open_descriptors
-from torchft_plus.manager import faults, process_end
+from torchft_plus.manager.end import process_end
+from torchft_plus.manager.injected import faults
 from torchft_plus.process import standby
 from torchft_plus.state.joiner import kept
 from torchft_plus.state.model.registry import StateRegistry

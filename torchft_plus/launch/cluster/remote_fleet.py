@@ -16,11 +16,11 @@ from lighthouse.common.security import Security
 from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, line_of, parse_event, source_of
 from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.launch.agent_server import AgentServer, Stream
 from torchft_plus.launch.backends.base import AgentCommand, Backend
+from torchft_plus.launch.cluster.agent_server import AgentServer, Stream
+from torchft_plus.launch.cluster.fleet import Arrival, Runs, Updates
 from torchft_plus.launch.errands import Lookout
-from torchft_plus.launch.event_follower import EventFollower
-from torchft_plus.launch.fleet import Arrival, Runs, Updates
+from torchft_plus.launch.events.event_follower import EventFollower
 from torchft_plus.launch.host.main import REPLACED, REPORT_EVERY_S
 from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.pb import host_pb2 as pb

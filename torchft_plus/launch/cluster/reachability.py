@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.progress import RunProgress
-from torchft_plus.launch.incarnations import Incarnation
+from torchft_plus.launch.cluster.incarnations import Incarnation
 
 
 @dataclass(frozen=True, slots=True)

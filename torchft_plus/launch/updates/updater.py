@@ -14,15 +14,15 @@ from lighthouse.common import exit_status
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import ConfigError
-from torchft_plus.launch import versions
+from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.errands import Lookout
-from torchft_plus.launch.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.crashes import Crash, Crashes, is_crash
 from torchft_plus.launch.policy.groups import ACTIVE, ENDED, Phase
 from torchft_plus.launch.policy.interface import PolicyEvent, Prepare, RankExited, SuccessorExited
 from torchft_plus.launch.policy.rollout import Action, GroupState, Report, Rollout
+from torchft_plus.launch.updates import versions
 
 logger = logging.getLogger(__name__)
 

@@ -1,0 +1,1 @@
+"""What the launcher shows of a run, on its console and on its page."""

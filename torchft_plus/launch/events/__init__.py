@@ -1,0 +1,1 @@
+"""Receives the events of a run's processes, and reads and writes their logs."""

@@ -1,0 +1,1 @@
+"""Finds hung and slow groups from outside their processes, and collects their stacks."""

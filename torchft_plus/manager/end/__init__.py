@@ -1,0 +1,1 @@
+"""How a rank's process ends, or outlives its group."""

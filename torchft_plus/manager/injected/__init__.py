@@ -1,0 +1,1 @@
+"""The faults that a rank injects into itself, for ``[[chaos]]`` and ``verify``."""

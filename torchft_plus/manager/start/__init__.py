@@ -1,0 +1,1 @@
+"""What a Manager finds out and checks before its first step."""
