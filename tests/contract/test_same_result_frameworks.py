@@ -91,7 +91,10 @@ def test_two_kills_change_nothing(tmp_path, stock, framework, options):
     run = launch(tmp_path, framework, faults=TWO_KILLS, **options)
     assert_equals(run, stock)
     run.assert_recovered()
-    keeps_turns = framework == "lightning" or "loading" in options or options.get("model") == "classifier"
+    has_own_stream = "loading" in options or (
+        framework == "lightning" and options.get("data") in ("stream", "hub")
+    )
+    keeps_turns = has_own_stream or "teacher" in options or options.get("model") == "classifier"
     assert {row["shards"] for row in run.steps} == {3 if keeps_turns else 6}
 
 

@@ -99,11 +99,10 @@ class JobLogs:
         """Run a ``training_step`` within the block. ``torchmetrics`` objects have their own state, and pass through."""
 
         def record(logged: _Logged, value: torch.Tensor, size: int | None) -> None:
-            if size is None:
-                size = (
-                    self._size_of(batch) if logged.options["on_epoch"] and logged.reduction == "mean" else 1
-                )
-            logged.calls.append((value, size))
+            is_weighed = logged.options["on_epoch"] and logged.reduction == "mean"
+            logged.calls.append(
+                (value, size if size is not None else self._size_of(batch) if is_weighed else 1)
+            )
             logged.place = step.index
             if step.is_first_turn:
                 self._show(logged, value)
