@@ -16,6 +16,7 @@ from lighthouse.history.run import RunHistory
 from torchft_plus.launch.cluster.incarnations import Incarnation
 from torchft_plus.launch.display.start_watch import UNPATCHED
 from torchft_plus.launch.policy.groups import Phase, SupervisedGroup
+from torchft_plus.launch.policy.incarnation import Work
 from torchft_plus.launch.policy.interface import End, Finishing
 from torchft_plus.launch.policy.scaling import names_of
 
@@ -180,6 +181,6 @@ class JobEnd:
         if any(map(self._has_written, needed)):
             return ""
         why = "no group's script ran to its end" if writer is None else writer_failed(writer.replica_id)
-        if any(group.incarnation.overran for group in needed):
+        if any(group.incarnation.work is Work.OVERRAN for group in needed):
             why += f" within launch.finish_timeout_s = {self._limit_s:g}"
         return why

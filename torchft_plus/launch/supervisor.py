@@ -49,6 +49,7 @@ from torchft_plus.launch.own_lighthouse.lighthouse_keeper import LighthouseKeepe
 from torchft_plus.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 from torchft_plus.launch.policy.core import RestartPolicy
+from torchft_plus.launch.policy.incarnation import Departure
 from torchft_plus.launch.policy.interface import (
     BlockHosts,
     Busy,
@@ -522,7 +523,7 @@ class Supervisor:
         incarnation.made_to_leave = True
         if order == "drain":
             self._decide(Drained(incarnation.replica_id), now_s)
-        elif not self._policy.groups[incarnation.replica_id].incarnation.saves:
+        elif not self._policy.groups[incarnation.replica_id].incarnation.departs(Departure.SAVES):
             self._stop_once("An operator has stopped the run.", now_s)
 
     def _stop_once(self, reason: str, now_s: float) -> None:

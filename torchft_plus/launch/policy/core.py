@@ -28,8 +28,8 @@ from torchft_plus.launch.policy.groups import (
     WAITS,
     Phase,
     SupervisedGroup,
-    SupervisedIncarnation,
 )
+from torchft_plus.launch.policy.incarnation import Arrival, Departure, SupervisedIncarnation, Work
 from torchft_plus.launch.policy.interface import (
     BlockHosts,
     Busy,
@@ -164,15 +164,14 @@ class RestartPolicy:
             case Unwound(replica_id):
                 self._unwound(self.groups[replica_id])
             case Drained(replica_id):
-                self.groups[replica_id].incarnation.drained = True
+                self.groups[replica_id].incarnation.depart(Departure.DRAINED)
             case DrainWanted():
                 self._migrations.drain(event, now_ms)
             case Notice():
                 if group := self._migrations.notice(event, now_ms):
                     self._kill_standby(group)
             case TookOver(replica_id):
-                self._take_over(self.groups[replica_id])
-                self.groups[replica_id].incarnation.took_over = True
+                self._take_over(self.groups[replica_id], Arrival.TOOK_OVER)
             case SuccessorExited(replica_id, reason):
                 self._migrations.fail(self.groups[replica_id], reason, now_ms)
             case PredecessorGone(replica_id):
@@ -263,7 +262,7 @@ class RestartPolicy:
             name: save_fields(group, offset_ms)
             | {
                 "phase": group.phase.name,
-                "incarnation": save_fields(group.incarnation, offset_ms),
+                "incarnation": group.incarnation.save(offset_ms),
                 "ended_ranks": list(group.incarnation.ended_ranks.items()),
             }
             for name, group in self.groups.items()
@@ -285,8 +284,9 @@ class RestartPolicy:
         for name, group in self.groups.items():
             fields = saved["groups"][name]
             restore_fields(group, fields, offset_ms)
-            restore_fields(group.incarnation, fields["incarnation"], offset_ms)
-            group.phase, group.incarnation.ended_ranks = Phase[fields["phase"]], dict(fields["ended_ranks"])
+            group.phase = Phase[fields["phase"]]
+            ended_ranks = dict(fields["ended_ranks"])
+            group.incarnation = SupervisedIncarnation.restored(fields["incarnation"], ended_ranks, offset_ms)
             group.has_standby = False  # Standbys are not adopted.
             # The agents need time to reconnect before any wait for them may expire.
             if group.phase is Phase.WAITING_FOR_HOST:
@@ -334,10 +334,11 @@ class RestartPolicy:
             elif event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
                 self._status = event.status
         group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
-        group.incarnation.not_reproducible = event.status == exit_status.NOT_REPRODUCIBLE
+        if event.status == exit_status.NOT_REPRODUCIBLE:
+            group.incarnation.depart(Departure.NOT_REPRODUCIBLE)
         if self._may_replace_rank(group, event):
             self._effects.append(ReplaceRank(group.replica_id, event.rank))
-            group.incarnation = SupervisedIncarnation(unwinding=True)
+            group.incarnation = SupervisedIncarnation(Arrival.UNWINDING)
             self._enter(group, Phase.RUNNING, self._limits.stop_grace_ms)
             return
         self._kill(group)
@@ -361,9 +362,9 @@ class RestartPolicy:
         self._kill(group)
 
     def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
-        if group.incarnation.is_last_holder and group.phase is Phase.STOPPING:
+        if group.incarnation.departs(Departure.LAST_HOLDER) and group.phase is Phase.STOPPING:
             for other in self.groups.values():
-                if not other.incarnation.is_last_holder:
+                if not other.incarnation.departs(Departure.LAST_HOLDER):
                     self._hurry(other)
         if group.phase is Phase.KILLED:
             self._restart_or_give_up(group)
@@ -376,14 +377,15 @@ class RestartPolicy:
 
     def _progressed(self, group: SupervisedGroup) -> None:
         if group.phase is Phase.RUNNING and not group.incarnation.unwinding:
-            group.incarnation.progressed = group.has_trained = True
+            group.incarnation.contributed()
+            group.has_trained = True
             group.failures, group.moved, group.refused, group.is_new = 0, False, False, False
             if self._ending:
                 self._grant_grace(group)  # The group may have more data than the one that finished first.
             else:
                 self._start_standby(group)
                 self._release_removed(group)
-        elif group.phase is Phase.STOPPING and not group.incarnation.is_last_holder:
+        elif group.phase is Phase.STOPPING and not group.incarnation.departs(Departure.LAST_HOLDER):
             group.incarnation.steps_since_stop += self.is_stopping
             if group.incarnation.steps_since_stop > 2:
                 self._hurry(group)
@@ -405,7 +407,7 @@ class RestartPolicy:
         self._ending, self._stop_reason = True, reason
 
     def _left_with_state(self, group: SupervisedGroup) -> None:
-        group.incarnation.is_last_holder = True
+        group.incarnation.depart(Departure.LAST_HOLDER)
         if group.phase is Phase.STOPPING:
             self._enter(group, Phase.STOPPING, max(self._limits.stop_grace_ms, self._limits.busy_timeout_ms))
 
@@ -458,7 +460,7 @@ class RestartPolicy:
         for group in added:
             self._add(group)
         for group in removed:
-            group.incarnation.removed = True
+            group.incarnation.depart(Departure.REMOVED)
         text = f"the run already has {count_of(order.replicas, 'group')}"
         if added or removed:
             text = f"scaling to {count_of(order.replicas, 'group')}: {names_of(added or removed)} will "
@@ -502,7 +504,7 @@ class RestartPolicy:
 
     def _add(self, group: SupervisedGroup) -> None:
         """Make a group part of the run. One that is still leaving is restarted when it has left."""
-        group.incarnation.removed = False
+        group.incarnation.stay(Departure.REMOVED)
         if group.phase in ENDED:
             self._placement.revive(group)
             group.incarnation = SupervisedIncarnation()
@@ -518,7 +520,7 @@ class RestartPolicy:
 
     def _release_removed(self, group: SupervisedGroup) -> None:
         """Ask the removed groups to leave, if ``group`` stays. Its new step proves that it has not hung before the order."""
-        if self.is_scaled and group.is_wanted and not group.incarnation.drained:
+        if self.is_scaled and group.is_wanted and not group.incarnation.departs(Departure.DRAINED):
             for other in self.groups.values():
                 if other.awaits_removal:
                     self._ask_to_leave(other)
@@ -547,7 +549,7 @@ class RestartPolicy:
         self._place_waiting()
 
     def _slow(self, group: SupervisedGroup, event: Slow) -> None:
-        if self._ending or not group.trains or group.incarnation.drained:
+        if self._ending or not group.trains or group.incarnation.departs(Departure.DRAINED):
             return
         action, why_not = self._remedy(group, event)
         if action == "reported" and group.slow_note == f"{action} {why_not}":
@@ -557,8 +559,10 @@ class RestartPolicy:
         self._effects.append(Emit("slow", fields | {"action": action, "reason": why_not}))
         if action == "reported":
             return
-        group.incarnation.slow, group.incarnation.removed = True, action == "evicted"
+        group.incarnation.depart(Departure.SLOW)
+        group.incarnation.stay(Departure.REMOVED)
         if action == "evicted":
+            group.incarnation.depart(Departure.REMOVED)
             self._announce(f"because {group.replica_id} was slow")
         self._ask_to_leave(group)
 
@@ -587,7 +591,7 @@ class RestartPolicy:
         return is_one and group.trains and not group.incarnation.ended_ranks and self._is_harmless(group)
 
     def _unwound(self, group: SupervisedGroup) -> None:
-        group.incarnation.unwinding = False
+        group.incarnation.unwound()
         if group.phase is Phase.RUNNING and not group.incarnation.ended_ranks:
             group.until_ms = None
 
@@ -616,10 +620,10 @@ class RestartPolicy:
                 Say(f"{group.replica_id} is drained, and no spare is free: the run continues without it.")
             )
 
-    def _take_over(self, group: SupervisedGroup) -> None:
+    def _take_over(self, group: SupervisedGroup, arrival: Arrival) -> None:
         self._kill_standby(group)
         self._migrations.take_over(group, self._now_ms)
-        group.incarnation = SupervisedIncarnation()
+        group.incarnation = SupervisedIncarnation(arrival)
         self._enter(group, Phase.RUNNING)
 
     def _review_migrations(self) -> None:
@@ -692,34 +696,35 @@ class RestartPolicy:
         """Return whether the group's failure needs only an immediate restart on the same hosts."""
         escalates = (
             self._run_excess()
-            or group.incarnation.not_reproducible
+            or group.incarnation.departs(Departure.NOT_REPRODUCIBLE)
             or group.incarnation.completed
             or self._placement.hopeless(group)
             or self._placement.reason_to_move(group, self._now_ms)
         )
-        leaves = group.incarnation.drained or group.incarnation.removed or group.incarnation.slow
+        leaves = group.incarnation.departs(Departure.DRAINED | Departure.REMOVED | Departure.SLOW)
         leaves = leaves or bool(group.successor_hosts) or group.has_notice
         return not (self._ending or leaves or escalates or self._delay_ms(group))
 
     def _restart_or_give_up(self, group: SupervisedGroup) -> None:
-        group.incarnation.held = group.incarnation.completed
-        if excess := not (self._ending or group.incarnation.held) and self._run_excess():
+        if group.incarnation.completed:
+            group.incarnation.fail_after_completion()
+        elif not self._ending and (excess := self._run_excess()):
             self._stop(f"The run ends: {excess}.")
-        if self._ending or group.incarnation.held:
+        if self._ending or group.incarnation.completed:
             self._enter(group, Phase.STOPPED)
         elif self._status:
             self._give_up(group, "rejected its configuration")
-        elif group.incarnation.removed:
+        elif group.incarnation.departs(Departure.REMOVED):
             self._make_idle(group)
-        elif group.incarnation.not_reproducible:
+        elif group.incarnation.departs(Departure.NOT_REPRODUCIBLE):
             self._give_up(group, "cannot reproduce the other groups' updates")
         elif group.successor_hosts:
-            self._take_over(group)
-        elif group.incarnation.drained:
+            self._take_over(group, Arrival.STARTING)
+        elif group.incarnation.departs(Departure.DRAINED):
             self._drain(group)
-        elif group.incarnation.slow:
+        elif group.incarnation.departs(Departure.SLOW):
             self._effects += self._placement.move_slow(group, self._now_ms)
-            group.incarnation.slow = False
+            group.incarnation.stay(Departure.SLOW)
             self._enter(group, Phase.WAITING, 0)
         else:
             if moves := self._placement.move(group, self._now_ms):
@@ -749,7 +754,10 @@ class RestartPolicy:
         return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
 
     def _give_up(self, group: SupervisedGroup, why: str) -> None:
-        self._enter(group, Phase.STOPPED if group.is_new or group.incarnation.removed else Phase.GIVEN_UP)
+        self._enter(
+            group,
+            Phase.STOPPED if group.is_new or group.incarnation.departs(Departure.REMOVED) else Phase.GIVEN_UP,
+        )
         self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
         self._keep_removed(group)
         wanted = [other for other in self.groups.values() if other.is_wanted]
@@ -768,24 +776,25 @@ class RestartPolicy:
 
     def _finishing(self, group: SupervisedGroup, event: Finishing) -> None:
         incarnation = group.incarnation
-        incarnation.completed = event.completed
+        is_restart_due = False
+        if event.completed:
+            incarnation.complete()
+        else:
+            is_restart_due = incarnation.reopen()
         if group.phase is Phase.RUNNING and event.at_end:
             self._let_finish(group)
         elif group.phase is Phase.RUNNING and incarnation.finishing:
-            incarnation.finishing, is_awaited = (
-                False,
-                self._ending or incarnation.ended_ranks or incarnation.unwinding,
-            )
+            incarnation.train_on(outlasts=self._ending)
+            is_awaited = self._ending or incarnation.ended_ranks or incarnation.unwinding
             group.until_ms = self._now_ms + self._limits.stop_grace_ms if is_awaited else None
-            incarnation.outlasts = self._ending
             if self._ending:
                 self._grant_grace(group)
-        elif incarnation.held and not (incarnation.completed or self._ending):
+        elif is_restart_due and not self._ending:
             self._restart_or_give_up(group)
 
     def _let_finish(self, group: SupervisedGroup) -> None:
         if not group.incarnation.finishing:
-            group.incarnation.finishing = True
+            group.incarnation.reach_end()
             group.until_ms = self._now_ms + round(1000 * self._options.finish_timeout_s)
 
     def _rank_ended(self, group: SupervisedGroup, event: RankExited) -> None:
@@ -795,7 +804,7 @@ class RestartPolicy:
             self._let_finish(group)
             self._note_who_outlasts(event)
         elif group.phase is Phase.RUNNING:
-            group.incarnation.outlasts = False
+            group.incarnation.set_outlasting(False)
             self._grant_grace(group)
         ended[event.rank] = event.finished
         if group.phase is Phase.RUNNING and group.incarnation.finishing and len(ended) == self._ranks:
@@ -805,9 +814,9 @@ class RestartPolicy:
         """The groups that still train are needed if the first one finishes early, and until one finishes at the newest step."""
         for group in self.groups.values():
             if not self._ending:
-                group.incarnation.outlasts = finished.is_behind and group.trains
-            elif group.trains and group.incarnation.outlasts and not finished.is_behind:
-                group.incarnation.outlasts = False
+                group.incarnation.set_outlasting(finished.is_behind and group.trains)
+            elif group.trains and group.incarnation.work is Work.OUTLASTING and not finished.is_behind:
+                group.incarnation.set_outlasting(False)
                 self._grant_grace(group)
 
     def _end_overdue(self, group: SupervisedGroup) -> None:
@@ -819,7 +828,7 @@ class RestartPolicy:
                 Say(f"{name} has exited, but its processes are still there after {grace_s:g} s.")
             )
         elif incarnation.finishing:
-            incarnation.overran = True
+            incarnation.overrun()
             reason = (
                 f"its script did not end within launch.finish_timeout_s = {self._options.finish_timeout_s:g}"
             )
@@ -863,7 +872,7 @@ class RestartPolicy:
         if not (group.incarnation.ended_ranks or group.incarnation.finishing):
             finish_ms = round(1000 * self._options.finish_timeout_s)
             group.until_ms = self._now_ms + (
-                finish_ms if group.incarnation.outlasts else self._limits.stop_grace_ms
+                finish_ms if group.incarnation.work is Work.OUTLASTING else self._limits.stop_grace_ms
             )
 
     def _ask_to_end(self, group: SupervisedGroup) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from torchft_plus.launch.policy.budgets import Budget, Host
+from torchft_plus.launch.policy.incarnation import Departure, SupervisedIncarnation
 
 
 class Phase(Enum):
@@ -25,48 +26,6 @@ class Phase(Enum):
 WAITS = (Phase.WAITING, Phase.WAITING_FOR_HOST)
 ACTIVE = (Phase.RUNNING, Phase.STOPPING)
 ENDED = (Phase.FINISHED, Phase.STOPPED, Phase.GIVEN_UP, Phase.IDLE)
-
-
-@dataclass(slots=True)
-class SupervisedIncarnation:
-    """The policy's state for one incarnation of a group."""
-
-    progressed: bool = False
-    unwinding: bool = False
-    """Whether it has taken over ranks of the previous incarnation that have not all unwound yet."""
-    drained: bool = False
-    removed: bool = False
-    """Whether the group becomes idle when this incarnation has left."""
-    slow: bool = False
-    """Whether it was asked to leave its hosts because it is slow."""
-    took_over: bool = False
-    """Whether it has replaced its predecessor in a running quorum."""
-    had_successor: bool = False
-    """Whether it has had its one successor for a drain or a notice. That of an update does not count."""
-    drain_wanted: bool = False
-    """Whether its successor is due to an operator's drain."""
-    saves: bool = False
-    """Whether it was ordered to leave with a checkpoint, because all groups have a preemption notice."""
-    is_last_holder: bool = False
-    """Whether it has left with the newest state, so that its exit shows that this was saved if it could be."""
-    steps_since_stop: int = 0
-    """A group that obeys a stop commits at most the step that is running and one more."""
-    not_reproducible: bool = False
-    """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
-    busy_until_ms: int = 0
-    """The end of the run does not cut a save or a validation short before this time."""
-    finishing: bool = False
-    """Whether it has no more steps to take, so that its script has ``launch.finish_timeout_s`` to end."""
-    completed: bool = False
-    """Whether it has shut its Manager down after the run's newest step. It is restarted only if a later step follows."""
-    outlasts: bool = False
-    """Whether steps have followed the one at which another group finished, so that it may hold the only copy of them."""
-    held: bool = False
-    """Whether it has failed, and was not restarted only because it had completed."""
-    overran: bool = False
-    """Whether it was killed at ``launch.finish_timeout_s``."""
-    ended_ranks: dict[int, bool] = field(default_factory=dict[int, bool])
-    """The ranks that ended with status 0, and whether each had done all the work of the run."""
 
 
 @dataclass(slots=True)
@@ -114,7 +73,7 @@ class SupervisedGroup:
     @property
     def is_wanted(self) -> bool:
         """Whether the group is meant to run, even if it cannot."""
-        return self.phase is not Phase.IDLE and not self.incarnation.removed
+        return self.phase is not Phase.IDLE and not self.incarnation.departs(Departure.REMOVED)
 
     @property
     def is_live(self) -> bool:
@@ -124,7 +83,11 @@ class SupervisedGroup:
     @property
     def awaits_removal(self) -> bool:
         """Whether the group was removed, and trains on until a group that stays has shown that it can."""
-        return self.phase is Phase.RUNNING and self.incarnation.removed and not self.incarnation.finishing
+        return (
+            self.phase is Phase.RUNNING
+            and self.incarnation.departs(Departure.REMOVED)
+            and not self.incarnation.finishing
+        )
 
     @property
     def host_names(self) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.policy.budgets import Host, HostState
 from torchft_plus.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
+from torchft_plus.launch.policy.incarnation import Arrival, Departure, Succession
 from torchft_plus.launch.policy.interface import (
     DrainWanted,
     Emit,
@@ -49,25 +50,22 @@ class Migrations:
     def is_saving(self) -> bool:
         """Whether groups are leaving with a checkpoint. None may start before that is written."""
         groups = self._placement.groups.values()
-        return self.is_active and any(group.incarnation.saves and group.phase in ACTIVE for group in groups)
+        return self.is_active and any(
+            group.incarnation.departs(Departure.SAVES) and group.phase in ACTIVE for group in groups
+        )
 
     def resume(self) -> None:
         """Call after an earlier launcher's groups and hosts have been restored."""
         groups, hosts = self._placement.groups.values(), self._placement.hosts.values()
-        self.is_active = any(group.successor_hosts or group.incarnation.saves for group in groups) or any(
-            host.notice_ms is not None for host in hosts
-        )
+        self.is_active = any(
+            group.successor_hosts or group.incarnation.departs(Departure.SAVES) for group in groups
+        ) or any(host.notice_ms is not None for host in hosts)
 
     def may_start(self, group: SupervisedGroup, now_ms: int) -> bool:
         """Return whether the group can get a successor now."""
         incarnation = group.incarnation
-        is_leaving = (
-            incarnation.drained
-            or incarnation.removed
-            or incarnation.saves
-            or incarnation.finishing
-            or incarnation.ended_ranks
-        )
+        departs = incarnation.departs(Departure.DRAINED | Departure.REMOVED | Departure.SAVES)
+        is_leaving = departs or incarnation.finishing or incarnation.ended_ranks
         is_free = group.trains and not (is_leaving or group.successor_hosts or group.vacated)
         return bool(self._timeout_ms) and is_free and self._placement.has_room(now_ms)
 
@@ -75,9 +73,11 @@ class Migrations:
         """Start a successor if that is possible. After a refusal, the Lighthouse drains the group at once."""
         group, text = self._placement.groups.get(order.replica_id), ""
         if group is not None and group.successor_hosts:
-            group.incarnation.drain_wanted, text = True, "its successor has already been started"
+            group.incarnation.drain_after_successor()
+            text = "its successor has already been started"
         elif group is not None and order.in_sync and self.may_start(group, now_ms):
-            group.incarnation.drain_wanted = group.incarnation.had_successor = True
+            group.incarnation.drain_after_successor()
+            group.incarnation.use_successor()
             self._start(group, now_ms)
             text = f"it will leave once its successor on {_names(group.successor_hosts)} has caught up"
         self._do(Emit("answer", {"id": order.id, "refused": not text, "text": text, "order": "drain"}))
@@ -102,12 +102,14 @@ class Migrations:
     def fail(self, group: SupervisedGroup, why: str, now_ms: int) -> None:
         """Give up the group's successor. The group then leaves as it would without a spare."""
         self._cancel(group, why, now_ms)
-        if group.incarnation.drain_wanted and group.phase is Phase.RUNNING:
+        if Succession.FOR_DRAIN in group.incarnation.succession and group.phase is Phase.RUNNING:
             self._do(GiveOrder("leave", group.replica_id))
 
     def take_over(self, group: SupervisedGroup, now_ms: int) -> None:
         """Make the successor's hosts the group's. The old ones stay unused until ``release``, and for good after a drain."""
-        is_drained = group.incarnation.drain_wanted or group.incarnation.drained
+        is_drained = Succession.FOR_DRAIN in group.incarnation.succession or group.incarnation.departs(
+            Departure.DRAINED
+        )
         self._log(group, "done", f"has moved from {_names(group.hosts)} to {_names(group.successor_hosts)}")
         self._do(PromoteSuccessor(group.replica_id))
         reason = "is drained" if is_drained else "has a preemption notice"
@@ -142,8 +144,8 @@ class Migrations:
         ]
         noticed = [member for member in noticed if not member.incarnation.finishing]
         for group in noticed:
-            if not group.incarnation.had_successor and self.may_start(group, now_ms):
-                group.incarnation.had_successor = True
+            if Succession.USED not in group.incarnation.succession and self.may_start(group, now_ms):
+                group.incarnation.use_successor()
                 self._start(group, now_ms)
         times = [*self._save_if_none_stays(noticed, now_ms), *map(self._leave_ms, noticed)]
         times += [*(member.successor_until_ms for member in groups), *(host.spared_ms for host in hosts)]
@@ -156,13 +158,15 @@ class Migrations:
             self._log(group, "leaving", "leaves its hosts, because their notice ends")
         # A group that is still starting gets no order from the Lighthouse, and has loaded an older checkpoint.
         starting = (member for member in groups if member.phase is Phase.RUNNING and not member.trains)
-        return due + [member for member in starting if member.incarnation.saves and member not in due]
+        return due + [
+            member for member in starting if member.incarnation.departs(Departure.SAVES) and member not in due
+        ]
 
     def _review_successor(self, group: SupervisedGroup, now_ms: int, is_ending: bool) -> None:
         if is_ending or not group.is_live or group.incarnation.finishing:
             self._cancel(group, "the group is ending", now_ms)
         elif any(host.notice_ms is not None for host in group.successor_hosts):
-            group.incarnation.had_successor = False  # Other spares may be free.
+            group.incarnation.regain_successor()  # Other spares may be free.
             self.fail(group, "its host has a notice too", now_ms)
         elif now_ms >= (group.successor_until_ms or 0):
             limit = f"launch.successor_timeout_s = {self._timeout_ms / 1000:g}"
@@ -174,7 +178,7 @@ class Migrations:
         if not any(member.trains for member in noticed) or self.is_saving:
             return []
         staying = (member for member in groups if member.phase is Phase.RUNNING and not member.has_notice)
-        if any(member.trains or member.incarnation.took_over for member in staying):
+        if any(member.trains or member.incarnation.arrival is Arrival.TOOK_OVER for member in staying):
             return []
         save_ms = min(
             host.half_time_ms for member in noticed for host in member.hosts if host.half_time_ms is not None
@@ -184,7 +188,7 @@ class Migrations:
         for group in (member for member in groups if member.phase in ACTIVE):
             if group.successor_hosts:
                 self._cancel(group, "it did not take over in half of the notice's time", now_ms)
-            group.incarnation.saves = True
+            group.incarnation.depart(Departure.SAVES)
             self._log(
                 group, "saving", "is asked to save a checkpoint and leave, because all groups have a notice"
             )
@@ -193,7 +197,7 @@ class Migrations:
 
     def _leave_ms(self, group: SupervisedGroup) -> int:
         """Return when a group with a notice gets SIGTERM. That must not overtake the order to save."""
-        margin_ms = 0 if group.incarnation.saves else self._limits.stop_grace_ms
+        margin_ms = 0 if group.incarnation.departs(Departure.SAVES) else self._limits.stop_grace_ms
         return min(
             max(host.half_time_ms or 0, host.notice_ms - margin_ms)
             for host in group.hosts

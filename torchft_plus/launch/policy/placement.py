@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, SpareHosts
 from torchft_plus.launch.policy.groups import WAITS, Phase, SupervisedGroup
+from torchft_plus.launch.policy.incarnation import Departure
 from torchft_plus.launch.policy.interface import Emit, Limits, PolicyEffect, Recheck, Say
 from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
@@ -159,7 +160,7 @@ class Placement:
         self.revive(group)
         hosts, group.hosts, group.suspect = group.hosts, [], self._nowhere
         for host in hosts:
-            if group.incarnation.slow:
+            if group.incarnation.departs(Departure.SLOW):
                 self._spares.exclude(host, now_ms)
             else:
                 self._spares.add(host, now_ms)
@@ -256,7 +257,9 @@ class Placement:
         ]
 
     def _keeps_hosts(self, group: SupervisedGroup) -> bool:
-        return bool(group.hosts) and not (group.incarnation.drained or self._miscomputes(group.suspect))
+        return bool(group.hosts) and not (
+            group.incarnation.departs(Departure.DRAINED) or self._miscomputes(group.suspect)
+        )
 
     def _recheck(self, hosts: list[Host]) -> list[PolicyEffect]:
         checked = [host for host in hosts if self._options.host_check and host.state is HostState.UP]

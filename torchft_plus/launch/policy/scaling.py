@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from torchft_plus.launch.policy.groups import Phase, SupervisedGroup
+from torchft_plus.launch.policy.incarnation import Departure
 
 
 class Change(NamedTuple):
@@ -17,7 +18,11 @@ class Change(NamedTuple):
 
 def keeps_training(group: SupervisedGroup, out_of_sync: Collection[str]) -> bool:
     """Return whether the run can rely on the group for its state and its next steps."""
-    return group.trains and not group.incarnation.drained and group.replica_id not in out_of_sync
+    return (
+        group.trains
+        and not group.incarnation.departs(Departure.DRAINED)
+        and group.replica_id not in out_of_sync
+    )
 
 
 def choose(groups: Collection[SupervisedGroup], count: int, out_of_sync: Collection[str]) -> Change:

@@ -20,6 +20,7 @@ from torchft_plus.launch.policy.budgets import HostState
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.launch.policy.crashes import Crash, Crashes, is_crash
 from torchft_plus.launch.policy.groups import ACTIVE, ENDED, Phase
+from torchft_plus.launch.policy.incarnation import Departure
 from torchft_plus.launch.policy.interface import PolicyEvent, Prepare, RankExited, SuccessorExited
 from torchft_plus.launch.policy.rollout import Action, GroupState, Report, Rollout
 from torchft_plus.launch.updates import versions
@@ -167,7 +168,7 @@ class Updater:
                     is_reachable
                     and group.trains
                     and incarnation.proven
-                    and not (group.incarnation.drained or name in out_of_sync),
+                    and not (group.incarnation.departs(Departure.DRAINED) or name in out_of_sync),
                     progress.replicas[name].furthest_step,
                     standby.version if standby else 0,
                     standby is not None and standby.is_ready,
