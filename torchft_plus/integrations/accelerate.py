@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import RandomSampler
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
-from torchft_plus.integrations.common.accelerate_loader import DeviceStep
+from torchft_plus.integrations.common.accelerate_loader import DeviceStep, LoopHooks
 from torchft_plus.integrations.common.accelerate_loader import TrainingLoader as TrainingLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.late_writer import LateWriter
@@ -263,10 +263,14 @@ class Accelerator(_Accelerator):
         def place(batch: Any) -> Any:
             return send_to_device(batch, self.device, self.non_blocking) if places else batch
 
-        self._loader = TrainingLoader(self._job, self._guard, loader, place)
-        self._loader.set_applies = self.gradient_state._set_sync_gradients
-        self._loader.before_draw, self._loader.too_many = self._before_draw, self._too_many
-        self._loader.without_effect = self._without_effect
+        hooks = LoopHooks(
+            place=place,
+            before_draw=self._before_draw,
+            too_many=self._too_many,
+            set_applies=self.gradient_state._set_sync_gradients,
+            without_effect=self._without_effect,
+        )
+        self._loader = TrainingLoader(self._job, self._guard, loader, hooks)
         if self._early_size and self._early_size != loader.world_size:
             raise SettingsError(
                 f"the script has used num_processes={self._early_size}, but the checkpoint was saved with "

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from torchft_plus.config.batch import BatchMode, resolve_batch
-from torchft_plus.integrations.common.accelerate_loader import TrainingLoader
+from torchft_plus.integrations.common.accelerate_loader import LoopHooks, TrainingLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.late_writer import LateWriter
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
@@ -282,12 +282,12 @@ class _Replicated(Convertible, Checkpointing):
             splits_turns=True,
         )
         place = self.batch_to_device if move_to_device else lambda batch: batch
-        self._loader = TrainingLoader(self._job, self._guard, own, place)
-        self._loader.before_draw = self._writer.check
-        self._loader.too_many = lambda: (
+        advice = (
             f"To accumulate gradients, pass accumulate=N (it is {self._accumulate}) to the strategy, and step when "
             "loader.ends_step is True. Skip no batches: fabric.load() restores the position"
         )
+        hooks = LoopHooks(place=place, before_draw=self._writer.check, too_many=lambda: advice)
+        self._loader = TrainingLoader(self._job, self._guard, own, hooks)
         return self._loader
 
     # --- the step ---

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, closing
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -45,13 +46,30 @@ class DeviceStep:
         return getattr(self._step, name)
 
 
-class TrainingLoader:
-    """A ``StepLoader`` whose batches ``place`` moves to the device. It forwards ``epochs``, ``set_epoch`` and the rest."""
+@dataclass(frozen=True, slots=True)
+class LoopHooks:
+    """What a ``TrainingLoader`` needs from its framework."""
 
-    def __init__(
-        self, job: Job, guard: StepCounterGuard, loader: StepLoader, place: Callable[[Any], Any]
-    ) -> None:
-        self._job, self._guard, self._loader, self._placed = job, guard, loader, place
+    place: Callable[[Any], Any]
+    """Moves a batch to the device."""
+    before_draw: Callable[[], object]
+    """Runs before the script gets a batch of a flat loop, or a step."""
+    too_many: Callable[[], str]
+    """Returns the framework's advice for a flat loop that draws a batch before the last step has ended."""
+    set_applies: Callable[[bool], object] = lambda _: None
+    """Tells the optimizers and schedulers whether to step."""
+    without_effect: Callable[[], AbstractContextManager[None] | None] = lambda: None
+    """Returns a block in which a batch changes nothing, or None if that cannot be ensured."""
+
+
+class TrainingLoader:
+    """A ``StepLoader`` whose batches are on the device. It forwards ``epochs``, ``set_epoch`` and the rest."""
+
+    def __init__(self, job: Job, guard: StepCounterGuard, loader: StepLoader, hooks: LoopHooks) -> None:
+        self._job = job
+        self._guard = guard
+        self._loader = loader
+        self._hooks = hooks
         self._has_passed_epochs = False
         self.in_use = False
         """Whether the script has drawn a batch, and has not reached the end of that epoch."""
@@ -59,14 +77,6 @@ class TrainingLoader:
         """Like ``in_use``, but also False once the script has left the loop with ``break``."""
         self.step: DeviceStep | None = None
         """The step that ``steps`` has yielded last."""
-        self.set_applies: Callable[[bool], object] = lambda _: None
-        """Tells the optimizers and schedulers whether to step."""
-        self.before_draw: Callable[[], object] = lambda: None
-        """Runs before the script gets a batch of a flat loop, or a step."""
-        self.without_effect: Callable[[], AbstractContextManager[None] | None] = lambda: None
-        """Returns a block in which a batch changes nothing, or None if that cannot be ensured."""
-        self.too_many: Callable[[], str] | None = None
-        """Returns the framework's advice for a flat loop that draws a batch before the last step has ended."""
 
     @property
     def total_batch_size(self) -> int | None:
@@ -107,7 +117,7 @@ class TrainingLoader:
         try:
             with closing(begin()) as source:
                 for drawn in source:
-                    self.before_draw()
+                    self._hooks.before_draw()
                     self.in_use = self.iterating = True
                     yield drawn
                     if self._guard.finished:
@@ -120,16 +130,18 @@ class TrainingLoader:
         manager, is_empty = self._job.manager, True
         for batch in self._job.batches():
             is_empty, outcome = False, manager.last_outcome
-            yield self._placed(batch)
-            if self.too_many and manager.last_outcome is outcome and self._loader.ends_step:
-                raise DataLoopError(f"a batch was drawn before the previous step ended. {self.too_many()}")
+            yield self._hooks.place(batch)
+            if manager.last_outcome is outcome and self._loader.ends_step:
+                raise DataLoopError(
+                    f"a batch was drawn before the previous step ended. {self._hooks.too_many()}"
+                )
         if is_empty and manager.in_step:
             # The code after the loop usually needs what the loop assigns, such as the last loss.
-            block = self.without_effect()
+            block = self._hooks.without_effect()
             self._warn_of_past_epochs("no batches" if block is None else "one batch, which is not trained on")
             if block is not None:
                 with block:
-                    yield from map(self._placed, self._loader._stand_in())  # pyright: ignore[reportPrivateUsage]
+                    yield from map(self._hooks.place, self._loader._stand_in())  # pyright: ignore[reportPrivateUsage]
 
     def _steps(self, stop: int | None) -> Generator[DeviceStep]:
         is_empty = True
@@ -148,12 +160,12 @@ class TrainingLoader:
             )
 
     def _begin(self, step: Step) -> DeviceStep:
-        self.set_applies(True)  # An update within the inner loop must be refused, and not skipped.
+        self._hooks.set_applies(True)  # An update within the inner loop must be refused, and not skipped.
         self._guard.before_backward()
         self.step = DeviceStep(step, self._batches_of(step), self._guard)
         return self.step
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
-        yield from map(self._placed, step)
+        yield from map(self._hooks.place, step)
         self._guard.after_backward()
-        self.set_applies(not self._guard.finished)
+        self._hooks.set_applies(not self._guard.finished)
