@@ -73,11 +73,11 @@ _GROUPED = {
     "launch.updates": "updater versions version_site project_files program",
     "launch.faults": "chaos chaos_plan",
     "manager.start": "state_settings alone other_groups group_store fixed_settings same_program memory_table",
-    "manager.end": "exit_report process_end survivor",
+    "manager.end": "exit_report process_end",
     "manager.injected": "faults hangs verify_observer",
 }
 """Packages whose modules were once in the package above."""
-_HOMES |= {
+_GROUPED_HOMES = {
     f"{package.partition('.')[0]}.{module}": f"{package}.{module}"
     for package, modules in _GROUPED.items()
     for module in modules.split()
@@ -85,7 +85,7 @@ _HOMES |= {
 MOVED = MovedModules(
     homes={
         f"torchft_plus.{old}": " ".join(f"torchft_plus.{home}" for home in homes.split())
-        for old, homes in _HOMES.items()
+        for old, homes in (_HOMES | _GROUPED_HOMES).items()
     },
     renamed={
         "Lane": "Communicator",

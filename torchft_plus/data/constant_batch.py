@@ -116,8 +116,9 @@ class ConstantBatch(Generic[B]):
                 )
             )
         reducers = [attachment for attachment in manager.attached if isinstance(attachment, GradientReducer)]
-        for reducer in reducers:
-            reducer.ranks_are_summed = not per_rank
+        if not per_rank:
+            for reducer in reducers:
+                reducer.contribution.leave_ranks_to_script()
         self._sums = ModelSums(reducers, model, first_buffers=policy.top_up and not policy.max_micro_batches)
         self._turns = Turns(
             manager,

@@ -36,6 +36,7 @@ from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopEr
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.manager.training.shard_step import TurnCalls
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.reduce.contribution import BufferRole
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.turn_sums import ScriptSums
 
@@ -420,7 +421,7 @@ class StepLoader(EpochLoop):
             self._calls.use(pb.BatchPolicy(shards=self._groups, wait=True), self._group)
         if self.batch == "wait":
             for reducer in self._reducers():
-                reducer.sends_buffers = self._group == 0
+                reducer.contribution.take_buffers_of_one_group(self._group == 0)
         if self.batch == "constant":
             self._begin_turns()
 
@@ -615,9 +616,8 @@ class StepLoader(EpochLoop):
     def _step_finished(self, outcome: StepOutcome) -> None:
         if outcome.applied and not outcome.catching_up and 0 < outcome.micro_batches < self._groups:
             for reducer in self._reducers():
-                if (
-                    reducer.sends_buffers is not None
-                ):  # The turn of virtual rank 0 may be the one that is missing.
+                # The turn of virtual rank 0 may be the one that is missing.
+                if reducer.contribution.buffers is not BufferRole.AVERAGED:
                     reducer.restore_buffers()
         if self._has_drawn and self._ended is not None and outcome.contributed and not self._rank:
             present = outcome.contributors if self.batch == "elastic" else outcome.micro_batches / self._parts

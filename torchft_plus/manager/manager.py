@@ -34,6 +34,7 @@ from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.place import group_in_run, refuse_split_if_alone
 from torchft_plus.manager.job.ranks import GroupRanks
 from torchft_plus.manager.job.services import JobServices
+from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.job.steps import iterate_steps
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
@@ -95,8 +96,8 @@ class Manager:
         single_use.refuse_second_manager(settings)
         if settings.version:
             fixed_settings.watch_loads()
-        self.started = self.in_step = self.windowed = self._shut = False
-        self.last_outcome: StepOutcome | None = None
+        self.in_step = False
+        self._shut = False
         self.attached: list[AttachedReduction] = []
         self.warming_up = False
         """True within ``warm_up``."""
@@ -108,7 +109,7 @@ class Manager:
         """Why this group abstains from the step that the script has requested and not begun, or None."""
         self._weight = self._step_weight = 1.0
         self._warned_of_late_weight = False
-        self._activity = self._phase = ""
+        self._phase = ""
         self._unapplied = False
         """The last step was committed, and ``record_or_step`` has not been called since."""
         self._pace = Pace()
@@ -137,7 +138,8 @@ class Manager:
         self.events = self._runtime.events
         """This rank's event log."""
         self._data = StepData(self.events)
-        self._job = JobServices(self, self._runtime)
+        self._status = RankStatus(self._runtime, self.attached)
+        self._job = JobServices(self._status, self._runtime, self.progress, self.shutdown)
         self.ranks = GroupRanks(self._runtime, self._job.group)
         self._observers: list[StepObserver] = [*verify_observer.observers(self, self._job), self.ranks]
         self._autosave = make_autosave(self._job, self._runtime)
@@ -213,14 +215,14 @@ class Manager:
         reducers = [attachment for attachment in self.attached if isinstance(attachment, GradientReducer)]
         self.warming_up = True
         for reducer in reducers:
-            reducer.paused = True
+            reducer.contribution.pause()
         try:
             with without_trace(models):
                 yield
         finally:
             self.warming_up = False
             for reducer in reducers:
-                reducer.paused = False
+                reducer.contribution.resume()
 
     def follow(self, data: DataOfSteps) -> None:
         """Commit the positions of ``data`` with every step.
@@ -297,7 +299,7 @@ class Manager:
                 "use_windows() was called after the first step: call it before training starts"
             )
         self._publishing.refuse_windows(True)
-        self.windowed = True
+        self._status.windowed = True
 
     def inner_step_done(self) -> None:
         """Report progress to hang detection, and let joining groups read the state of the last sync."""
@@ -344,7 +346,7 @@ class Manager:
                 self._runtime.touch("compute")
                 time.sleep(max(0.0, min(end_s - time.monotonic(), _WINDOW_POLL_S)))
         finally:
-            meter.pause(bool(self._activity))
+            meter.pause(bool(self._status.activity))
 
     def leave_if_told(self) -> None:
         """Raise ``Left`` if this group was asked to leave (SIGTERM), without waiting for the sync.
@@ -596,7 +598,7 @@ class Manager:
         sums, notes = self._job.notes.receive(outcome.scalars)
         self.scalar_averages = self._job.notes.averages()
         if notes:
-            outcome = self.last_outcome = replace(outcome, scalars=sums)
+            outcome = self._status.last_outcome = replace(outcome, scalars=sums)
         for observer in self._observers:
             observer.step_finished(outcome)
         if outcome.applied:
@@ -616,7 +618,7 @@ class Manager:
         if outcome.top_up:
             return outcome
         self.in_step = False
-        self.last_outcome = outcome
+        self._status.last_outcome = outcome
         self._job.step_finished(outcome)
         self._runtime.touch("apply")
         self._unapplied = outcome.applied
@@ -689,15 +691,8 @@ class Manager:
         Args:
             activity: label for logs and the summary, for example "saving".
         """
-        outer, self._activity = self._activity, activity or "busy"
-        self._runtime.touch()
-        self._loop.busy(self._activity)
-        try:
+        with self._status.busy(activity):
             yield
-        finally:
-            self._activity = outer
-            self._runtime.touch()
-            self._loop.busy(outer)
 
     @contextmanager
     def phase(self, name: str) -> Generator[None]:
@@ -828,6 +823,21 @@ class Manager:
 
     # --- status ------------------------------------------------------------------------------------------------------
 
+    @property
+    def started(self) -> bool:
+        """Whether the first step has begun."""
+        return self._status.started
+
+    @property
+    def windowed(self) -> bool:
+        """Whether a commit covers a window of inner steps, as with DiLoCo."""
+        return self._status.windowed
+
+    @property
+    def last_outcome(self) -> StepOutcome | None:
+        """The outcome of the last finished step, or None before the first has finished."""
+        return self._status.last_outcome
+
     def current_step(self) -> int:
         """Return the number of committed steps. In an optimizer hook during replay, return the step being replayed."""
         return (self._runtime.catch_up.replaying or self._loop.core.head).step
@@ -929,8 +939,7 @@ class Manager:
 
     def disk_saved(self, head: Head) -> None:
         """Report that a checkpoint of ``head`` is complete on disk, so that the run can resume from it if all groups are lost."""
-        if isinstance(self._agent, LeaderAgent):
-            self._agent.disk_saved(head)
+        self._status.disk_saved(head)
 
     def story(self) -> list[str]:
         """Return the recent decisions of this group's leader, one message each. Empty on other ranks."""
@@ -1090,7 +1099,7 @@ class Manager:
             self._runtime.stand_by(ready, standby.wait)
         else:
             self._agent.report(pb.RankFrame(ready=ready))
-        self.started = True
+        self._status.started = True
         single_use.note_training(self._runtime.settings, self._job.role)
         self._job.report_lost_state(self._attributes.take_unrestored())
         scaling.report_untracked_splits(self.events)

@@ -16,6 +16,7 @@ from lighthouse.common.strangers import raise_descriptor_limit
 from torchft_plus.communicators.base import Backend
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.device.threads import note_training_thread
+from torchft_plus.manager import survivor
 from torchft_plus.manager.agent.agent import Agent, RankAgent
 from torchft_plus.manager.agent.builder import CommunicatorBuilder, serve_store
 from torchft_plus.manager.agent.dispatcher import Dispatcher
@@ -25,7 +26,7 @@ from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.agent.thread_watch import ThreadWatch
 from torchft_plus.manager.agent.transfer_watch import TransferWatch
-from torchft_plus.manager.end import exit_report, survivor
+from torchft_plus.manager.end import exit_report
 from torchft_plus.manager.injected import faults
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.manager.start import group_store, same_program

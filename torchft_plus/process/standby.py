@@ -16,7 +16,7 @@ from torchft_plus.process import loaded_program
 VARIABLE = "TORCHFT_PLUS_STANDBY"
 """``launch.standby_memory``: "full" or "none"."""
 SURVIVOR_VARIABLE = "TORCHFT_PLUS_SURVIVOR"
-"""With ``launch.restart = "rank"``, the same socket delivers the next incarnation's variables (``manager.end.survivor``)."""
+"""With ``launch.restart = "rank"``, the same socket delivers the next incarnation's variables (``manager.survivor``)."""
 READY, TAKE_OVER = b"ready", b"go"
 ORDER_BYTES = 1 << 16
 

@@ -12,6 +12,7 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Any, Literal, TypedDict
 
 import torch
@@ -25,6 +26,7 @@ from torchft_plus.process.allocator import keep_freed_blocks
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
+from torchft_plus.reduce.contribution import BufferRole, Contribution, Intake
 from torchft_plus.reduce.exact import ExactBucket
 from torchft_plus.reduce.finite import examine, extremes, norm_of
 from torchft_plus.reduce.late_changes import LateChanges
@@ -61,6 +63,16 @@ class WireOptions(TypedDict):
     codec: Codec | None
     after_backward: AfterBackward
     exact: bool
+
+
+class Round(Enum):
+    """Whether what was posted in this step still stands. ``_restart`` returns to ``CURRENT``."""
+
+    CURRENT = auto()
+    STALE = auto()
+    """A gradient changed after its bucket was posted."""
+    WITHDRAWN = auto()
+    """The next ``post`` starts again at the first bucket, even on the same communicator."""
 
 
 @with_old_names
@@ -153,8 +165,8 @@ class GradientReducer:
         self._error_feedback = error_feedback
         self.check_finite = check_finite
         self._after_backward: AfterBackward = after_backward
-        self.paused = False
-        """While True, gradients are ignored: the backward belongs to no step."""
+        self.contribution = Contribution()
+        """What the training loop has decided about this rank's part."""
         self._lock = threading.Lock()
         device = local_part(self._parameters[0][1].detach()).device
         if device.type == "cpu":
@@ -193,23 +205,14 @@ class GradientReducer:
         """True from ``begin`` until ``write_back`` or ``discard``. The buffers' values from before the step are saved."""
         self._held = False
         """More micro-batches follow, so neither hooks nor ``flush`` post. ``post`` still does. Only ``hold`` changes it."""
-        self._stale = False
-        """A gradient changed after its bucket was posted. Implies ``_order.posted > 0``, and ``_restart`` clears both."""
-        self._retry = False
-        """The next ``post`` starts again at the first bucket, even on the same communicator. ``_restart`` clears it."""
+        self._round = Round.CURRENT
         self._hook_failure: Exception | None = None
         self._examined: tuple[bool, float] | None = None
         """Whether the posted gradients are finite, and their norm."""
         self._norms: Literal["all", "sample"] | None = None
         self.module = module
-        self.ranks_are_summed = False
-        """The script sums the gradients of the group's ranks itself, so they must not be averaged."""
         self.share = 1.0
         """The factor that the last step's results still need. A lone group skips weighting, but its ranks' weights may differ."""
-        self.unit: float | None = None
-        """None if ``.grad`` is this rank's mean. Otherwise it is a weighted sum divided by this number (see ``TurnSums``)."""
-        self.sends_buffers: bool | None = None
-        """None if buffers are averaged. Otherwise all take those of rank 0 of the one group in which this is True."""
         self._replaced: set[int] = set()
         self._shards: GroupShards | None = None
         """Set if the buckets that every step posts are summed within the group first. Sleeping buckets never are."""
@@ -308,7 +311,7 @@ class GradientReducer:
             if self._shards is not None:
                 self._shards.raise_if_failed()
                 self._check_late_changes()  # What was scattered outlasts the restart below.
-            if communicator is not self._communicator or self._retry:
+            if communicator is not self._communicator or self._round is Round.WITHDRAWN:
                 self._restart(communicator)
             self._check_late_changes()
             self._readiness.learn()
@@ -327,19 +330,22 @@ class GradientReducer:
                         communicator, self._buffer_factor(communicator)
                     )
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
-            stale = self._stale or any(self._is_asked_for(bucket) for bucket in self._order.asleep())
+            stale = self._round is Round.STALE or any(
+                self._is_asked_for(bucket) for bucket in self._order.asleep()
+            )
             stale = stale or (self._shards is not None and self._shards.stale)
             return Posted(operations, stale, *self._examine())
 
     def reweigh(self, weight: float) -> None:
         """Change the weight for a new quorum. Unlike ``begin``, keep track of the gradients that have arrived."""
         with self._lock:
-            self._weight, self._retry = weight, True
+            self._weight = weight
+            self._round = Round.WITHDRAWN
 
     def retry(self) -> None:
         """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
         with self._lock:
-            self._retry = True
+            self._round = Round.WITHDRAWN
             self._wake()
             if self._shards is not None:
                 self._shards.next_round()
@@ -355,7 +361,7 @@ class GradientReducer:
     def inputs_changed(self) -> None:
         """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
         with self._lock:
-            self._stale = self._stale or self._order.posted > 0
+            self._outdate_round()
             self._invalidate_shards()
             self._forget_gradients()
 
@@ -366,10 +372,10 @@ class GradientReducer:
         self._gate.committed(self._communicator)
         self._gathered_scale, self._total_weight = None, total_weight
         if self._communicator is None or self._sends_nothing(self._communicator):
-            if self.unit is None:
+            if (unit := self.contribution.unit) is None:
                 self.share = self._weight / total_weight
             else:
-                self.scale_gradients(self.unit / total_weight)
+                self.scale_gradients(unit / total_weight)
             return
         scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
         if self._exact:
@@ -378,7 +384,7 @@ class GradientReducer:
         self._write_gradients(
             self._order.buckets if self._shards is None else sorted(self._order.awake), scale
         )
-        self._buffers.write_back(scale if self.sends_buffers is None else 1.0)
+        self._buffers.write_back(scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0)
         if self._exact:
             self._drop_exact_sums()
             for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
@@ -472,7 +478,7 @@ class GradientReducer:
     def _scatter(self, bucket: int) -> None:
         shards, staged = self._shards, self._buckets[bucket]
         assert shards is not None and isinstance(staged, ShardedBucket)
-        weight = self.unit if self.unit is not None and self._weight else self._weight
+        weight = self._gradient_weight()
         if not shards.has_scattered(staged):
             with torch.no_grad(), self._streams.packing(self._streams.producers()):
                 self._pack(bucket, float(weight > 0), weight)
@@ -527,6 +533,10 @@ class GradientReducer:
         On a GPU it is read together with the result of ``check_finite``. Without that, the host would have to wait.
         """
         self._norms = values if self.check_finite or self._device_of(0).type == "cpu" else None
+
+    def stop_finite_check(self) -> None:
+        """Let non-finite gradients through from now on, because the script handles them."""
+        self.check_finite = False
 
     def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
         """Replace the constructor's ``before_gradient``. Call outside a backward."""
@@ -598,7 +608,7 @@ class GradientReducer:
     def _enter(self, index: int, parameter: torch.Tensor) -> bool:
         """Handle the first gradient from a graph task and stream, and return whether it belongs to a step."""
         self._task = None
-        if self.paused or self._streams.capturing():
+        if self.contribution.intake is Intake.IGNORED or self._streams.capturing():
             return False
         is_informed = self._before_gradient is None or self._before_gradient(index, parameter) is True
         with self._lock:
@@ -640,9 +650,13 @@ class GradientReducer:
         self._invalidate_shards(fired := self._readiness.fired(arrived))
         # A bucket without a place is asleep, and ``post`` requests it.
         if any(places.get(bucket, posted) < posted for bucket in fired):
-            self._stale = True
+            self._outdate_round()
             if self._late is not None:
                 self._late.forget_posted()
+
+    def _outdate_round(self) -> None:
+        if self._round is Round.CURRENT and self._order.posted > 0:
+            self._round = Round.STALE
 
     def _forget_gradients(self) -> None:
         self._arrived.clear()
@@ -663,7 +677,7 @@ class GradientReducer:
     def _check_late_changes(self) -> None:
         """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
         if self._late is not None and self._late.check(counts=self._weight > 0):
-            self._stale = self._stale or self._order.posted > 0
+            self._outdate_round()
             self._invalidate_shards()
 
     def _has_peers(self) -> bool:
@@ -717,14 +731,20 @@ class GradientReducer:
         if self._norms and self._weight:
             staged.note_norm(self._norms == "sample", divisor)
 
+    def _gradient_weight(self) -> float:
+        """Return the factor that turns ``.grad`` into this rank's weighted sum."""
+        unit = self.contribution.unit
+        return unit if unit is not None and self._weight else self._weight
+
     def _factor(self, communicator: Communicator) -> float:
         """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""
-        weight = self.unit if self.unit is not None and self._weight else self._weight
-        return contribution_factor(weight, communicator.spec.world_size, self._scale_exponent)
+        return contribution_factor(
+            self._gradient_weight(), communicator.spec.world_size, self._scale_exponent
+        )
 
     def _buffer_factor(self, communicator: Communicator) -> float:
-        if self.sends_buffers is not None:
-            return float(self.sends_buffers and self._weight > 0)
+        if (role := self.contribution.buffers) is not BufferRole.AVERAGED:
+            return float(role is BufferRole.SENT and self._weight > 0)
         return contribution_factor(self._weight, communicator.spec.world_size, self._scale_exponent)
 
     def _gradients(self, bucket: int) -> list[torch.Tensor | None]:
@@ -770,7 +790,7 @@ class GradientReducer:
         self._communicator, self._due = communicator, 0
         if self._late is not None:
             self._late.forget_posted()
-        self._retry = self._stale = False
+        self._round = Round.CURRENT
         self._buffer_operations = None
         self._hook_failure = self._examined = None
 
@@ -805,8 +825,7 @@ class GradientReducer:
                 else []
             )
             finite, norm = examine(found, norms)
-        unit = self._weight if self.unit is None else self.unit
-        return finite, self._reported(norm * unit / self._weight) if self._weight else 0.0
+        return finite, self._reported(norm * self._gradient_weight() / self._weight) if self._weight else 0.0
 
     def _reported(self, norm: float) -> float:
         """Without ``check_finite``, an overflow is for a ``GradScaler`` to handle, and is no spike."""

@@ -96,7 +96,7 @@ class TurnSums(ABC):
                 tensor.copy_(kept)
         if self._first_buffers:
             for reducer in self._reducers:
-                reducer.sends_buffers = self._kept is not None and self._kept[0] == 0
+                reducer.contribution.take_buffers_of_one_group(self._kept is not None and self._kept[0] == 0)
 
     def step_was_short(self) -> None:
         """Call after a step that lacked a shard. That may be shard 0, in which case no group has sent buffers."""
@@ -190,7 +190,7 @@ class ScriptSums(TurnSums):
     def take_over(self) -> None:
         """Make the reducers follow this object. Each loader of a Manager has its own."""
         for reducer in self._reducers:
-            reducer.unit = self.unit
+            reducer.contribution.weigh_in(self.unit)
             reducer.watch_gradients(self._gradient_arrives)
 
     def step_begins(self) -> None:
@@ -215,7 +215,7 @@ class ScriptSums(TurnSums):
             for reducer in self._reducers:
                 if self._has_batches:  # Before that there are only zeros, whose versions must not change.
                     reducer.scale_gradients(self.unit / unit)
-                reducer.unit = unit
+                reducer.contribution.weigh_in(unit)
             self.unit = unit
 
     # --- a batch ---

@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torchft_plus.manager.job.ranks import Layout
 from torchft_plus.manager.manager import Manager
 from torchft_plus.process.heap import instances_of
+from torchft_plus.reduce.contribution import RankCombination
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import BufferPlace, persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
@@ -236,7 +237,9 @@ def _members(manager: Manager, declared: Declarations) -> list[Member]:
             found[id(tensor)] = found[id(original)] = Member(name, original, tensor, wrapped, trained, summed)
 
     for number, reduction in enumerate(attached):
-        summed = isinstance(reduction, GradientReducer) and reduction.ranks_are_summed
+        summed = (
+            isinstance(reduction, GradientReducer) and reduction.contribution.ranks is RankCombination.SUMMED
+        )
         for name, tensor in reduction.held_parameters():
             add(f"{name} of model {number}" if number else name, tensor, True, True, summed)
     stepped = [

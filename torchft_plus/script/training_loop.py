@@ -118,7 +118,7 @@ class TrainingLoop(StepObserver):
     def has_turns(self) -> bool:
         """Whether a loader's ``steps`` begins and ends the steps, so that nothing is inferred here."""
         return any(
-            isinstance(attachment, GradientReducer) and attachment.unit is not None
+            isinstance(attachment, GradientReducer) and attachment.contribution.unit is not None
             for attachment in self._manager.attached
         )
 

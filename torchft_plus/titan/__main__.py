@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for note in (*versions.warnings(), *config.warnings, *config.notes):
             print(f"torchft-plus: {note}", file=sys.stderr)
         # Imported late: these import torch, and configuration errors should be reported first.
-        from torchft_plus.manager.end import survivor
+        from torchft_plus.manager import survivor
         from torchft_plus.manager.job import single_use
         from torchft_plus.titan.seam import prepare_backend
 

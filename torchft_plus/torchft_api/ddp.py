@@ -297,7 +297,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
 
     def leave_overflows_to_scaler(self) -> None:
         """Stop sampling for non-finite gradients: the GradScalers of all groups must see overflows to lower their scale."""
-        self.reducer.check_finite = self.reducer.check_finite is True
+        if self.reducer.check_finite == "sample":
+            self.reducer.stop_finite_check()
 
     def has_dropped_gradients(self) -> bool:
         """Return whether the script has set all gradients to None or to zero."""

@@ -351,7 +351,7 @@ def test_a_failed_periodic_save_is_reported_and_discarded(manager, tmp_path):
 def test_a_background_save_counts_only_when_it_has_ended(manager, tmp_path, monkeypatch, error):
     train(manager)
     on_disk, upload = [], Future()
-    monkeypatch.setattr(manager, "disk_saved", on_disk.append)
+    monkeypatch.setattr(manager._status, "disk_saved", on_disk.append)
     with job_of(manager).saving() as save:
         save.background = upload
     assert on_disk == events(tmp_path, "saved") == []

@@ -51,7 +51,7 @@ def reports_of(job):
         if kind in ("not_saved", "warning"):
             texts.append(fields["text"] + fields.get("reservation", ""))
 
-    job_of(job.manager).on_event = on_event
+    job_of(job.manager).listeners[:] = [on_event]
     return texts
 
 

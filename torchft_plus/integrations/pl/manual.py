@@ -93,7 +93,7 @@ class ManualLoop(TrainingLoader):
         super().__init__(trainer, job, loader, None)
         self._data, self._manager, self._model = loader, job.manager, job.models[0]
         self._reducer, self._loop = self._model.reducer, trainer.fit_loop.epoch_loop
-        self._reducer.check_finite = False  # The script's optimizers would apply the zeros of a skipped step.
+        self._reducer.stop_finite_check()  # The script's optimizers would apply the zeros of a skipped step.
         self._reducer.watch_gradients(self._gradient_arrives)
         self._parameters = [parameter for _, parameter in self._reducer.held_parameters()]
         self._batches_done = 0
@@ -200,7 +200,7 @@ class ManualLoop(TrainingLoader):
 
     def _join(self) -> None:
         """Take the step that makes the other groups return to the start of their batch, and go there too."""
-        self._reducer.paused = False
+        self._reducer.contribution.resume()
         while True:
             self._saved["copy"] = self._place()
             self._job.locate()
@@ -216,7 +216,8 @@ class ManualLoop(TrainingLoader):
         self._restore()
 
     def _attempt(self, run: Callable[[Any], Any], batch: Any) -> Any:
-        self._has_voted = self._is_void = self._reducer.paused = False
+        self._has_voted = self._is_void = False
+        self._reducer.contribution.resume()
         self._buffers = [buffer.clone() for buffer in self._reducer.kept_buffers()]
         self._data.seed("forward")
         output = run(batch)
@@ -239,7 +240,11 @@ class ManualLoop(TrainingLoader):
         with _keeping_versions(buffers):  # A later backward may use the graph of an earlier forward.
             is_applied = self._finish()
         self._buffers, self._has_voted = [buffer.clone() for buffer in buffers], True
-        self._is_void = self._reducer.paused = not is_applied or self._job.services.notes.total(_AGAIN) > 0
+        self._is_void = not is_applied or self._job.services.notes.total(_AGAIN) > 0
+        if self._is_void:
+            self._reducer.contribution.pause()
+        else:
+            self._reducer.contribution.resume()
 
     def _finish(self) -> bool:
         self._job.before_backward()

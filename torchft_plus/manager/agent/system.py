@@ -22,8 +22,8 @@ from lighthouse.common.addresses import parse_address
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
 from torchft_plus.communicators.deadline import call_within
+from torchft_plus.manager import survivor
 from torchft_plus.manager.agent import handshake
-from torchft_plus.manager.end import survivor
 from torchft_plus.process import own_stacks
 from torchft_plus.state.joiner.fetch import fetch_state
 

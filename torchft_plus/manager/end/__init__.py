@@ -1,1 +1,1 @@
-"""How a rank's process ends, or outlives its group."""
+"""How a rank's process ends, and what it reports then."""

@@ -42,9 +42,11 @@ _CUT_NOTICE_STEPS = 2
 
 class _Manager(Protocol):
     state: StateRegistry
-    windowed: bool
-    last_outcome: StepOutcome | None
 
+    @property
+    def windowed(self) -> bool: ...
+    @property
+    def last_outcome(self) -> StepOutcome | None: ...
     def current_step(self) -> int: ...
     def phase(self, name: str) -> AbstractContextManager[None]: ...
 
@@ -65,7 +67,8 @@ class _Observer(StepObserver):
         self._pauses: dict[int, float] = {}
         self._in_save: int | None = None
         """The kill that ends the running save."""
-        job.is_cut_off, job.on_event = self._is_cut_off, self._on_event
+        job.is_cut_off = self._is_cut_off
+        job.listeners.append(self._on_event)
 
     def first_start(self) -> None:
         if self._is_leader:

@@ -14,18 +14,16 @@ import sys
 import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from typing import Any
 
 from lighthouse.common.messages import Head
 from lighthouse.core.board import Verdict
 from torchft_plus.manager.job.backlog import Backlog
 from torchft_plus.manager.job.meetings import Meetings
+from torchft_plus.manager.job.member import Member
 from torchft_plus.manager.job.moment import Moment
-from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.storage_errors import cause_of, is_storage_error
-from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.state.errors import DisplacedError, StateError
 
@@ -104,30 +102,6 @@ class Request:
     writing it, the update waits for that group, so that the save can be taken over until it exists."""
 
 
-class Host(Protocol):
-    """What saves need from the other services of a rank."""
-
-    @property
-    def settings(self) -> Settings: ...
-    @property
-    def is_writer_group(self) -> bool: ...
-    @property
-    def is_leaving(self) -> bool: ...
-    @property
-    def has_windows(self) -> bool: ...
-    def emit(self, kind: str, **fields: Any) -> None: ...
-    def busy(self, activity: str) -> AbstractContextManager[object]: ...
-    def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]: ...
-    def check_all_ranks(self, advice: str) -> None: ...
-    def all_ranks_are_between_steps(self) -> bool: ...
-    def from_leader(self, decide: Callable[[], Any]) -> Any: ...
-    def progress(self) -> dict[str, Any]: ...
-    def disk_saved(self, head: Head) -> None: ...
-    def watch_weights(self) -> Callable[[], bool]: ...
-    def moment(self, omitted: tuple[str, ...]) -> Moment: ...
-    def finish(self) -> None: ...
-
-
 @dataclass(slots=True)
 class _Call:
     request: Request
@@ -165,8 +139,12 @@ class _Pending:
 class Checkpoints:
     """Runs the saves of one rank. Unless a request is ``local``, all ranks of a group make the same calls."""
 
-    def __init__(self, host: Host, role: Role, meetings: Meetings) -> None:
-        self._host, self._role, self._meetings = host, role, meetings
+    def __init__(self, member: Member, meetings: Meetings) -> None:
+        self._member = member
+        self._role = member.role
+        self._meetings = meetings
+        self.lost_last_save: OSError | None = None
+        """The error that was raised because no group could write a last save."""
         self._repeatable: list[_Repeatable] = []
         """The calls of ``save`` since the last commit. They are the final ones if the script ends now."""
         self._skipped: list[_Repeatable] = []
@@ -176,7 +154,7 @@ class Checkpoints:
         self._pending: list[_Pending] = []
         """The saves since that commit."""
         self._in_background: list[_Call] = []
-        self._backlog = Backlog(host.settings.busy_timeout_ms / 4000)
+        self._backlog = Backlog(member.settings.busy_timeout_ms / 4000)
         self.any_written = False
         """Whether this process has completed a save."""
 
@@ -203,10 +181,10 @@ class Checkpoints:
             and self._role.holds_state
             and not (request.last or request.every_group)
         ):
-            self._repeatable.append(_Repeatable(call, write, self._host.watch_weights()))
+            self._repeatable.append(_Repeatable(call, write, self._member.watch_weights()))
         save = self._run(call, write)
         if save.skipped:
-            self._skipped.append(_Repeatable(call, write, self._host.watch_weights()))
+            self._skipped.append(_Repeatable(call, write, self._member.watch_weights()))
         return save.written
 
     def run(self, request: Request, write: Callable[[RunningSave], object]) -> RunningSave:
@@ -220,11 +198,11 @@ class Checkpoints:
         self._repeatable = [save for save in self._repeatable if save.call.head == role.head]
         self._skipped = [save for save in self._skipped if save.call.head == role.head]
         is_new_writer = self.stands_by and role.is_writer_group
-        self.stands_by = role.holds_state and not role.is_writer_group and not self._host.has_windows
+        self.stands_by = role.holds_state and not role.is_writer_group and not self._member.has_windows
         if not is_new_writer:
             return
-        with self._host.busy("saving") if pending else contextlib.nullcontext():
-            missing = self._host.from_leader(
+        with self._member.busy("saving") if pending else contextlib.nullcontext():
+            missing = self._member.from_leader(
                 lambda: [save.call.key for save in pending if self._is_missing(save.call)]
             )
             for save in pending:
@@ -240,7 +218,7 @@ class Checkpoints:
         self.stands_by, self._pending = False, []
         skipped, self._skipped = self._skipped, []
         has_raised = not isinstance(sys.exception(), SystemExit | None)
-        if skipped and has_raised and not self._host.all_ranks_are_between_steps():
+        if skipped and has_raised and not self._member.all_ranks_are_between_steps():
             skipped = []
         self.await_background()
         if self._role.holds_state:
@@ -254,7 +232,7 @@ class Checkpoints:
         for earlier in (earlier for earlier in repeatable if earlier.call.head == self._role.head):
             call = earlier.call
             call.make_last()
-            if call.request.local and self._host.settings.group_rank:
+            if call.request.local and self._member.settings.group_rank:
                 continue
             self._meetings.mark_passed(call.key)
             verdict = self._await(call)
@@ -269,19 +247,19 @@ class Checkpoints:
         running, self._in_background = self._in_background, []
         for call in running:
             if not call.reported.is_set():
-                with self._host.busy("saving"):
-                    if not call.reported.wait(self._host.settings.busy_timeout_ms / 1000):
+                with self._member.busy("saving"):
+                    if not call.reported.wait(self._member.settings.busy_timeout_ms / 1000):
                         self._report(call, "the write did not end within busy_timeout_ms", discard=False)
             self._mark(call, "failed" if call.failure else "written")
 
     def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
-        request, host = call.request, self._host
-        is_left_to_writer = self.stands_by and not (host.is_writer_group or request.every_group)
+        request, member = call.request, self._member
+        is_left_to_writer = self.stands_by and not (member.is_writer_group or request.every_group)
         if is_left_to_writer and not request.last:
             moment = None
             with contextlib.suppress(StateError):
-                moment = host.moment(request.omits)
-            self._pending.append(_Pending(call, write, host.watch_weights(), moment))
+                moment = member.moment(request.omits)
+            self._pending.append(_Pending(call, write, member.watch_weights(), moment))
         with self._saving(call) as save:
             if save.is_writer_group:
                 write(save)
@@ -292,9 +270,9 @@ class Checkpoints:
 
     def _take_over(self, pending: _Pending) -> None:
         """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
-        host, call = self._host, pending.call
+        member, call = self._member, pending.call
         call.request = replace(call.request, strict=False, periodic=False, misuse="")
-        logger.warning("step %d: %s takes over a save", self._step(call), host.settings.replica_id)
+        logger.warning("step %d: %s takes over a save", self._step(call), member.settings.replica_id)
         with self._writing(call, pending.moment) as save, contextlib.ExitStack() as stack:
             problem = ""
             try:
@@ -303,12 +281,12 @@ class Checkpoints:
                 stack.enter_context(pending.moment.tensors_restored())
             except StateError as error:
                 problem = f"its writer is gone, and in the other groups {error} since"
-            if problem := problem if call.request.local else next(filter(None, host.exchange(problem)), ""):
+            if problem := problem if call.request.local else next(filter(None, member.exchange(problem)), ""):
                 raise OSError(problem)
             try:
                 pending.write(save)
                 if save.background is not None:  # It may still read the tensors.
-                    save.background.result(host.settings.busy_timeout_ms / 1000)
+                    save.background.result(member.settings.busy_timeout_ms / 1000)
                     save.background = None
             except ManagerError:
                 raise
@@ -332,7 +310,7 @@ class Checkpoints:
     @contextlib.contextmanager
     def _saving(self, call: _Call) -> Generator[RunningSave]:
         request, role = call.request, self._role
-        writes = self._host.is_writer_group or (request.every_group and role.holds_state)
+        writes = self._member.is_writer_group or (request.every_group and role.holds_state)
         if not writes and role.holds_state and role.head is not None and not role.is_leaving:
             self._emit("save_due", call, writer=role.writer)
         no_step_follows = request.last or role.is_leaving
@@ -340,44 +318,44 @@ class Checkpoints:
         if final:
             writes = self._await(call) is Verdict.WRITE
         if not writes:
-            yield RunningSave(False, 0, self._host.progress)
+            yield RunningSave(False, 0, self._member.progress)
             return
         with self._writing(call) as save:
             yield save
         if call.failure and (request.strict or (request.last and not final)):
             raise OSError(call.failure) from call.error
         if final and (error := self._error_after(call, self._await(call))) is not None and request.last:
-            self._host.finish()  # Training is complete, so a launcher must not restart this group.
+            self.lost_last_save = error
             raise error
 
     @contextlib.contextmanager
     def _writing(self, call: _Call, moment: Moment | None = None) -> Generator[RunningSave]:
-        host, request = self._host, call.request
+        member, request = self._member, call.request
         save = RunningSave(
-            True, host.settings.group_rank, lambda: moment.progress if moment else host.progress()
+            True, member.settings.group_rank, lambda: moment.progress if moment else member.progress()
         )
         save.moment = moment
         save.committed = lambda: self._log_as_saved(call, save.resumable)
         call.failure, call.error, call.logged_as_saved = "", None, False
         self._emit("saving", call)
         self._mark(call, "reached")
-        with host.busy("saving"):
+        with member.busy("saving"):
             if request.misuse and not request.local:
-                host.check_all_ranks(request.misuse)
+                member.check_all_ranks(request.misuse)
             if request.periodic and not request.last and not self._wait_for_storage(request):
                 yield self._skip(call)
                 return
             try:
                 yield save
                 if request.last and save.background is not None:
-                    save.background.result(host.settings.busy_timeout_ms / 1000)
+                    save.background.result(member.settings.busy_timeout_ms / 1000)
                     save.background = None
             except BaseException as error:
                 if not is_storage_error(error):
                     raise
                 call.error = error
             own = "" if call.error is None else cause_of(call.error)
-            cause = own if request.local else next(filter(None, host.exchange(own)), "")
+            cause = own if request.local else next(filter(None, member.exchange(own)), "")
             if save.background is None or cause:
                 self._report(call, cause, save.resumable)
                 self._mark(call, "failed" if cause else "written")
@@ -389,15 +367,15 @@ class Checkpoints:
 
     def _wait_for_storage(self, request: Request) -> bool:
         """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
-        host = self._host
-        is_free = self._backlog.wait(request.probe if host.settings.group_rank == 0 else None)
-        answers = host.exchange([is_free, host.is_leaving])
+        member = self._member
+        is_free = self._backlog.wait(request.probe if member.settings.group_rank == 0 else None)
+        answers = member.exchange([is_free, member.is_leaving])
         return all(free for free, _ in answers) or any(leaving for _, leaving in answers)
 
     def _skip(self, call: _Call) -> RunningSave:
         logger.warning("step %d: %s", self._step(call), _SKIPPED)
         self._emit("not_saved", call, text=_SKIPPED)
-        save = RunningSave(False, 0, self._host.progress)
+        save = RunningSave(False, 0, self._member.progress)
         save.skipped = True
         return save
 
@@ -414,14 +392,14 @@ class Checkpoints:
                 text += ". To get an OSError instead, pass strict=True to save_checkpoint"
             logger.error("step %d: %s", self._step(call), text)
             self._emit("not_saved", call, text=text)
-            if discard and call.request.discard is not None and self._host.settings.group_rank == 0:
+            if discard and call.request.discard is not None and self._member.settings.group_rank == 0:
                 with contextlib.suppress(OSError):
                     call.request.discard()
         else:
             self.any_written = True
             self._log_as_saved(call, resumable)
             if resumable and call.head.step:
-                self._host.disk_saved(call.head)
+                self._member.disk_saved(call.head)
         call.reported.set()
 
     def _log_as_saved(self, call: _Call, resumable: bool) -> None:
@@ -431,10 +409,10 @@ class Checkpoints:
 
     def _await(self, call: _Call) -> Verdict:
         """Wait for the board's verdict on a last save."""
-        with self._host.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
+        with self._member.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
             if call.request.local:
                 return self._meetings.await_save(call.key)
-            return Verdict(self._host.from_leader(lambda: self._meetings.await_save(call.key)))
+            return Verdict(self._member.from_leader(lambda: self._meetings.await_save(call.key)))
 
     def _error_after(self, call: _Call, verdict: Verdict) -> OSError | None:
         if verdict is not Verdict.FAILED or not self._role.is_writer_group:
@@ -453,9 +431,9 @@ class Checkpoints:
         return call.head.step if call.request.step is None else call.request.step
 
     def _emit(self, kind: str, call: _Call, **fields: Any) -> None:
-        if self._host.settings.group_rank == 0:
+        if self._member.settings.group_rank == 0:
             request = call.request
             name = request.name[-_MAX_NAME:]
-            self._host.emit(
+            self._member.emit(
                 kind, step=self._step(call), last=request.last, name=name, commit=call.head.step, **fields
             )

@@ -27,6 +27,7 @@ from torchft_plus.manager.job.exchange import GroupExchange
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import Ended, ManagerError, StepOutcome, StepPlan
+from torchft_plus.reduce.contribution import BufferRole
 from torchft_plus.reduce.local_tensors import gradient_entry, local_gradient
 from torchft_plus.reduce.model_buffers import BufferPlace
 from torchft_plus.reduce.ordered_norms import ordered_norms
@@ -190,7 +191,7 @@ class GroupRanks(StepObserver):
             for buffer in self._layout.buffers
             if (tensor := buffer.tensor()) is not None
         }
-        if self.reducer is None or self.reducer.sends_buffers is None:
+        if self.reducer is None or self.reducer.contribution.buffers is BufferRole.AVERAGED:
             group.average([*tensors, *buffers.values()], share)
         else:
             group.average(tensors, share)

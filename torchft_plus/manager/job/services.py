@@ -7,89 +7,75 @@ import logging
 import math
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
 
-import torch
-
-from lighthouse.common.deadlines import storage as deadlines
-from lighthouse.common.messages import Head
 from lighthouse.core.shared_work import Work
-from torchft_plus.manager.end import exit_report
 from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
-from torchft_plus.manager.job.exchange import GroupExchange
-from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.meetings import Meetings
-from torchft_plus.manager.job.moment import Moment
+from torchft_plus.manager.job.member import Member
 from torchft_plus.manager.job.notes import Notes
 from torchft_plus.manager.job.prelude import PRELUDE
-from torchft_plus.manager.job.role import Role
 from torchft_plus.manager.job.shared_work import Parts
+from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
-from torchft_plus.manager.training.outcome import ManagerError, StepOutcome
-from torchft_plus.reduce.local_tensors import local_part
-from torchft_plus.reduce.reduction import AttachedReduction
+from torchft_plus.manager.training.outcome import StepOutcome
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-_PROBED_TENSORS = 16
-_PROBED_VALUES = 256
-
-
-class Steps(Protocol):
-    """What the services need from the Manager."""
-
-    started: bool
-    windowed: bool
-    last_outcome: StepOutcome | None
-    attached: list[AttachedReduction]
-
-    def busy(self, activity: str = "busy") -> AbstractContextManager[None]: ...
-    def progress(self) -> dict[str, Any]: ...
-    def disk_saved(self, head: Head) -> None: ...
-    def rely_on_peers(self) -> None: ...
-    def shutdown(self, wait: bool = True) -> None: ...
 
 
 class JobServices:
     """The writer's role, saves, loads, barriers and the end of the job, for one rank.
 
     Args:
-        manager: this rank's Manager.
+        status: the rank's progress.
         runtime: its runtime.
+        progress: returns what ``Manager.progress`` does.
+        shut_down: shuts the Manager down, for ``finish``.
     """
 
-    def __init__(self, manager: Steps, runtime: Runtime) -> None:
-        self._manager, self._runtime = manager, runtime
-        self.role = Role(runtime.settings.replica_id)
-        self.held_values = HeldValues()
+    def __init__(
+        self,
+        status: RankStatus,
+        runtime: Runtime,
+        progress: Callable[[], dict[str, Any]],
+        shut_down: Callable[[], None],
+    ) -> None:
+        self._status = status
+        self._runtime = runtime
+        self._shut_down = shut_down
+        member = self._member = Member(status, runtime, progress)
+        self.role = member.role
+        self.held_values = member.held_values
+        self.group = member.group
+        self.listeners = member.listeners
+        self.exchange = member.exchange
+        self.from_leader = member.from_leader
+        self.emit = member.emit
+        self.warn = member.warn
+        self.busy = member.busy
+        self.progress = member.progress
+        self.weights_probe = member.weights_probe
+        self.watch_weights = member.watch_weights
         self.notes = Notes()
-        self.group = GroupExchange(runtime)
         self._meetings = Meetings(runtime.settings, runtime.timeouts, self.role, self.emit, self.busy)
         PRELUDE.hand_over(self._meetings)
-        self.checkpoints = Checkpoints(self, self.role, self._meetings)
+        self.checkpoints = Checkpoints(member, self._meetings)
         self.script_writes_output = True
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
         self.finished = False
         """``finish`` was called: the group attends the board until its process exits."""
         self.is_cut_off: Callable[[], bool] = lambda: False
         """Whether ``verify`` wants no further step. Loops then end, so that the script reaches its final save."""
-        self.on_event: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None
-        """Called before an event is logged."""
-        self._is_in_step = False
-        self.step_on_disk = 0
-        """The step of the last checkpoint that this process has written, and from which training can resume."""
         self.lost_on_return: list[str] = []
         """Describes the state that is known not to reach a returning group."""
         self.expected_positions: Mapping[str, int] = {}
         """The data positions of an autosave that is loaded only when the first step begins."""
-        self._left = False
-        """The Manager has left the quorum, and its event log is closed."""
 
     # --- for front ends ---
 
@@ -101,21 +87,28 @@ class JobServices:
     @property
     def is_writer_group(self) -> bool:
         """See ``Manager.is_writer_group``."""
-        return self.role.is_writer_group and not (
-            self.role.head is None and self.held_values.repeats_epoch_end
-        )
+        return self._member.is_writer_group
 
-    def saving(self, name: str = "", **options: Any) -> AbstractContextManager[RunningSave]:
+    @property
+    def step_on_disk(self) -> int:
+        """See ``Member``."""
+        return self._member.step_on_disk
+
+    @contextlib.contextmanager
+    def saving(self, name: str = "", **options: Any) -> Generator[RunningSave]:
         """See ``Checkpoints.saving``. ``options`` are fields of ``Request``."""
-        return self.checkpoints.saving(self._request(name, options))
+        with self._finishing_if_lost(), self.checkpoints.saving(self._request(name, options)) as save:
+            yield save
 
     def save(self, name: str, write: Callable[[RunningSave], object], **options: Any) -> bool:
         """See ``Checkpoints.save``. ``options`` are fields of ``Request``."""
-        return self.checkpoints.save(self._request(name, options), write)
+        with self._finishing_if_lost():
+            return self.checkpoints.save(self._request(name, options), write)
 
     def run_save(self, name: str, write: Callable[[RunningSave], object], **options: Any) -> RunningSave:
         """See ``Checkpoints.run``. ``options`` are fields of ``Request``."""
-        return self.checkpoints.run(self._request(name, options), write)
+        with self._finishing_if_lost():
+            return self.checkpoints.run(self._request(name, options), write)
 
     def newest_usable(
         self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
@@ -135,15 +128,15 @@ class JobServices:
         """Ask the Lighthouse whether this starting group could fetch the state from others. Not a collective."""
         settings = self.settings
         place = (settings.lighthouse_address, settings.job_id, settings.replica_id, settings.security)
-        return not self._manager.started and loading.peers_hold_state(*place)
+        return not self._status.started and loading.peers_hold_state(*place)
 
     def rely_on_peers(self, problem: str) -> bool:
         """Return whether other groups hold the state. If so, report ``problem``, and fetch from them. Call on all ranks."""
-        if self._manager.started or not self.from_leader(self.peers_hold_state):
+        if self._status.started or not self.from_leader(self.peers_hold_state):
             return False
         logger.warning("%s; fetching the state from the other groups instead", problem)
         self.warn(f"{self.settings.replica_id} fetched the state from its peers: {problem}")
-        self._manager.rely_on_peers()
+        self._runtime.rely_on_peers()
         return True
 
     def attend(self) -> None:
@@ -156,8 +149,8 @@ class JobServices:
         If the writer has died after the last step, another group is the writer afterwards. During training this does
         nothing, unless ``between_steps`` is set: the other groups then wait for the writer, which waits for nobody.
         """
-        training = self._manager.started and not self.finished
-        if training and (self._left or not between_steps):
+        training = self._status.started and not self.finished
+        if training and (self._member.has_left or not between_steps):
             return
         self.exchange(None)
         self.from_leader(lambda: self._meetings.barrier(only_writer=training))
@@ -165,8 +158,10 @@ class JobServices:
     @property
     def sharing_groups(self) -> int:
         """The number of groups that have contributed to the last step, if this one has just committed it. Otherwise 1."""
-        outcome, role = self._manager.last_outcome, self.role
-        is_between_steps = role.committed and role.holds_state and not (self._is_in_step or self._left)
+        outcome, role = self._status.last_outcome, self.role
+        is_between_steps = (
+            role.committed and role.holds_state and not (self._member.is_in_step or self._member.has_left)
+        )
         return outcome.contributors if outcome is not None and is_between_steps else 1
 
     def share_work(self, name: str, parts: int, compute: Callable[[int], float]) -> list[float]:
@@ -187,38 +182,18 @@ class JobServices:
 
     def pass_barriers(self) -> None:
         """Call before the next step, if ``barrier`` is used between steps. It releases groups in one that the writer skips."""
-        if self.role.committed and self.role.is_writer_group and not self._left:
+        if self.role.committed and self.role.is_writer_group and not self._member.has_left:
             self._meetings.pass_barriers()
 
     def finish(self) -> None:
         """Shut the Manager down, but take part in barriers and last saves until the process exits."""
-        if not self._left:
+        if not self._member.has_left:
             self.finished = True
             self._settle_role()
             self._yield_role()
             self._meetings.note_finished()
-            self._manager.shutdown()
+            self._shut_down()
             self._meetings.count_barrier()
-
-    def exchange(self, value: object, timeout_ms: int | None = None) -> list[Any]:
-        """Return the JSON values of all ranks of this group. See ``GroupExchange``."""
-        return self.group(value, timeout_ms)
-
-    def from_leader(self, decide: Callable[[], Any]) -> Any:
-        """Run ``decide`` on rank 0, and return its JSON result on all ranks, which also learn who is the writer."""
-        role, own = self.role, None
-        if self.settings.group_rank == 0:
-            own = [decide(), role.writer, role.term]
-        # Rank 0 may itself wait for other groups, and for a silent Lighthouse.
-        silence_ms = deadlines.SILENCES * self._runtime.timeouts.current.timeout_ms
-        result, role.writer, role.term = self.exchange(own, 2 * self.group.limit_ms + silence_ms)[0]
-        return result
-
-    def warn(self, text: str, reservation: str = "") -> None:
-        """Put a warning into the launcher's output and the summary, once for the group, and ``reservation`` into the verdict."""
-        if self.settings.group_rank == 0:
-            fields = {"reservation": reservation} if reservation else {}
-            self.emit("warning", text=text, **fields)
 
     def report_lost_state(self, names: Sequence[str]) -> None:
         """Give the verdict a reservation, because this group continues without these parts of the run's state."""
@@ -227,96 +202,17 @@ class JobServices:
                 f"{self.settings.replica_id} continues without {name}", f"a restarted group lacked {name}"
             )
 
-    def emit(self, kind: str, **fields: Any) -> None:
-        """Log an event, also after the Manager has shut down."""
-        self.on_event(kind, fields)
-        if self._left:
-            exit_report.emit_after_shutdown(self.settings, kind, **fields)
-        else:
-            self._runtime.events.emit(kind, **fields)
-
     @property
     def is_ordered_to_stop(self) -> bool:
         """Whether the Lighthouse has ordered all groups to leave, for an operator or a preemption notice."""
         return self._runtime.mailbox.save_is_wanted
-
-    # --- for Checkpoints ---
-
-    @property
-    def is_leaving(self) -> bool:
-        """Whether this rank knows that its group was asked to leave, or has left."""
-        core = self._runtime.loop.core
-        return core.leaving or core.ended
-
-    @property
-    def has_windows(self) -> bool:
-        """Whether the weights change between two commits, as with DiLoCo."""
-        return self._manager.windowed
-
-    def moment(self, omitted: tuple[str, ...]) -> Moment:
-        """Return the state as it is now, without the ``omitted`` sources."""
-        return Moment(self._runtime.state, self._runtime.loop.core.head, self.progress(), omitted)
-
-    def busy(self, activity: str) -> AbstractContextManager[object]:
-        """Like ``Manager.busy``, at any time."""
-        return (
-            self._manager.busy(activity)
-            if self._manager.started and not self._left
-            else contextlib.nullcontext()
-        )
-
-    def check_all_ranks(self, advice: str) -> None:
-        """Wait for the other ranks. Raise ManagerError with ``advice`` if they have continued without this call."""
-        self.group(None, advice=advice)
-
-    def all_ranks_are_between_steps(self) -> bool:
-        """Call once, after an exception. Return whether all ranks have had one, and none of them within a step."""
-        exchange = GroupExchange(self._runtime, "exception")
-        try:
-            return not any(exchange(self._is_in_step, self._runtime.timeouts.current.shutdown_ms))
-        except (ManagerError, RuntimeError):
-            return False
-
-    def progress(self) -> dict[str, Any]:
-        """See ``Manager.progress``."""
-        return self._manager.progress()
-
-    def disk_saved(self, head: Head) -> None:
-        """Like ``Manager.disk_saved``, at any time."""
-        self.step_on_disk = head.step
-        if not self._left:
-            self._manager.disk_saved(head)
-
-    def weights_probe(self) -> object:
-        """Return a sample of the trained weights."""
-        return self._sample(self._probed_indices())
-
-    def watch_weights(self) -> Callable[[], bool]:
-        """Return a function that tells whether the script has since replaced the weights, for example by their average."""
-        indices = self._probed_indices()  # A script may switch requires_grad within a step.
-        before = self._sample(indices)
-        return lambda: self._sample(indices) != before
-
-    def _weights(self) -> list[torch.Tensor]:
-        return [tensor for part in self._manager.attached for _, tensor in part.held_parameters()]
-
-    def _probed_indices(self) -> set[int]:
-        weights = self._weights()
-        trained = [index for index, tensor in enumerate(weights) if tensor.requires_grad]
-        candidates = trained or range(len(weights))
-        return set(candidates[:: max(1, len(candidates) // _PROBED_TENSORS)])
-
-    @torch.no_grad()
-    def _sample(self, indices: set[int]) -> str:
-        chosen = [tensor for index, tensor in enumerate(self._weights()) if index in indices]
-        return repr([local_part(tensor).flatten()[:_PROBED_VALUES].tolist() for tensor in chosen])
 
     # --- for the Manager ---
 
     def step_began(self, first_of_run: bool) -> None:
         """Call when a step has begun."""
         core = self._runtime.loop.core
-        self._is_in_step = True
+        self._member.step_began()
         if self.role.head is None:
             # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
             self.role.elect(core.quorum, core.head, first_of_run and not core.catching_up, committed=False)
@@ -327,7 +223,7 @@ class JobServices:
     def step_finished(self, outcome: StepOutcome) -> None:
         """Call when a step has been committed or refused."""
         core = self._runtime.loop.core
-        self._is_in_step = False
+        self._member.step_finished()
         self.role.elect(core.quorum, core.head, not (outcome.refused or core.catching_up), committed=True)
         self.checkpoints.step_finished()
 
@@ -355,8 +251,7 @@ class JobServices:
 
     def left(self) -> None:
         """Call before the Manager closes its event log."""
-        self._left = True
-        self.group.agent_runs = False
+        self._member.left()
         if not self.finished:
             self._meetings.close(script_ended=False)
 
@@ -369,6 +264,16 @@ class JobServices:
         is_presumed = role.head is None and role.is_writer_group
         return role.writer if self.script_writes_output and not (is_presumed or is_outdated) else ""
 
+    @contextlib.contextmanager
+    def _finishing_if_lost(self) -> Generator[None]:
+        """If no group could write a last save, training is complete all the same, so a launcher must not restart this one."""
+        try:
+            yield
+        except OSError as error:
+            if error is self.checkpoints.lost_last_save:
+                self.finish()
+            raise
+
     def _request(self, name: str, options: dict[str, Any]) -> Request:
         request = Request(name, **options)
         if request.last:
@@ -380,15 +285,15 @@ class JobServices:
     def _yield_role(self, misuse: str = "") -> None:
         """A first group that has restarted from the last checkpoint is not the writer. Call on all ranks."""
         loaded = self._runtime.loop.core.head
-        if self.role.head is None and self.role.is_writer_group and loaded.step and not self._left:
+        if self.role.head is None and self.role.is_writer_group and loaded.step and not self._member.has_left:
             if misuse:
-                self.check_all_ranks(misuse)
+                self._member.check_all_ranks(misuse)
             self.from_leader(lambda: self._meetings.yield_to_holders(loaded))
 
     def _settle_role(self) -> None:
         """A run that has resumed from its last step commits nothing, but its output may still be missing."""
         core = self._runtime.loop.core
-        if self._manager.last_outcome is None and self.role.head is not None and not self._left:
+        if self._status.last_outcome is None and self.role.head is not None and not self._member.has_left:
             self.role.holds_state = not core.catching_up
 
 

@@ -18,11 +18,14 @@ from torchft_plus.manager.training.step_data import LoopPhase
 class Stepping(Protocol):
     """What the iterator needs from the Manager."""
 
-    started: bool
     in_step: bool
-    windowed: bool
-    last_outcome: StepOutcome | None
 
+    @property
+    def started(self) -> bool: ...
+    @property
+    def windowed(self) -> bool: ...
+    @property
+    def last_outcome(self) -> StepOutcome | None: ...
     @property
     def positions(self) -> dict[str, int]: ...
     @property

@@ -21,7 +21,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.reader_state import from_stored, stored_attributes, to_stored
-from torchft_plus.manager.end import survivor
+from torchft_plus.manager import survivor
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
