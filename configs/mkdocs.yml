@@ -15,11 +15,13 @@ nav:
       - Quickstart: quickstart.md
       - How it works: how-it-works.md
       - PyTorch: pytorch.md
+      - Loops in detail: loops.md
       - Data: data.md
       - Frameworks: frameworks.md
       - Trainer: trainer.md
       - Accelerate: accelerate.md
       - Lightning: lightning.md
+      - Large models: large-models.md
       - TorchTitan: torchtitan.md
       - From torchft: from-torchft.md
       - Verify a script: verify.md
@@ -33,6 +35,7 @@ nav:
       - Clusters: clusters/README.md
       - SLURM: clusters/slurm.md
       - Kubernetes: clusters/kubernetes.md
+      - Other hosts: clusters/hosts.md
       - Workers: workers.md
       - Operations: operations.md
       - Hangs: hangs.md

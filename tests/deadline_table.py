@@ -34,11 +34,16 @@ def _row(entry):
     return f"| {entry.waits_for} | {limit} | {entry.then} |\n"
 
 
+def _is_listed(entry):
+    """A fixed limit that costs no group its place needs no decision from a user."""
+    return isinstance(entry, Configured) or entry.cost not in (Cost.NOTHING, Cost.REPORT, Cost.CALL)
+
+
 def table():
     """Return the Markdown table, with the costliest deadlines first, and among those the longest."""
     text = "| Waiting for | Default limit | On expiry |\n| --- | --- | --- |\n"
-    ordered = sorted(dict.fromkeys(entries().values()), key=default_s, reverse=True)
-    for cost in reversed(Cost):
+    ordered = sorted(filter(_is_listed, dict.fromkeys(entries().values())), key=default_s, reverse=True)
+    for cost in (cost for cost in reversed(Cost) if any(entry.cost is cost for entry in ordered)):
         text += (
             f"| **Can cost {cost.value}** | | |\n"
             if cost is not Cost.NOTHING

@@ -1,4 +1,4 @@
-"""Every time limit has its home in ``lighthouse.common.deadlines``, keeps promise P14, and is in the manual."""
+"""Every time limit has its home in ``lighthouse.common.deadlines``, keeps promise P14, and is in the manual if users need it."""
 
 import dataclasses
 import re

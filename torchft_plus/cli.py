@@ -11,11 +11,11 @@ from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, BadUse, hint
 from lighthouse.tools import Command
 
 _SECTIONS = {
-    "Train": ("run", "check", "verify", "chaos", "examples"),
+    "Most jobs need only these": ("run", "verify", "report"),
+    "Prepare a job": ("check", "chaos", "examples"),
     "Monitor and control": (
         "top",
         "dashboard",
-        "report",
         "status",
         "stacks",
         "drain",
@@ -104,6 +104,10 @@ def _help(commands: dict[str, Command]) -> str:
         f"usage: {PROGRAM} COMMAND [argument ...]",
         "",
         "Quorum-based fault tolerance for PyTorch and TorchTitan.",
+        "",
+        f"  {PROGRAM} run --replicas 2 --patch-trainers -- python train.py    # Hugging Face's Trainer or Lightning",
+        f"  {PROGRAM} run --replicas 2 train.py                               # a ported loop",
+        f"  {PROGRAM} run my_run.toml                                         # TorchTitan, or any run file",
     ]
     for title, names in _SECTIONS.items():
         lines += ["", f"{title}:", *(f"  {name:<12} {commands[name].summary}" for name in names)]

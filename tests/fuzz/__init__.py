@@ -1,1 +1,1 @@
-"""The differential fuzzer: generated training loops under kills, against plain torch (docs/contributing.md)."""
+"""The differential fuzzer: generated training loops under kills, against plain torch (README.md)."""

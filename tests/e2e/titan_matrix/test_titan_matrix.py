@@ -41,7 +41,8 @@ pytestmark = [
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
-PAGE = ROOT / "docs" / "torchtitan.md"
+GUIDE = ROOT / "docs" / "torchtitan.md"
+PAGE = HERE / "README.md"
 COLUMN = "{}.{}, torch {}.{}".format(
     *versions.check_installed(), *versions.numbers(versions.installed("torch") or "")
 )
@@ -98,7 +99,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]
     address, folder = uuid.uuid4().hex, tmp_path_factory.mktemp("assets")
     assets.make(folder, count=400)
     # The recipe of the documentation, and the assets where it expects them.
-    (folder / "my_recipes.py").write_text(re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0])
+    (folder / "my_recipes.py").write_text(re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[0])
     (folder / "outputs").mkdir()
     (folder / "outputs" / "assets").symlink_to(folder)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
