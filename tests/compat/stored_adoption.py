@@ -85,6 +85,11 @@ def interrupt_update(directory):
         (directory / "train.py").write_text(script.read_text().replace("time.sleep(step_s)", "time.sleep(1)"))
         file.write_text(file.read_text().replace(str(script), "train.py"))
         run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+        # A version copies the folders on PYTHONPATH, apart from our own packages.
+        (packages := directory / ".packages").mkdir()
+        for name in ("lighthouse", "torchft_plus"):
+            (packages / name).symlink_to(Path(versions.__file__).parents[3] / name)
+        run.environment["PYTHONPATH"] = str(packages)
         run.launch()
         run.until((run.folder / "versions/state.json").exists, "the copy")
         for host in HOSTS:
@@ -116,8 +121,8 @@ def write_folder():
     with tempfile.TemporaryDirectory() as scratch:
         interrupt_update(Path(scratch))
         for path in (path for pattern in KEPT for path in Path(scratch).glob(pattern)):
-            if path.is_file() and path.resolve() == path:
-                copy = path.relative_to(scratch)
+            if path.is_file() and path.resolve() == path and path.suffix != ".pyc":
+                copy = Path(str(path.relative_to(scratch)).replace(scratch, anonymous(scratch, scratch)))
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 copy.write_text(anonymous(path.read_text(), scratch))
         with contextlib.chdir(shutil.copytree(".", Path(scratch, "adopted"))):

@@ -7,7 +7,7 @@ The faults are partitions, delays and broken connections; deaths, pauses, hangs 
 Lighthouse; lost stores; wrong exit reports; orders during a stall; collectives that succeed at only some members;
 bad transfers and replays; and restarted groups that compute other gradients.
 Clocks drift by up to 1 % with outages up to the limit (L5), or by 20 % without such outages.
-``manager/end/survivor.py`` and its retained shard are not simulated. At the end, all groups must commit three steps
+``manager/survivor.py`` and its retained shard are not simulated. At the end, all groups must commit three steps
 together within 60 s.
 
 Assumptions and gaps:

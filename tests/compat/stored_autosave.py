@@ -1,0 +1,68 @@
+"""Writes the autosave folder that a crashed job of a release leaves, with the undisturbed job as the oracle.
+
+    PYTHONPATH=CHECKOUT python tests/compat/stored_autosave.py tests/compat/fixtures/RELEASE
+
+An autosave belongs to one command, so the job runs in a process of its own.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import torch
+from stored_jobs import SAVED_STEP, loss_of, make_model, weights_of
+from stored_state import lone_manager, pack
+from torch.utils.data import DataLoader
+
+from torchft_plus import prepare
+from torchft_plus.manager.job.autosave import autosave_of
+
+STEPS = 9
+
+
+def job():
+    """The first layer is frozen, so the autosave omits it."""
+    with lone_manager(autosave="autosave") as manager:
+        net = make_model()
+        net[0].requires_grad_(False)
+        parts = (
+            net,
+            torch.optim.AdamW(net[2].parameters(), 0.05),
+            DataLoader(list(range(12)), 2, shuffle=True),
+        )
+        model, optimizer, loader = prepare(manager, *parts, batch="constant", virtual_groups=2)
+        steps = []
+        for step in loader.steps(STEPS):
+            for numbers in step:
+                loss_of(model, numbers).backward()
+            optimizer.step()
+            steps.append(step.number)
+            if "CRASH" in os.environ and len(steps) == SAVED_STEP - 1:
+                autosave_of(manager).hasten()
+            if "CRASH" in os.environ and len(steps) == SAVED_STEP + 1:
+                for thread in threading.enumerate():
+                    if thread.name == "checkpoint-writer":
+                        thread.join(100)
+                os._exit(0)
+    Path("observed.json").write_text(json.dumps({"steps": steps, "weights": weights_of(net)}))
+
+
+def run_job(folder, **variables):
+    environment = os.environ | {"NUM_REPLICA_GROUPS": "1", **variables}
+    subprocess.run([sys.executable, __file__, "job"], cwd=folder, env=environment, check=True, timeout=200)
+
+
+def write_autosave():
+    run_job(".")
+    Path("observed.json").rename("expected.json")
+    run_job(".", CRASH="1")
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "job":
+        job()
+    else:
+        pack(Path(sys.argv[1]).resolve() / "autosave.tar.xz", write_autosave)
