@@ -106,8 +106,12 @@ class Group:
 
             assert turns[rank].acquire(timeout=60)
             try:
-                with mock.patch.multiple(
-                    job_of(job.manager), exchange=exchange, check_all_ranks=lambda advice: exchange(None)
+                services = job_of(job.manager)
+                with (
+                    mock.patch.multiple(services, exchange=exchange),
+                    mock.patch.multiple(
+                        services._member, exchange=exchange, check_all_ranks=lambda advice: exchange(None)
+                    ),
                 ):
                     return function(job)
             finally:
