@@ -106,15 +106,18 @@ def _evaluate(
 
 def _collected_by(model: nn.Module) -> list[object]:
     """Return a summary that changes when a module outside the libraries counts or appends something in its forward."""
-    own = (
-        module for module in model.modules() if type(module).__module__.partition(".")[0] not in _LIBRARIES
-    )
     return [
         _summary(value, _DEPTH)
-        for module in own
+        for module in filter(_is_own, model.modules())
         for name, value in vars(module).items()
         if name not in ("training", "_parameters", "_modules")
     ]
+
+
+def _is_own(module: nn.Module) -> bool:
+    """FSDP2 gives a module a subclass of its own, so the base classes count too."""
+    kinds = (kind for kind in type(module).__mro__ if issubclass(kind, nn.Module))
+    return any(kind.__module__.partition(".")[0] not in _LIBRARIES for kind in kinds)
 
 
 def _summary(value: Any, depth: int) -> object:
@@ -128,7 +131,8 @@ def _summary(value: Any, depth: int) -> object:
         value if isinstance(value, dict | list | tuple | set | deque) else getattr(value, "__dict__", {})
     )
     items: Iterable[Any] = getattr(inner, "values", lambda: inner)()
-    return len(inner), [_summary(item, depth - 1) for item in itertools.islice(items, _ITEMS if depth else 0)]
+    first = list(itertools.islice(items, _ITEMS if depth else 0))  # Another thread may change the container.
+    return len(inner), [_summary(item, depth - 1) for item in first]
 
 
 def _parts_of(trainer: Any, loader: Any, groups: int) -> list[list[range]]:
