@@ -153,7 +153,9 @@ def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer,
     owner, name = (FileSystemWriter, "write_data") if silent == "write" else (port, "list_folder")
     call, wait = getattr(owner, name), stock.maybe_wait_for_staging
     monkeypatch.setattr(owner, name, lambda *arguments: answers.wait(60) and call(*arguments))
-    monkeypatch.setattr(stock, "maybe_wait_for_staging", lambda: staged_in.append(writer._activity) or wait())
+    monkeypatch.setattr(
+        stock, "maybe_wait_for_staging", lambda: staged_in.append(writer._status.activity) or wait()
+    )
     try:
         assert [disk.save(step, False) for step in (1, 2, 3)] == [silent == "write", False, False]
         threading.Timer(0.2, answers.set).start()
