@@ -287,3 +287,11 @@ def test_a_wildcard_that_becomes_loopback_is_logged(caplog):
     with LighthouseServer(bind="[::]:0", security=Security()) as lighthouse:
         assert re.fullmatch(r"http://127\.0\.0\.1:\d+", lighthouse.address())
     assert [record.levelname for record in caplog.records if "insecure=True" in record.message] == ["WARNING"]
+
+
+@pytest.mark.parametrize("name", ["started", "windowed", "last_outcome"])
+def test_an_attribute_of_a_release_can_still_be_assigned(name):
+    value = object()
+    with lone_manager() as manager, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(manager, name, value)
+        assert getattr(manager, name) is value
