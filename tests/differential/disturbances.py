@@ -15,6 +15,7 @@ _FIRST_STEP = 5
 """The script's hook has run by then, and the product has seen enough steps to learn their time."""
 _LAST_STEPS = 12
 """A recovery needs five steps even if they are slow. With only this many left, none may be spent quickly."""
+_LONGEST_SET_UP_S = 60
 
 
 def none(launch, case):
@@ -134,6 +135,7 @@ def _sit_out(launch, case):
 def kill(launch, case, group=0):
     """Group 0 is the first writer."""
     _kill_and_restart(launch, case, group)
+    _until_admitted(launch, group)
     _until_whole(launch)
 
 
@@ -238,6 +240,18 @@ def _after_a_checkpoint(launch):
 
 def _starts(launch, group):
     return len(launch.events(f"replica_{group}.0", "start"))
+
+
+def _until_admitted(launch, group):
+    """Spend no step while a restarted script sets itself up, which takes DeepSpeed half a minute on a busy machine."""
+    started = launch.events(f"replica_{group}.0", "start")[-1]["time"]
+    step = launch.step
+
+    def is_admitted():
+        changes = launch.events("lighthouse", "revoke") + launch.events("lighthouse", "formed")
+        return any(one["time"] > started for one in changes)
+
+    launch.run_for(_LONGEST_SET_UP_S, hold=lambda one: one.step > step, unless=is_admitted)
 
 
 def _until_whole(launch):
