@@ -14,6 +14,12 @@ MOST_CALLS = {"trainer": 1.03, "accelerate": 1.06, "lightning": 1.03}
 """Calls of Python and C functions on the training thread in a step, over the stock job's."""
 
 
+@pytest.fixture
+def even_shares(monkeypatch):
+    """On a busy machine one group looks slow, and balancing would move its batches to the others."""
+    monkeypatch.setenv("TORCHFT_PLUS_BALANCE", "false")
+
+
 def both(folder, job, groups, ranks=1, **options):
     options |= {"script": HERE / "costs_worker.py", "deadline_s": 800, "whole": groups}
     return (
@@ -49,7 +55,7 @@ def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, 
         pytest.param({"dispatches": False, "shards": 2, "rows": 803}, id="by batches", marks=LONG),
     ],
 )
-def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, options):
+def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shares, options):
     """The first epoch ends after the first failure, mostly with a padded batch."""
     options = {
         "dispatches": True,
@@ -80,6 +86,8 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, options):
     if options.get("collects"):
         assert first["seen"] == alone["seen"] != []
         return
+    warnings = (ours.folder / "0.log").read_text().count("changed a global, a closure or a class attribute")
+    assert warnings == options.get("ranks", 1), "the model counts its batches in a global"
     batches = [row["batches"] for row in ours.rows("evaluations") if row["step"] == first["step"]]
     assert sum(batches) < 2 * alone["batches"], "a group repeats only the part of one that is very slow"
     if groups == 4:
@@ -98,7 +106,7 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, options):
         pytest.param("zero_absence", {"stage": 3, "ranks": 2}, id="zero 3"),
     ],
 )
-def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, job, options):
+def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, even_shares, job, options):
     """Two of three groups compute twelve batches."""
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
     stock, ours = both(tmp_path, job, 3, **options)

@@ -31,6 +31,7 @@ USED = {
     ),
     "lightning.fabric": ("_convert_stateful_objects_in_state _flush_logs_every_n_steps _setup_dataloader"),
     "torch.distributed.rendezvous": ("_create_c10d_store"),
+    "torch.nn.modules.module": ("_forward_pre_hooks"),
     "torch.autograd": ("_input_metadata _unsafe_preserve_version_counter"),
 }
 """For each module or package, the names that it must contain."""

@@ -5,37 +5,37 @@ from __future__ import annotations
 import inspect
 import itertools
 import math
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from numbers import Number
 from typing import Any
 
-import numpy as np
-import torch
 import transformers
-from torch import nn
 from torch.utils.data import DataLoader, SequentialSampler, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
 from torchft_plus.data.by_index import options_of
+from torchft_plus.integrations.hf import collected
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.process.patching import replaced
 
 _SEE_BATCHES = ("evaluation_loop", "prediction_step", "compute_loss", "get_eval_dataloader")
 """A subclass that overrides one of these may collect metrics of its own, as TRL's trainers do."""
-_LIBRARIES = ("torch", "transformers", "peft", "accelerate", "deepspeed", "torchft_plus")
-_DEPTH = 2
-_ITEMS = 64
-"""A module's attributes are searched ``_DEPTH`` containers deep, and each container this far."""
+_COLLECTS_OUTSIDE = (
+    "the model's forward changed a global, a closure or a class attribute during an evaluation that the groups shared. "
+    "A metric that it collects there covers only this group's part. Keep the metric in an attribute of the model, "
+    "or pass compute_metrics, so that each group evaluates the whole set"
+)
 
 
-def sharing_evaluations(trainer: Any, services: JobServices) -> AbstractContextManager[None]:
+def sharing_evaluations(
+    trainer: Any, services: JobServices, warn_once: Callable[[str], None]
+) -> AbstractContextManager[None]:
     """Return a block in which ``trainer`` shares its evaluations. All groups that hold the state must enter it."""
     if services.sharing_groups < 2 or not all(services.exchange(_computes_only_the_loss(trainer))):
         return nullcontext()
-    return replaced(trainer, evaluation_loop=partial(_evaluate, trainer, trainer.evaluation_loop, services))
+    evaluate = partial(_evaluate, trainer, trainer.evaluation_loop, services, warn_once)
+    return replaced(trainer, evaluation_loop=evaluate)
 
 
 def split_samples(samples: int, round_size: int, parts: int) -> list[list[range]]:
@@ -61,13 +61,20 @@ def _computes_only_the_loss(trainer: Any) -> bool:
     return (
         trainer.compute_metrics is None
         and trainer.compute_loss_func is None
+        and (trainer.args.metric_for_best_model or "loss").endswith("loss")
         and all(getattr(method, "__module__", "") == transformers.Trainer.__module__ for method in methods)
         and all(getattr(method, "__module__", "").startswith("transformers.") for method in callbacks)
     )
 
 
 def _evaluate(
-    trainer: Any, loop: Callable[..., Any], services: JobServices, loader: Any, *args: Any, **options: Any
+    trainer: Any,
+    loop: Callable[..., Any],
+    services: JobServices,
+    warn_once: Callable[[str], None],
+    loader: Any,
+    *args: Any,
+    **options: Any,
 ) -> Any:
     """Return what ``loop``, which is the trainer's ``evaluation_loop``, returns for ``loader``."""
     parts = _parts_of(trainer, loader, services.sharing_groups) if options.get("prediction_loss_only") else []
@@ -89,50 +96,23 @@ def _evaluate(
             metrics.update(loop(own, *args, **options).metrics)
         return metrics.get(name, math.nan)
 
-    before = _collected_by(trainer.model)
+    inside = collected.inside(trainer.model)
+    outside = collected.outside(trainer.model)
     losses = services.share_work(f"{name} of {len(loader.dataset)}", len(parts), loss_of)
     if len(others) == len(parts):
         loss_of(0)  # Only a forward shows whether the model collects.
-    if any(services.exchange(before != _collected_by(trainer.model))):
-        for part in sorted(others):  # The model collects a metric, so it must see every batch.
+    may_collect = not inside.is_complete or inside != collected.inside(trainer.model)
+    if any(services.exchange(may_collect)):
+        for part in sorted(others):  # The model must see every batch.
             loss_of(part)
+    elif outside != collected.outside(trainer.model):
+        warn_once(_COLLECTS_OUTSIDE)
     if not all(map(math.isfinite, losses)):
         return loop(loader, *args, **options)
     counts = [sum(map(len, part[:1] if drop_last else part)) for part in parts]
     metrics[name] = sum(loss * count for loss, count in zip(losses, counts, strict=True)) / sum(counts)
     trainer.callback_handler.eval_dataloader = loader
     return EvalLoopOutput(None, None, metrics, len(loader.dataset))  # pyright: ignore[reportArgumentType]
-
-
-def _collected_by(model: nn.Module) -> list[object]:
-    """Return a summary that changes when a module outside the libraries counts or appends something in its forward."""
-    return [
-        _summary(value, _DEPTH)
-        for module in filter(_is_own, model.modules())
-        for name, value in vars(module).items()
-        if name not in ("training", "_parameters", "_modules")
-    ]
-
-
-def _is_own(module: nn.Module) -> bool:
-    """FSDP2 gives a module a subclass of its own, so the base classes count too."""
-    kinds = (kind for kind in type(module).__mro__ if issubclass(kind, nn.Module))
-    return any(kind.__module__.partition(".")[0] not in _LIBRARIES for kind in kinds)
-
-
-def _summary(value: Any, depth: int) -> object:
-    if isinstance(value, torch.Tensor):
-        return id(value), 0 if value.is_inference() else value._version  # pyright: ignore[reportPrivateUsage]
-    if isinstance(value, Number):
-        return repr(value)
-    if isinstance(value, np.ndarray):
-        return value.flat[:_ITEMS].tobytes()  # pyright: ignore[reportUnknownMemberType]
-    inner: Any = (
-        value if isinstance(value, dict | list | tuple | set | deque) else getattr(value, "__dict__", {})
-    )
-    items: Iterable[Any] = getattr(inner, "values", lambda: inner)()
-    first = list(itertools.islice(items, _ITEMS if depth else 0))  # Another thread may change the container.
-    return len(inner), [_summary(item, depth - 1) for item in first]
 
 
 def _parts_of(trainer: Any, loader: Any, groups: int) -> list[list[range]]:
