@@ -82,7 +82,9 @@ class Hosts:
     def __init__(self) -> None:
         self.orders: list[tuple[str, str]] = []
         self.reported: list[Process] = []
-        self.incarnations = Incarnations(["a"], self, EventLog(None, ""), self.reported.append)
+        self.incarnations = Incarnations(
+            ["a"], self, EventLog(None, ""), self.reported.append, lambda *_: (0, False)
+        )
 
     def address_of(self, host: str) -> str:
         return host

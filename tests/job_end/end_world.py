@@ -181,7 +181,7 @@ class Process:
             events=self,
             state=StateRegistry(),
         )
-        self.job = JobServices(self, runtime, self.progress, self.shutdown)
+        self.job = JobServices(self, runtime, self.progress, self.shutdown, lambda: False)
 
     @property
     def is_alive(self) -> bool:

@@ -9,7 +9,7 @@ import math
 import os
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -23,7 +23,7 @@ from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common import one_turn_code
-from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.job import Job, TrainerHooks
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, complete_update, local_path, standing_in
 from torchft_plus.integrations.common.support import check_hooks, refuse
@@ -127,6 +127,7 @@ class FaultTolerantMixin(HubUploads):
             _INSTEAD,
         )
         self.callback_handler = Callbacks(self.callback_handler, self._job, self._role)
+        self._warn_once = cache(self._job.storage.warn)
         self._token_weights = TokenWeights(self, self._job.storage.warn)
         self._backward, self.accelerator.backward = self.accelerator.backward, self._backward_in_step
         self._weight, self._loss = 1.0, 0.0
@@ -170,7 +171,10 @@ class FaultTolerantMixin(HubUploads):
         )
         local_path(args.output_dir, "output_dir")
         super().create_accelerator_and_postprocess()
-        job = self._job = Job(self._given_manager)
+        hooks = TrainerHooks(
+            lambda: self._save_checkpoint(self.model, None), self._get_decisions, self._set_decisions
+        )
+        job = self._job = Job(self._given_manager, hooks)
         job.folders.add(args, "output_dir")
         self._role = WriterRole(job)
         if args.should_save and not self._role.is_returning:
@@ -286,13 +290,11 @@ class FaultTolerantMixin(HubUploads):
         self.accelerator.prepare_optimizer = lambda optimizer, **named: prepare(
             job.wrap_optimizer(optimizer), **named
         )
-        job.share_decisions(self._get_decisions, self._set_decisions)
         for callback in self.callback_handler.callbacks:
             if isinstance(callback, ExportableState) and callback not in self._early_stoppers():
                 job.send_state(
                     callback, lambda stateful: stateful.state().get("attributes", {}), _set_attributes
                 )
-        job.save_on_stop = lambda: self._save_checkpoint(self.model, None)
         self._running_loss = RunningLoss(self.manager, self)
         self._schedule = SharedSchedule(self.manager, self.args)
         # If these functions referred to the trainer, its scheduler would count as registered.
@@ -491,7 +493,10 @@ class FaultTolerantMixin(HubUploads):
         self._job.locate()  # for eval_on_start
         if not self._job.holds_state:
             return None
-        with self.manager.busy("validating"), sharing_evaluations(self, self._job.services):
+        with (
+            self.manager.busy("validating"),
+            sharing_evaluations(self, self._job.services, self._warn_once),
+        ):
             return super()._evaluate(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:

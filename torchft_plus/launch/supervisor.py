@@ -176,7 +176,9 @@ class Supervisor:
         self._probe = LighthouseProbe(
             self._lighthouse_address, job_id, security, run.fault_tolerance.timeouts, self._clock.now_s
         )
-        self._incarnations = Incarnations(run.all_replica_ids, self._fleet, self._log, self._reporter.report)
+        self._incarnations = Incarnations(
+            run.all_replica_ids, self._fleet, self._log, self._reporter.report, self._choose_version
+        )
         wanted = history.scale.texts("groups") if history.scale else run.replica_ids
         if saved:
             self._incarnations.restore(saved["incarnations"])
@@ -513,6 +515,10 @@ class Supervisor:
                 self._decide(LastHolder(event.replica_id), now_s)
             elif event.kind == "busy":
                 self._decide(Busy(event.replica_id, begins=bool(event.text("activity"))), now_s)
+
+    def _choose_version(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
+        """Without ``launch.copy_code``, every incarnation has version 0."""
+        return self._updater.choose_version(replica_id, overlaps) if self._updater else (0, False)
 
     def _report_update(self, text: str, **fields: object) -> None:
         self._log.emit("update", **fields, text=text)

@@ -8,7 +8,7 @@ import os
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar, cast
 
 import torch
@@ -54,6 +54,17 @@ _trained: dict[tuple[str, str], object] = {}
 """For each Lighthouse and job id, the token of the ``Job`` that has trained there with a Manager of its own making."""
 
 
+@dataclass(frozen=True)
+class TrainerHooks:
+    """What a Job asks of a framework that owns the training loop. The defaults suit a script's own loop."""
+
+    save_on_stop: Callable[[], object] = lambda: None
+    """Saves a checkpoint when the last groups that hold the state leave."""
+    get_decisions: Callable[[], object] = lambda: None
+    """Returns the JSON values that follow from evaluations. They are kept equal in all groups, also in one that was away."""
+    set_decisions: Callable[[Any], object] = lambda _: None
+
+
 class Job:
     """Run a framework's training loop on a Manager.
 
@@ -65,10 +76,12 @@ class Job:
 
     Args:
         manager: this rank's Manager, or None to create one from the environment.
+        hooks: the hooks of the framework's trainer, if it has one.
     """
 
-    def __init__(self, manager: Manager | None) -> None:
+    def __init__(self, manager: Manager | None, hooks: TrainerHooks | None = None) -> None:
         self.manager = manager or Manager()
+        self._hooks = hooks or TrainerHooks()
         self.was_given_state = manager is not None and len(manager.state.sources) > 1
         """The script has registered state with its Manager already, in addition to the Manager's own values."""
         self.services, self.storage = job_of(self.manager), Storage(self.manager)
@@ -84,8 +97,6 @@ class Job:
         self.stopping = False
         """The groups have agreed to stop after the last committed step."""
         self.finished = False
-        self.save_on_stop: Callable[[], object] = lambda: None
-        """Saves a checkpoint when the last groups that hold the state leave."""
         self.after_vote: Callable[[], object] = lambda: None
         """Applies the step where the framework does so within its backward."""
         self.plateaus = Plateaus(self.manager)
@@ -93,8 +104,6 @@ class Job:
         self.up_to_date = False
         """True if this group held the state after its last step, so that its decisions since then are valid."""
         self._held = HeldValues()
-        self._get_decisions: Callable[[], object] = lambda: None
-        self._set_decisions: Callable[[Any], object] = lambda _: None
         self._decisions = "null"
         """The decisions that the groups last agreed on, as JSON."""
         self.manager.state.register_values(
@@ -289,16 +298,12 @@ class Job:
                 f"data, and with as many ranks{otherwise}. Or load only the weights, and start a new run"
             )
 
-    def share_decisions(self, get: Callable[[], object], set: Callable[[Any], object]) -> None:
-        """Keep JSON values that follow from evaluations equal in all groups, also in one that missed an evaluation."""
-        self._get_decisions, self._set_decisions = get, set
-
     @contextmanager
     def _own_decisions(self) -> Generator[None]:
         """Treat the decisions since the last commit as agreed, because all groups that load an autosave then have them."""
         agreed = self._decisions
         if self.up_to_date:
-            self._decisions = json.dumps(self._get_decisions())
+            self._decisions = json.dumps(self._hooks.get_decisions())
         try:
             yield
         finally:
@@ -389,7 +394,7 @@ class Job:
         if self.holds_state:
             self.folders.offer()
         is_current = self.up_to_date and self.holds_state
-        if is_current and (text := json.dumps(self._get_decisions())) != self._decisions:
+        if is_current and (text := json.dumps(self._hooks.get_decisions())) != self._decisions:
             notes.offer(_DECISIONS, text, priority=int(self.manager.is_writer()))
 
     def after_backward(self) -> None:
@@ -411,7 +416,7 @@ class Job:
         if offered := notes.chosen(_DECISIONS):
             self._decisions = offered
         if (offered or not was_up_to_date) and self._decisions != "null":
-            self._set_decisions(json.loads(self._decisions))
+            self._hooks.set_decisions(json.loads(self._decisions))
 
     def barrier(self, between_steps: bool = False) -> None:
         """Call in a barrier of the framework. See ``JobServices.barrier``."""
@@ -469,7 +474,7 @@ class Job:
         if leaving.save and self.up_to_date and not is_autosaved:
             self.up_to_date = False
             reshard_all()
-            self.save_on_stop()
+            self._hooks.save_on_stop()
 
 
 def _is_chosen(batch: BatchMode | None) -> bool:

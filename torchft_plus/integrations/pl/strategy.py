@@ -17,7 +17,7 @@ from torchft_plus.config.batch import BatchMode
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.integrations.common import one_turn_code
-from torchft_plus.integrations.common.job import Job, can_be_split
+from torchft_plus.integrations.common.job import Job, TrainerHooks, can_be_split
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl.checkpoints import Checkpointing, refuse_unsafe_path
@@ -177,7 +177,8 @@ class FaultTolerant(Checkpointing):
                 refuse_unsafe_path(saver.dirpath or "")
         super().setup_environment()
         if self._job is None:
-            self._job = Job(self._given_manager)
+            hooks = TrainerHooks(self._save_last, self._get_decisions, self._set_decisions)
+            self._job = Job(self._given_manager, hooks)
             self._on_sigterm = signal.getsignal(signal.SIGTERM)
             for logger in self._loggers("CSVLogger") + self._loggers("TensorBoardLogger"):
                 if vars(logger)["_version"] is None:
@@ -275,11 +276,9 @@ class FaultTolerant(Checkpointing):
         )
         if self._on_sigterm is not None:
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
-        job.share_decisions(self._get_decisions, self._set_decisions)
         job.announce(trainer.estimated_stepping_batches, job.loader.batch_size)
         for saver in self._savers:
             job.folders.add(saver, "dirpath")
-        job.save_on_stop = self._save_last
         self._send_checkpointed_state()
         attributes_of(job.manager.state).training_begins(after_set_up=True)
         self._min_steps = trainer.min_steps or 0

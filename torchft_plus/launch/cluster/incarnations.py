@@ -101,20 +101,26 @@ class Incarnations:
         fleet: The hosts that run them.
         log: The launcher's event log.
         report_exit: Called once for each incarnation that has definitely ended.
+        version_for: Returns the version of a group's new incarnation, and whether it is a canary. Its second argument
+            says whether the incarnation runs beside the current one.
     """
 
     def __init__(
-        self, replica_ids: Sequence[str], fleet: Fleet, log: EventLog, report_exit: Callable[[Process], None]
+        self,
+        replica_ids: Sequence[str],
+        fleet: Fleet,
+        log: EventLog,
+        report_exit: Callable[[Process], None],
+        version_for: Callable[[str, bool], tuple[int, bool]],
     ) -> None:
         self.current: dict[str, Incarnation] = {}
         self.standbys: dict[str, Incarnation] = {}
-        self.version_for: Callable[[str, bool], tuple[int, bool]] = lambda replica_id, overlaps: (0, False)
-        """Returns the version of a new incarnation, and whether it is a canary."""
         self.successors: dict[str, Incarnation] = {}
         self.predecessors: dict[str, Incarnation] = {}
         """The incarnations that a successor has replaced, until they have exited."""
         self._index = {name: index for index, name in enumerate(replica_ids)}
         self._fleet, self._log, self._report_exit = fleet, log, report_exit
+        self._version_for = version_for
         self._all: dict[str, Incarnation] = {}
         self._changed: dict[Incarnation, None] = {}
 
@@ -240,7 +246,7 @@ class Incarnations:
     def _start(self, incarnation: Incarnation, predecessor: str = "", dead_rank: int = 0) -> None:
         self._all[incarnation.id] = incarnation
         overlaps = incarnation.origin in ("standby", "successor")
-        incarnation.version, is_canary = self.version_for(incarnation.replica_id, overlaps)
+        incarnation.version, is_canary = self._version_for(incarnation.replica_id, overlaps)
         if incarnation.predecessor is not None:  # Its surviving ranks keep their code.
             incarnation.version = incarnation.predecessor.version
         incarnation.start = pb.StartIncarnation(

@@ -63,7 +63,6 @@ class Updater:
         self._after_events = after_events
         self._requests = Lookout("update requests", self._take_request, _LOOK_S)
         self._has_warned = False
-        incarnations.version_for = self._choose_version
         self._apply([])
 
     def feed(self, event: Event) -> None:
@@ -136,7 +135,7 @@ class Updater:
         elif rollout.stage:
             self._apply(rollout.advance(self._groups(now_ms), self._least_groups(), time.time()))
 
-    def _choose_version(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
+    def choose_version(self, replica_id: str, overlaps: bool) -> tuple[int, bool]:
         """Return a new incarnation's version and whether it is audited. Report a due audit that no group could give."""
         rollout = self._rollout
         number, needs_audit = rollout.version_for(replica_id, overlaps)

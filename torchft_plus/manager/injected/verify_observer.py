@@ -57,6 +57,21 @@ def observers(manager: _Manager, job: JobServices) -> list[StepObserver]:
     return [_Observer(manager, job, Marks(Path(folder)))] if folder else []
 
 
+def cut_off_check(current_step: Callable[[], int]) -> Callable[[], bool]:
+    """Return a function that tells whether ``verify`` wants no further step."""
+    folder = os.environ.get(VARIABLE)
+    if not folder:
+        return lambda: False
+    marks = Marks(Path(folder))
+    ordered_step = marks.orders().last_step
+
+    def is_cut_off() -> bool:
+        last_step = ordered_step or marks.get("last-step")
+        return bool(last_step) and current_step() >= last_step
+
+    return is_cut_off
+
+
 class _Observer(StepObserver):
     def __init__(self, manager: _Manager, job: JobServices, marks: Marks) -> None:
         self._manager, self._job, self._marks, self._orders = manager, job, marks, marks.orders()
@@ -67,7 +82,6 @@ class _Observer(StepObserver):
         self._pauses: dict[int, float] = {}
         self._in_save: int | None = None
         """The kill that ends the running save."""
-        job.is_cut_off = self._is_cut_off
         job.listeners.append(self._on_event)
 
     def first_start(self) -> None:
@@ -86,7 +100,7 @@ class _Observer(StepObserver):
             self._began = step, time.monotonic()
             self._put_weights("first-weights")
             self._put_start(step)
-        if self._is_cut_off():
+        if self._job.is_cut_off():
             self._stop()
         if self._is_leader:
             self._choose_last_step(step, *self._began)
@@ -116,10 +130,6 @@ class _Observer(StepObserver):
             self._put_weights("last-weights")
 
     # --- the end of training ---
-
-    def _is_cut_off(self) -> bool:
-        last_step = self._orders.last_step or self._marks.get("last-step")
-        return bool(last_step) and self._manager.current_step() >= last_step
 
     def _choose_last_step(self, step: int, first_step: int, began_s: float) -> None:
         orders = self._orders

@@ -37,6 +37,7 @@ class JobServices:
         runtime: its runtime.
         progress: returns what ``Manager.progress`` does.
         shut_down: shuts the Manager down, for ``finish``.
+        is_cut_off: returns whether ``verify`` wants no further step. Loops then end, so that the script reaches its final save.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class JobServices:
         runtime: Runtime,
         progress: Callable[[], dict[str, Any]],
         shut_down: Callable[[], None],
+        is_cut_off: Callable[[], bool],
     ) -> None:
         self._status = status
         self._runtime = runtime
@@ -70,8 +72,7 @@ class JobServices:
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
         self.finished = False
         """``finish`` was called: the group attends the board until its process exits."""
-        self.is_cut_off: Callable[[], bool] = lambda: False
-        """Whether ``verify`` wants no further step. Loops then end, so that the script reaches its final save."""
+        self.is_cut_off = is_cut_off
         self.lost_on_return: list[str] = []
         """Describes the state that is known not to reach a returning group."""
         self.expected_positions: Mapping[str, int] = {}
