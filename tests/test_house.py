@@ -78,7 +78,10 @@ def test_there_is_no_import_cycle() -> None:
 
 def test_every_cited_promise_rule_and_schedule_is_defined_in_the_protocol() -> None:
     protocol = (ROOT / "docs/protocol.md").read_text()
-    defined = set(re.findall(r"^- \*\*([PMLREF]\d+)", protocol, re.MULTILINE))
+    rules = set(re.findall(r"^- \*\*([PMLRE]\d+)", protocol, re.MULTILINE))
+    listed = (ROOT / "tests/simulation/scenarios/README.md").read_text()
+    schedules = dict(re.findall(r"^- \*\*(F\d+)\*\*(.*(?:\n  .*)*)", listed, re.MULTILINE))
+    defined = rules | schedules.keys()
     others = [
         path
         for pattern in ("tests/**/*.py", "tests/**/*.txt", "scripts/**/*.py", "protos/**/*.proto")
@@ -88,8 +91,8 @@ def test_every_cited_promise_rule_and_schedule_is_defined_in_the_protocol() -> N
         text = re.sub(r'"F(16|32|64)"', "", path.read_text())  # These are dtypes of safetensors.
         assert set(re.findall(r"\b[PMLREF]\d{1,2}\b", text)) <= defined or path.parent.name == "pb", path
         assert all((ROOT / page).exists() for page in re.findall(r"(?<=[ (])docs/[\w/-]+\.md", text)), path
-    answered = set(re.findall(r"F\d+", protocol.partition("## The schedules")[0]))
-    assert answered == {name for name in defined if name.startswith("F")}
+    ends_with_its_rules = re.compile(r"\([MLRE]\d+(,\s+[MLRE]\d+)*\)$")
+    assert [name for name, text in schedules.items() if not ends_with_its_rules.search(text)] == []
 
 
 def test_every_environment_variable_is_documented() -> None:

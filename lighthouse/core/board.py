@@ -6,6 +6,8 @@ Lighthouse, the reports restore it.
 
 The board is outside the step protocol. An open stream counts as alive, because a serializer may hold the GIL for a whole
 file. While the Lighthouse is down, the writer saves without it, and nobody takes over.
+
+During training, the board tells a new writer which saves of the previous step are missing.
 """
 
 from __future__ import annotations

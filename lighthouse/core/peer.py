@@ -1,4 +1,4 @@
-"""The Lighthouse's state for one process. docs/protocol.md has the state diagram."""
+"""The Lighthouse's state for one process."""
 
 from __future__ import annotations
 

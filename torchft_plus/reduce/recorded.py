@@ -10,6 +10,9 @@ collective with a rank that does not, and deadlock two groups. A repeated round 
 unless a group abstains and so changes the averages. A wait has the step's deadline (P6). After 0.1 s, the leader tells
 its peers which result it is waiting for, and a group is late only if it has sent no block and is not waiting for the
 same result. User callbacks run under no lock.
+
+A failure inside ``wait`` is retried there, so with one ``wait`` per step a kill normally costs no step. Healing only
+the groups that have seen a replaced result was rejected: a skipped step costs one batch, and a heal the whole state.
 """
 
 from __future__ import annotations

@@ -13,6 +13,12 @@ change after it has scattered them reports that the round is stale, which causes
 
 On GPUs, all ranks must also launch scatters and offers in one order. On the communicator of the last commit, which every
 rank has from the start of the round, they alternate. On any other one, the offers follow the end of the last scatter.
+
+On ROCm, the offers always follow the last scatter.
+
+Every rank instead sends all its gradients with a detected layout, trained parameters that are rank-local or DTensors, a
+codec, ``exact_sums`` or DiLoCo, and for buffers and parameters that are unfrozen later. After the commit, the ranks
+then average their replicated parameters, except DTensors and those under torch's DDP.
 """
 
 from __future__ import annotations

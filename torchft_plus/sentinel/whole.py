@@ -1,4 +1,8 @@
-"""Digests of one rank's whole shared state, by which a group is verified after a replay (rule M15)."""
+"""Digests of one rank's whole shared state, by which a group is verified after a replay (rule M15).
+
+Only this check also compares the modules' changed attributes, because a joiner may have skipped a hook. Groups may
+differ in them, so no other digest includes them.
+"""
 
 from __future__ import annotations
 

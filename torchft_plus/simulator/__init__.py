@@ -23,4 +23,11 @@ Assumptions and gaps:
 - Two mechanisms save time but protect no promise, so the simulator does not notice their removal: the Lighthouse's
   running clock, and stored exits.
 - Seeds rarely reach some schedules. ``tests/simulation/schedules.py`` scripts those that a planted bug needs.
+
+The cores, the Manager's threads and the Lighthouse's daemon are production code. TCP, gRPC, collectives, state
+transfer, digests, scripts and launchers are models, without the token and TLS handshakes. A simulated thread runs until
+it blocks, so the simulator finds bad orderings of events, but not missing locks.
+
+A seed determines the run, and a profile selects the kinds of faults. A new fault shifts all seeds, so pin what a seed
+finds as a ``Scripted`` run in ``tests/simulation/``.
 """

@@ -1,4 +1,7 @@
-"""Builds the communicator of each new quorum off the training thread, and tracks which one may be used."""
+"""Builds the communicator of each new quorum off the training thread, and tracks which one may be used.
+
+Building on the training thread would deadlock with ranks that are inside an FSDP collective.
+"""
 
 from __future__ import annotations
 

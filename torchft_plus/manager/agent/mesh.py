@@ -2,6 +2,12 @@
 
 With 2-4 members an exchange takes 0.1 ms, against 0.6-2.4 ms for a gloo operation of a few bytes. A mesh also
 identifies a missing member, and detects a broken connection immediately. It lives as long as its quorum.
+
+Unlike control blocks in a tensor, the mesh is exact, and the same for every backend.
+
+A failed reduction does not identify the culprit, but a broken connection does, and the leader reports that peer at
+once. The kernel watches the connections (``TCP_USER_TIMEOUT``), so a cut link is detected after the heartbeat limit. A
+frozen peer's kernel still answers, so only the Lighthouse detects that peer.
 """
 
 from __future__ import annotations

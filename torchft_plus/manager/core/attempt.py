@@ -49,7 +49,18 @@ class Round:
 
 
 class Phase(Enum):
-    """This group's progress in an attempt. docs/protocol.md has the diagram."""
+    """This group's progress in an attempt.
+
+    A member is either fenced or has a quorum in force, under which each attempt passes through these phases::
+
+        (start)    -> COMPUTING    the member adopts a quorum (M5)
+        COMPUTING  -> POSTED       all ranks have posted (M1)
+        POSTED     -> COMPUTING    next attempt, if stale, rescaled, checked, inspected or topped up
+        POSTED     -> VOTED        all data has arrived (M2)
+        VOTED      -> COMPUTING    all have voted yes, and the step commits (M3)
+
+    A fence stops the attempt, and a vote stays open until a no is known or the next quorum decides it.
+    """
 
     COMPUTING = auto()
     """Not all of the group's ranks have posted."""

@@ -19,7 +19,7 @@ from torchft_plus.sentinel.watch import Watch
 
 
 class Standing(Enum):
-    """A group's status in its last quorum. docs/protocol.md has the diagram."""
+    """A group's status in its last quorum."""
 
     FENCED = auto()
     """The group has no quorum under which it may act."""

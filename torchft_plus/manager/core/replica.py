@@ -14,7 +14,7 @@ from torchft_plus.pb import peer_pb2 as pb
 
 
 class Sync(Enum):
-    """Whether a group holds the state of its head. docs/protocol.md has the diagram."""
+    """Whether a group holds the state of its head."""
 
     IN_SYNC = auto()
     FETCHING = auto()

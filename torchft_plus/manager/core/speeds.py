@@ -2,6 +2,8 @@
 
 Each group smooths its own timings, so the members need no common history: a round's blocks hold everything that the
 assignment of shards depends on (``balance``).
+
+The times in the blocks also feed TorchTitan's metrics and timed DiLoCo windows.
 """
 
 from __future__ import annotations

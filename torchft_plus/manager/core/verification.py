@@ -3,6 +3,11 @@
 Pure, and the same on every member.
 
 A check round reduces nothing. An unverified joiner marks its block, and reports "not in sync" to the Lighthouse.
+
+A group is not a holder between its replay and its check, which is at most one step or DiLoCo window.
+
+Its state may be unverified until the backward pass ends, so checkpoints belong after the optimizer's step. A script
+that waits for ``allreduce`` results loses the step in which a replay is rejected.
 """
 
 from __future__ import annotations

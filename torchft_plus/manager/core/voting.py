@@ -1,4 +1,8 @@
-"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23, M29). Pure."""
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23, M29). Pure.
+
+A result that all survivors of a dead quorum hold is not used without a vote. The dead group's control block is missing,
+so its samples would count twice (P10).
+"""
 
 from __future__ import annotations
 

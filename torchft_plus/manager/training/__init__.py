@@ -1,1 +1,4 @@
-"""The training thread's side of a step."""
+"""The training thread's side of a step.
+
+It runs on the user's thread, at step boundaries and in backward hooks.
+"""

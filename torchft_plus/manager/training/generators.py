@@ -1,4 +1,7 @@
-"""Carries torch's global random generators to a returning group, if the update draws from them."""
+"""Carries torch's global random generators to a returning group, if the update draws from them.
+
+This does not cover DiLoCo, or Python's and NumPy's generators. Seeding from ``manager.current_step()`` always works.
+"""
 
 from __future__ import annotations
 
