@@ -1,4 +1,8 @@
-"""A lock for the SQLite store on a file system without locks, such as Lustre with ``noflock``."""
+"""A lock for the SQLite store on a file system without locks, such as Lustre with ``noflock``.
+
+The folder ``STORE.lock`` takes the place of SQLite's locks. It is taken over after 5 s, so two Lighthouses must not share
+such a store.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 The Lighthouse sends one message with two bodies, a ping and then the limits. Protocol 1 does not know the limits, so it
 sees a ping, and sends its first heartbeat and a pong back to back. For protocol 2 the last body wins, so it sends no pong.
 An announcement follows, which protocol 2 reports back as an event, so that its next message comes promptly.
+
+A trainer that is refused for a difference between these two protocols exits with status 1, and for any other with 2.
 """
 
 from __future__ import annotations

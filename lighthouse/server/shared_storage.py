@@ -1,6 +1,9 @@
 """A store that several Lighthouses share, with an election of the active one (docs/operations.md).
 
 Safety does not depend on the election: each write is conditional on the stored epoch (rule L1).
+
+A standby takes over when the renewal of the active Lighthouse is late, or at once after that one has had SIGTERM. A
+Lighthouse that finds that it was replaced exits with status 1, and training continues.
 """
 
 from __future__ import annotations

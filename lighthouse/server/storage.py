@@ -1,4 +1,10 @@
-"""Stores each job's epoch and last quorum across restarts of the Lighthouse (rule L1)."""
+"""Stores each job's epoch and last quorum across restarts of the Lighthouse (rule L1).
+
+The SQLite store reserves 2 MiB, so quorums still form on a full disk, except on copy-on-write file systems.
+
+An eviction outlasts a restart of the Lighthouse. If the Lighthouse has also lost its store, a hung group may stall the
+others once more.
+"""
 
 from __future__ import annotations
 

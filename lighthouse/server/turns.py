@@ -1,4 +1,8 @@
-"""Keeps the Lighthouse's decisions in order while its store is used on another thread."""
+"""Keeps the Lighthouse's decisions in order while its store is used on another thread.
+
+While the store does not answer, training continues, and that time counts against no group. No new quorum forms, so a
+recovery waits for the store.
+"""
 
 from __future__ import annotations
 

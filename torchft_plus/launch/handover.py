@@ -1,4 +1,8 @@
-"""``launcher.json`` in the run folder: the decisions that a launcher leaves for one that adopts the run."""
+"""``launcher.json`` in the run folder: the decisions that a launcher leaves for one that adopts the run.
+
+A launcher keeps deciding while the run folder does not answer. If it dies in that time, the next one does not know those
+decisions, and restarts the groups that were restarted meanwhile.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,16 @@
 
 Workers are in no quorum, so each is placed and restarted alone, and the restart policy of the groups never sees them. Each
 decision is logged as a ``worker`` event before its order is sent. A launcher that adopts the run continues from those events.
+
+A worker is restarted at once after its first failure, and then after ``launch.restart_delay_ms``, which doubles each time.
+Injected faults, lost hosts and failures while the groups are leaving do not count against its budget. A host has room for
+its even share of a pool, rounded up. At the end of a run, a further signal to the launcher ends the wait for the workers,
+and does not change the exit status.
+
+A worker's log rotates at the same size as a rank's, and does not count toward ``launch.log_limit_mb``.
+
+The launcher's own dashboard and a report from a run folder lack the workers' weights, and a restarted Lighthouse shows a
+worker's state as unknown until it changes.
 """
 
 from __future__ import annotations

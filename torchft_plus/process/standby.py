@@ -2,6 +2,8 @@
 
 The launcher sets ``TORCHFT_PLUS_STANDBY`` and passes a socket as standard input. The rank sends ``READY`` on it, and waits for
 ``TAKE_OVER``. Nothing here imports torch.
+
+If all groups die, the standbys exit, and new processes load the newest checkpoint.
 """
 
 from __future__ import annotations

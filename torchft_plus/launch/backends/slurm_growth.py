@@ -1,4 +1,8 @@
-"""Gets more nodes for a run that was scaled up. SLURM cannot enlarge a running job, so each node is a job of its own."""
+"""Gets more nodes for a run that was scaled up. SLURM cannot enlarge a running job, so each node is a job of its own.
+
+A job copies the first allocation's options in ``_INHERITED``, and its remaining time. Once the run has been scaled, a group
+that has lost a node and finds no spare gets such a job too, if it starts within ``launch.host_wait_s``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Keeps a host from the restart policy until it has passed ``launch.host_check``."""
+"""Keeps a host from the restart policy until it has passed ``launch.host_check``.
+
+The check does not run before a restart on the same host. A failed check is repeated after 30 s, then at intervals that
+double up to 10 minutes. The summary lists each failure with the command's last line.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,11 @@
 A silent agent says nothing about its ranks, which keep training without agent or launcher. A host is therefore declared lost
 only once the run has continued without its group. A launcher that is cut off from all its hosts stops nothing. A host whose
 connection is still open may only be paused, and gets the time that the watchdog would give its group.
+
+A silent host without ranks is lost at once. Before the first step, one with ranks is lost at once if its connection has
+ended, and otherwise after 30 minutes. The same holds while the others train without its group, except that a connected host
+gets ``launch.evicted_timeout_s``, and is kept if it may be writing the output. If no other group trains, the limit is
+``outage_limit_ms``. Only a certain loss is reported to the Lighthouse as an exit.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Faults are injected one at a time, while all groups train. Anything that goes wrong before they all train again is therefore
 attributed to that fault.
+
+Apart from ``RECOVERY_S``, the recovery time, which includes the fault's duration, is not judged. ``corrupt`` also kills a
+group, so that there is a download to damage. With ``spike``, the faults begin after 20 steps.
 """
 
 from __future__ import annotations

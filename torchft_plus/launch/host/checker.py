@@ -1,4 +1,7 @@
-"""Runs ``launch.host_check`` for an agent."""
+"""Runs ``launch.host_check`` for an agent.
+
+The command's paths are expanded like those of ``launch.command``.
+"""
 
 from __future__ import annotations
 

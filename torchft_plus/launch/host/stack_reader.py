@@ -1,4 +1,8 @@
-"""Reads the Python stacks of this host's ranks, and of no other process. ``process.own_stacks`` is the other side."""
+"""Reads the Python stacks of this host's ranks, and of no other process. ``process.own_stacks`` is the other side.
+
+A rank that runs Python or waits is read by a thread of its own, and one that holds the GIL by faulthandler, on the signal
+``SIGRTMAX-3``. A rank that is stopped or has no Manager yet is read by py-spy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Starts the ranks of an unchanged command from a zygote that has imported what the first ranks have."""
+"""Starts the ranks of an unchanged command from a zygote that has imported what the first ranks have.
+
+Ten seconds after a rank's first step, a second zygote imports the installed modules that this rank has imported, in the
+same order. It stops before the first module that initializes a GPU driver, starts a thread, fails, or reads a variable that
+the launcher or the script sets later. ``logs/waiting.log`` names that module. Until that zygote is ready, starts are
+reported as cold.
+"""
 
 from __future__ import annotations
 

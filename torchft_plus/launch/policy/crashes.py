@@ -1,4 +1,9 @@
-"""Decides when a version that has passed its checks crashes so often that it is reverted (docs/updates.md). Pure."""
+"""Decides when a version that has passed its checks crashes so often that it is reverted (docs/updates.md). Pure.
+
+A crash is an exception or a signal such as SIGSEGV, but not a kill or a hang. The second round of crashes without a new
+step reverts the version, as does the third with less than ``launch.failure_window_s`` between them. If they begin later
+than that after the update, they must hit two groups.
+"""
 
 from __future__ import annotations
 

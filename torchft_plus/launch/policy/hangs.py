@@ -7,6 +7,10 @@ the quorum. Its time runs from then, and starts again with each sign of progress
 A suspect that the run does not need gets the short limit. Any other may hold the only state, and may only be evaluating, so
 it gets the long one. The run does not need a suspect while another group is known to run with a state that is at least as new.
 Both limits double with each failure in a row, so that a pause that recurs in each incarnation gets its time.
+
+The short limit therefore does not run while the other groups are stuck, stand still in a save, or are quiet while the
+Lighthouse does not answer. After the last step, it applies only once the writer has finished. No limit of the launcher but
+``launch.deadline_s`` counts a pause of the launcher itself.
 """
 
 from __future__ import annotations

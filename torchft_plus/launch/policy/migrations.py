@@ -2,6 +2,9 @@
 
 The groups arrange the handover themselves (rule M26). This module decides when a successor starts, and what happens if
 it fails or a deadline comes first.
+
+If a successor fails or exceeds ``launch.successor_timeout_s``, the group leaves first and then restarts, unless the failure
+has reverted an update.
 """
 
 from __future__ import annotations

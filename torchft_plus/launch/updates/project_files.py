@@ -1,4 +1,7 @@
-"""Finds the files that make up a version: a project's Python files and its small configuration files."""
+"""Finds the files that make up a version: a project's Python files and its small configuration files.
+
+A project root is the nearest folder that has ``.git``, ``pyproject.toml`` or ``setup.py``.
+"""
 
 from __future__ import annotations
 

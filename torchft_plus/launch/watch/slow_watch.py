@@ -1,4 +1,7 @@
-"""Finds the groups that have been slow for ``launch.slow_after_s``, and whether the run is faster without them. Pure."""
+"""Finds the groups that have been slow for ``launch.slow_after_s``, and whether the run is faster without them. Pure.
+
+A group's compute time is its median over 20 steps.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """The watchdog: finds groups that hang, from outside their processes, and has the policy restart them.
 
 It gathers what the events, the Lighthouse and the hosts know about each running group. ``policy.hangs`` has the rules.
+
+Before its Manager exists, the progress of any group that has never trained counts for all of them, because one may prepare
+data for the others. A background thread reports the end of a ``busy`` block or a save, so a hang that holds the GIL
+directly after one may get the time of that block too.
 """
 
 from __future__ import annotations
