@@ -75,6 +75,8 @@ class CommittedData:
     starts at the committed position. If the state arrives between a draw and the start of its step, the draw may be
     from the wrong position; this group then abstains from that step.
 
+    A group whose share is finished repeats its last batch with weight 0 until all are done.
+
     Args:
         manager: this rank's Manager, before its first step.
         names: names of the positions of all groups, in group order.

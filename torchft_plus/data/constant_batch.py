@@ -41,6 +41,10 @@ class ConstantBatch(Generic[B]):
     Use it instead of ``DistributedDataParallel``. Create it before the first step, with the same settings in all
     groups.
 
+    Register the model and the optimizer with ``manager.state``. If steps may be short, the buffers are averaged, and depend
+    on the assignment of shards. The run's seed is in ``Manager.progress`` and in all checkpoints, but not in
+    ``Manager.positions``, so a run that resumes from those alone draws other random numbers.
+
     Example::
 
         batch = ConstantBatch(manager, model, 12, load=load, count=count, backward=backward)

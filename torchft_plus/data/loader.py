@@ -40,6 +40,8 @@ class CommittedDataLoader(CommittedData):
     (``Manager.positions``). So a restarted group resumes after its last commit, and a checkpoint of any group holds the
     positions of all groups (``restore_head(head, positions)``).
 
+    A job can resume with another batch size.
+
     Example::
 
         data = CommittedDataLoader(manager, dataset, batch_size=32, epochs=3, num_workers=2)

@@ -2,6 +2,8 @@
 
 Such a generator runs on from batch to batch, so its numbers would depend on which batches a process has loaded. The search
 only yields candidates. A generator is seeded once loading has been seen to advance it.
+
+The batch that reveals it is loaded a second time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Opens the readers of announced shards in the background, so that no group waits when a shard changes hands."""
+"""Opens the readers of announced shards in the background, so that no group waits when a shard changes hands.
+
+The loader of ``prepare`` opens a shard after its move, while the others wait.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A step is an iterator over batches. It ends when the groups have voted, so a top-up is only more batches."""
+"""A step is an iterator over batches. It ends when the groups have voted, so a top-up is only more batches.
+
+While a returning group proves itself, the older group keeps one of its micro-batches for one more step. Under the
+frameworks, and in a loop with buffers or a stream, it keeps all accumulated batches of one virtual rank. With
+``ConstantBatch`` it keeps the whole share, so that the script's own sums never include a repeated batch.
+"""
 
 from __future__ import annotations
 

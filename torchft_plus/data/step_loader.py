@@ -53,6 +53,18 @@ class StepLoader(EpochLoop):
     ranks share one position, which advances with each committed step, so a restarted group resumes at the run's epoch
     and batch. Drawing a batch or a step begins a step. Use an ordinary ``DataLoader`` for evaluation.
 
+    With ``accumulate``, the survivors share the batches of an absent group. One survivor computes them all in these cases:
+
+    - The model has persistent buffers, or the data is a stream that Accelerate does not dispatch.
+    - The run sets ``exact_sums``, ``max_micro_batches`` or ``on_death = "skip"``.
+    - A ``LightningModule`` has frozen parameters, or its hooks read the gradients after each batch.
+    - A Trainer's own step reads ``sync_gradients`` or ``gradient_accumulation_steps``.
+
+    A virtual rank's workers end, also with ``persistent_workers``, when the group hands that rank back, and at
+    ``Manager.shutdown``. Workers that the script has started itself keep running. For a map-style dataset,
+    ``get_worker_info().seed`` varies with the run's seed, the virtual rank and the worker, and with the epoch unless the
+    workers are persistent. A batch goes to the same worker whichever group loads it.
+
     Example::
 
         for epoch in loader.epochs(3):

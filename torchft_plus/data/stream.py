@@ -25,6 +25,8 @@ class CommittedStream(CommittedData):
     compared with fingerprints of the batches that were trained on. If they differ, the stream is read again from the start of
     the epoch; if that does not help, the event ``samples_lost`` reports it.
 
+    The persistent workers of ``batches`` keep running after ``Manager.shutdown``.
+
     Example::
 
         loader = StatefulDataLoader(this_groups_dataset, batch_size=32)

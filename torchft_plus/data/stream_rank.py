@@ -1,4 +1,8 @@
-"""Reads the stream of one virtual rank from any batch on."""
+"""Reads the stream of one virtual rank from any batch on.
+
+A returning group opens its stream on another thread. The others wait for it if no other thread can, or if it gets another
+virtual rank than the one of its index.
+"""
 
 from __future__ import annotations
 

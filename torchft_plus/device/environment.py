@@ -13,6 +13,7 @@ VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
 TORCH_DEFAULTS = {
     # After a timeout of any group, torch's monitor dumps its records and ends the process minutes later.
+    # TorchTitan's comm.trace_buf_size enables dumps again, but then only a timeout within the group triggers one.
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     # torch's monitor also kills a process whose watchdog stalls, which happens while the device waits for a dead peer.
     "TORCH_NCCL_ENABLE_MONITORING": "0",

@@ -20,6 +20,9 @@ from torchft_plus.reduce.reduction import AttachedReduction, Posted
 class FragmentReduction:
     """One gradient reducer per fragment; a step reduces one of them.
 
+    With ``reduce_after_backward = "always"``, a delayed sync waits for the end of its window if the inner steps have
+    collectives.
+
     Args:
         reducers: the reducer of each fragment's pseudo-gradients.
         turn: returns the index of the fragment for the step after the last committed one.

@@ -3,6 +3,9 @@
 The protocol's step is the *outer* step, which lasts from one sync to the next. Inner steps involve no other group. If a
 peer dies between two syncs, this group is not affected until the sync. If it dies during a sync, the saved
 pseudo-gradients are reduced again, and no inner step is lost.
+
+At a run's first sync, the others wait up to a quarter of ``timeout_ms`` for groups that only had to fetch the initial
+weights. A group that is still downloading them then contributes only from a later sync.
 """
 
 from __future__ import annotations

@@ -249,7 +249,10 @@ class OuterRateSchedule(RateSchedule):
 
 
 class RateCheck:
-    """Finds a returning group whose inner learning rate is not the others', because it was set in a way we cannot follow."""
+    """Finds a returning group whose inner learning rate is not the others', because it was set in a way we cannot follow.
+
+    Rates are not compared with ``sync_seconds``, or with a scheduler that needs a metric.
+    """
 
     _RATE, _RANKS = "torchft_plus.inner_rate.sum", "torchft_plus.inner_rate.ranks"
 

@@ -20,6 +20,9 @@ class TimedWindow:
 
     Pseudo-gradients are then weighted by the number of tokens that they were trained on.
 
+    Without a grace period, a group that is at least 1.2 times slower also predicts when the others will arrive, and stops
+    when another inner step is not worth their wait.
+
     Args:
         seconds: a group ends its window after this time, unless it has completed all inner steps earlier.
         least_groups: the minimum quorum: how many groups must be waiting at the sync before the others end their

@@ -3,6 +3,8 @@
 A failure changes the order of floating-point sums, and training amplifies that by an amount that depends on the model. No
 fixed tolerance fits, so anything above a few rounding errors is judged against a *control*: a third run without kills, whose
 gradients are perturbed by a rounding error.
+
+A checkpoint and log points that were lost with a killed writer are listed, and do not make a script unsafe.
 """
 
 from __future__ import annotations

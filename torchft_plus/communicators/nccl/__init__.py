@@ -19,4 +19,21 @@ afterwards. The special cases are:
 - A collective's call does not return. The communicator is aborted after 2 s.
 - A revoke or an abort hangs. The next communicator does not wait for it, and tensors are released when their kernel
   ends.
+
+These failures can cost a process:
+
+- NCCL reports an error between a kernel's launch and the end of its call, in two groups at once. The first abort may fault
+  the other group.
+- With RCCL from 2.27 and before 2.30.7, a peer dies during an init or a shrink. The call keeps a thread, a core and its GPU
+  buffers until it returns. Each one beyond four restarts the oldest group, if at least four groups hold the state.
+- With RCCL, a peer dies while a launch waits behind a ``synchronize`` of the whole device. Only an abort under the blocked
+  call ends that deadlock. RCCL does not allow it, so this group may crash.
+- A kernel still runs after its abort. Training continues after 10 s, and after 30 minutes the process exits with status 75.
+- A group was frozen for longer than the heartbeat limit, and finds that its peers' buffers are gone.
+- The device has a sticky error. The process exits at once with an error message.
+
+A rank may have collectives both within its group and between groups. The two take turns bucket by bucket. In the first step
+of a quorum, on AMD and with torch's own backend, all sums within the group end before the first one between groups starts.
+If ranks block each other, our kernel is stopped after twice ``timeout_ms`` without progress, and the step is reduced again.
+The vote of a step waits for the device once, to check that the gradients are finite.
 """

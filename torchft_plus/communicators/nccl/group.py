@@ -17,7 +17,10 @@ Tensors = list[Tensor]
 
 
 class NcclGroup:
-    """Collectives that share the communicator's order, timeout and failures. As in torch's NCCL backend, tags are ignored."""
+    """Collectives that share the communicator's order, timeout and failures. As in torch's NCCL backend, tags are ignored.
+
+    Bitwise and premultiplied reductions are rejected. Callbacks of different futures may run concurrently, as with gloo.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,7 @@
-"""The backends ``torch_nccl`` and ``torch_rccl``, which make no call of their own to NCCL."""
+"""The backends ``torch_nccl`` and ``torch_rccl``, which make no call of their own to NCCL.
+
+They never shrink or grow, and rely on torch's watchdog for NCCL's errors.
+"""
 
 from __future__ import annotations
 

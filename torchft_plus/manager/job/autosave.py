@@ -1,6 +1,8 @@
 """Saves the registered state now and then and on leaving, and loads it before the first step (docs/autosave.md).
 
 Every front end follows a state that arrives from a peer at its first step. Here that state comes from a file.
+
+The default interval is the longest of 600 s, 300 times the last save's delay of training, and twice its write time.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The writer creates a marker, and sends its name with a commit. The name is new, so no NFS client has cached its absence. But a
 mounted bucket may cache listings for any time, so a marker that does not appear gives only a warning.
+
+Each group looks for the marker for two minutes.
 """
 
 from __future__ import annotations

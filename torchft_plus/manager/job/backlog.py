@@ -1,4 +1,8 @@
-"""Bounded waits for storage that may not answer."""
+"""Bounded waits for storage that may not answer.
+
+A write is waited for until it has taken twice its usual time, up to a quarter of ``busy_timeout_ms``, and at least for
+``deadlines.EARLIER_WRITE``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Writes the registered state into a folder of checkpoints, in the foreground or from a copy in the background."""
+"""Writes the registered state into a folder of checkpoints, in the foreground or from a copy in the background.
+
+The copy stays on the GPU if there is room. Without memory for a copy, training waits for the write.
+"""
 
 from __future__ import annotations
 

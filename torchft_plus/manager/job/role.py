@@ -1,4 +1,8 @@
-"""Which group writes the job's logs, checkpoints and final model. Pure."""
+"""Which group writes the job's logs, checkpoints and final model. Pure.
+
+Group 0 may restart from the last checkpoint while the others are still finishing. It then counts as the writer until its
+first ``saving(last=True)``, or the end of a framework's training. From there it leaves the output to them.
+"""
 
 from __future__ import annotations
 

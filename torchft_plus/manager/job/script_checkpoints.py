@@ -1,4 +1,8 @@
-"""``Manager.save_checkpoint`` and ``Manager.load_checkpoint``: all registered state in a folder, under the job's policy."""
+"""``Manager.save_checkpoint`` and ``Manager.load_checkpoint``: all registered state in a folder, under the job's policy.
+
+A group whose folder does not answer takes the state from its peers. If they die first, the process exits, and reads the
+checkpoint after its restart.
+"""
 
 from __future__ import annotations
 

@@ -144,6 +144,8 @@ class LocalStorage:
 class RemoteStorage:
     """See ``Storage``. Object stores cannot rename, so a file is written in place, and committed by a marker.
 
+    If a folder has no markers at all, its files count without them.
+
     Args:
         files: an fsspec file system.
     """

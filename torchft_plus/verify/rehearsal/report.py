@@ -1,6 +1,9 @@
 """Judges a rehearsal, and writes its report. Pure.
 
 The report is meant for a public bug report, so it has no command line and no variables.
+
+Our ranks may seem to use less host memory than the stock job's, because a forked rank does not count the libraries that it
+has not touched.
 """
 
 from __future__ import annotations
