@@ -2,6 +2,8 @@
 
 What the kernel has accepted survives a kill of this process, and no disk is involved. Each line is the name of a log, a NUL
 byte and an event.
+
+The reader queues up to 256 MiB. A kill loses no event, unless the reader has paused until the socket was full.
 """
 
 from __future__ import annotations

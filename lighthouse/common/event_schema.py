@@ -32,6 +32,8 @@ _STACKS: Fields = {
     "function": str | None,
     "text": str,
     "rank_count": int | None,
+    # Each has "ranks" (group, rank, host), "frames" (file, line, function, library; outermost first), "state", "note"
+    # and "threads".
     "stacks": list,
     "flight_recorder": str,
 }
@@ -66,12 +68,18 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "skipped": bool,
         "retries": int,
         "scalars": dict,
+        # Counts from when the group's last rank posted its gradients.
         "waited_s": _NUMBER | None,
+        # This field and the next need a constant batch.
         "micro_batches": int | None,
         "spare": bool | None,
+        # The time that the group worked on the step, without its waits.
         "own_s": _NUMBER | None,
+        # The micro-batches or inner steps in that time.
         "units": int | None,
+        # With launch.copy_code, the version of the program that the group runs.
         "version": int | None,
+        # The group's code or state has yet to be checked.
         "on_trial": bool | None,
     },
     "top_up": {"step": int, "shards": list},
@@ -88,9 +96,11 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "fetching": {"step": int, "done_bytes": int, "size_bytes": int, "seconds": _NUMBER},
     "fetched": {
         "step": int,
+        # Excludes tensors that the rank already held.
         "size_bytes": int,
         "seconds": _NUMBER,
         "refetched_bytes": int,
+        # The part of size_bytes that came from other ranks of the group.
         "sibling_bytes": int | None,
         "notes": list,
     },
@@ -145,8 +155,11 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "end": {
         "step": int,
         "done": bool,
+        # The group on which the script's output depends, if any.
         "writer": str | None,
+        # An exception was being handled or the process was exiting, so only the exit status can confirm "done".
         "exiting": bool | None,
+        # The rank's peak host memory, and the name, size and peak reserved memory of its GPU.
         "peak_bytes": int | None,
         "device": str | None,
         "device_bytes": int | None,
@@ -234,6 +247,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "host": str | None,
         "injected": bool | None,
         "first": bool | None,
+        # The cause: the reason of the first "crashed" or "fatal" event, or else the error in the rank's output.
         "last_line": str | None,
     },
     "update": {"version": int, "state": str, "step": int, "text": str},

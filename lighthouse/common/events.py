@@ -6,6 +6,10 @@ and ``log_format``; the rest depends on the kind (``event_schema``).
 
 The emitting thread never touches the file. A process that our launcher started sends its lines there (``event_link``), so the
 launcher's decisions and verdict do not depend on the disk. Any other process writes them on a separate thread.
+
+Ranks also send their events to the Lighthouse about five times a second, with or without a log file, and so does the
+launcher. These feed monitoring, but never affect quorum decisions or block training. While the Lighthouse is down,
+each group's leader buffers 2,000 events. Older ones are dropped and counted as unseen.
 """
 
 from __future__ import annotations

@@ -1,4 +1,22 @@
-"""A run over time: curves, group states, time by cause, and slow groups. Pure, with bounded memory."""
+"""A run over time: curves, group states, time by cause, and slow groups. Pure, with bounded memory.
+
+The time between commits is attributed to these causes, where a normal step is the median of the last 20:
+
+- "the start": everything before the first commit.
+- "changes of the quorum": the excess of a step that took over 1.5 normal steps, if a group was lost or a quorum
+  revoked in it.
+- "saving or validating": the same excess if a group was busy, plus the share of groups that are busy while others
+  train.
+- "slow steps": the same excess, if the events give no reason.
+- "skipped steps": steps committed as a skip.
+- "steps taken again": steps that had already been committed before the state was lost.
+- "useful": of the remaining time, the share of groups that are training.
+- "catching up": the share of groups that are joining or catching up.
+- "groups that are down": the share of groups that are starting, restarting, frozen or lost, or have left.
+
+Speeds, "goodput now" and the time left cover the last 20 steps. Live views also count an overdue step, so that a
+stalled run does not look healthy.
+"""
 
 from __future__ import annotations
 

@@ -11,7 +11,11 @@ from lighthouse.history.pulse import Pulse
 
 
 class Activity(Enum):
-    """The state of a replica group, as shown to users."""
+    """The state of a replica group, as shown to users.
+
+    If all groups are silent at once, the Lighthouse itself may be partitioned. It evicts none and shows them as
+    ``SILENT``.
+    """
 
     STARTING = "starting"
     JOINING = "joining"

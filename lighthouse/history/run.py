@@ -49,7 +49,10 @@ class RunHistory:
 
     @property
     def steps_wanted(self) -> int | None:
-        """Committed steps at which the run ends, if that is known."""
+        """Committed steps at which the run ends, if that is known.
+
+        It comes from the launcher's ``training.steps`` or from a TorchTitan trainer. The time left needs it.
+        """
         source = self.description or self._plan
         return (source and source.integer("steps_wanted")) or None
 
@@ -80,7 +83,10 @@ class RunHistory:
         self.charts.follow(self.progress)
 
     def eta_s(self, now_s: float) -> float | None:
-        """Return the seconds left at the recent speed, or None if the number of steps is unknown or the run is over."""
+        """Return the seconds left at the recent speed, or None if the number of steps is unknown or the run is over.
+
+        Without a launcher, the number of steps comes from the ``plan`` event.
+        """
         seconds = self.charts.recent_s(now_s)
         if self.steps_wanted is None or not seconds or self.end() is not None:
             return None

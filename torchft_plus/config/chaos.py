@@ -29,11 +29,19 @@ class Chaos:
     Exactly one of ``at_step``, ``at_event`` and ``every_s`` is the trigger. Exactly one key of ``FAULTS`` is the fault, and its
     value is the target: "replica_1" (all its ranks), "replica_1.0" (one rank), "lighthouse", or a group that ``seed`` draws from
     all groups ("random") or from those that match a pattern ("replica_[0-3]").
+
+    In a local run, ``kill_host`` kills the ranks of the target's host. A rank that is still alive a second after
+    ``out_of_memory`` is killed. With ``fail_communicator``, a rank without a communicator waits up to ``for_s`` for
+    one.
     """
 
     at_step: int | None = number(None, 1)
     at_event: str | None = None
-    """Kind of an event in the target's own event log, such as "fetch_started"."""
+    """Kind of an event in the target's own event log, such as "fetch_started".
+
+    A name one typo away from a built-in kind is refused. Other unknown names give a warning, and fire only if the
+    script emits them.
+    """
     every_s: float | None = number(None, 0, above=True)
     kill: str | None = None
     stop: str | None = None

@@ -31,7 +31,10 @@ class Options(OldOptions):
     on_program_change: Literal["warn", "refuse"] = "warn"
     """Whether a group may join if its source files, settings or packages differ from those that the run began with."""
     catch_up_max_mb: float | None = number(None, 0, above=True)
-    """Host memory for the gradients that a rank buffers while it downloads state. None: its share of a quarter of the RAM."""
+    """Host memory for the gradients that a rank buffers while it downloads state. None: its share of a quarter of the RAM.
+
+    Once it is full, the others wait for the rest of the download.
+    """
     state_interfaces: tuple[str, ...] = ()
     """Network interfaces for state transfers, by local rank. Empty: the one nearest to the rank's GPU."""
     state_transport: Literal["http", "nixl"] = "http"
@@ -43,13 +46,19 @@ class Options(OldOptions):
     early_eviction: Literal["auto", "always", "never"] = "auto"
     """Whether to evict a hung group at the learned limit, before ``timeout_ms``. "auto": if that cannot change the result."""
     build_timeout_ms: int | None = number(None, 1)
-    """Time for building a quorum's communicators, if they need more than a quarter of ``timeout_ms``."""
+    """Time for building a quorum's communicators, if they need more than a quarter of ``timeout_ms``.
+
+    The groups must still finish within ``timeout_ms`` of each other.
+    """
     build_ahead: bool = False
     """Build the communicators for a join while the other groups keep training. It takes effect if all groups set it."""
     bucket_cap_mb: float = number(25.0, 0, above=True)
     """Size in MiB of the buckets in which gradients are sent."""
     gradient_codec: Literal["none", "bf16", "int8", "fp8"] = "none"
-    """The format of gradients on the wire. "none" sends them in their own dtype."""
+    """The format of gradients on the wire. "none" sends them in their own dtype.
+
+    Sums are computed in float32.
+    """
     reduce_after_backward: Literal["auto", "always", "never"] = "auto"
     """Whether to send gradients only after the backward pass. "auto": if the communicator would share GPU queues."""
     exact_sums: bool = False

@@ -1,4 +1,8 @@
-"""Expands ``~`` and ``$VAR`` in the paths of a run file. docs/configuration.md says which process does it for which key."""
+"""Expands ``~`` and ``$VAR`` in the paths of a run file. docs/configuration.md says which process does it for which key.
+
+Ranks expand TorchTitan's keys that end in ``path``, ``folder``, ``dir``, ``file`` or ``csv``, with ``launch.env``
+applied.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,9 @@ def _checked(path: str, key: str) -> str:
 @dataclass
 class Expander:
     """Expands paths with the variables of ``environment``.
+
+    A path that exists as written is not expanded, so a run that saved into a folder named ``~`` still finds its
+    checkpoints.
 
     Args:
         elsewhere: the paths are for another machine, so one that cannot be expanded here is only a warning.

@@ -3,6 +3,9 @@
 Our tables are ``[fault_tolerance]``, ``[launch]``, ``[lighthouse]``, ``[security]`` and ``[[chaos]]``; every other table
 belongs to the trainer and passes through unchanged. Ours are strict: an unknown key, a wrong type or a contradiction raises
 ``ConfigError`` before anything is started. docs/configuration.md explains each key.
+
+A file may be UTF-8 or, with a byte order mark, UTF-16, and up to 1 MiB. Integers may be written as ``1e3``, and
+choices in any case.
 """
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
@@ -108,7 +111,10 @@ class FaultTolerance(Options, OldFaultTolerance):
 
 @dataclass(frozen=True, kw_only=True)
 class Launch(OldLaunch):
-    """``[launch]``: what the launcher starts and how it restarts it."""
+    """``[launch]``: what the launcher starts and how it restarts it.
+
+    The launcher does not use ``torchrun``, which would slow restarts and the detection of a crash.
+    """
 
     replicas: int = number(1, 1, most=MAX_REPLICAS)
     max_replicas: int = number(0, 0, most=MAX_REPLICAS)
@@ -128,7 +134,10 @@ class Launch(OldLaunch):
     folder: str = ""
     """The folder for logs, events and the summary. Defaults to a new folder under ``outputs/``."""
     log_limit_mb: float = number(2048.0, 1)
-    """Size limit of all logs and event logs together. The oldest lines are dropped."""
+    """Size limit of all logs and event logs together. The oldest lines are dropped.
+
+    Each log rotates to ``NAME.1`` at its share, which is at least 64 KiB.
+    """
     restarts: RestartOptions = field(default_factory=RestartOptions)
     """The restart policy. Its keys are written directly in ``[launch]``."""
     cluster: ClusterOptions = field(default_factory=ClusterOptions)
@@ -138,7 +147,10 @@ class Launch(OldLaunch):
     http_bind: str = ""
     """The address at which the launcher serves its own dashboard and metrics. Off by default."""
     deadline_s: float = number(0.0, 0)
-    """Time limit of the whole run, in seconds. 0 means no limit."""
+    """Time limit of the whole run, in seconds. 0 means no limit.
+
+    Even busy groups are killed ``stop_grace_s`` later, plus ``busy_timeout_ms`` with ``checkpoint_on_sigterm``.
+    """
     stop_grace_s: float = number(15.0, 0, above=True)
     """Seconds between SIGTERM and SIGKILL when the run is stopped."""
     gpus_per_rank: int = number(0, 0)

@@ -21,7 +21,10 @@ _TIMED_KEYS = ("sync_min_groups", "sync_grace_seconds")
 
 @dataclass(frozen=True, kw_only=True)
 class WindowOptions:
-    """Settings of semi-synchronous training. docs/configuration.md explains each key."""
+    """Settings of semi-synchronous training. docs/configuration.md explains each key.
+
+    With ``num_fragments``, layers are assigned in order. The modules before and after them count as one layer each.
+    """
 
     semi_sync_method: Literal["diloco", "local_sgd"] | None = None
     """Synchronise parameters every ``sync_steps`` inner steps; None: average the gradients of each step."""

@@ -32,6 +32,9 @@ class GRPOTrainer(FaultTolerantMixin, _GRPOTrainer):
     Sampling is seeded by ``seed``, the rank in the job and the position. With ``dapo``, ``cispo`` and ``vespo``, groups
     are weighted by the completion tokens of the step's first generation batch.
 
+    These are refused: ``batch="constant"``, ``sync_ref_model``, ``use_adaptive_entropy``,
+    ``log_completions_hub_repo``, iterable datasets, and resuming with another number of ranks.
+
     Raises:
         SettingsError: a setting is not supported. The message names it.
     """

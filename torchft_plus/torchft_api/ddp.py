@@ -95,6 +95,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
     Parameters that are frozen when the model is wrapped cause no traffic. If they are unfrozen later, they are averaged
     too.
 
+    torch's ``get_state_dict`` strips the "module." prefix. The wrapper's checkpoints load with or without the
+    prefix, which 0.1.0 kept.
+
     Example::
 
         model = DistributedDataParallel(manager, model)
@@ -119,7 +122,8 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         check_finite: exclude a group with infinite or NaN gradients from that step. True checks all values, at the cost
             of one pass over them. "sample" checks a few thousand values per bucket, and none in a process with a
             ``GradScaler``, which must see its overflows. False averages non-finite values, as torch does.
-        codec, error_feedback: compress the gradients. See ``GradientReducer``. Default: the Manager's ``gradient_codec``.
+        codec: compress the gradients, as "bf16", "int8" or "fp8". Default: the Manager's ``gradient_codec``.
+        error_feedback: carry the rounding error of the codec into the next step.
         ignored: options of torch's class. ``find_unused_parameters``, ``static_graph`` and the like have no effect here.
             ``process_group``, ``device_mesh`` and ``mixed_precision`` must have their defaults.
 

@@ -45,6 +45,16 @@ class Learner:
             for batch in round.batches(256):
                 learner.update(batch)
 
+    With a replay buffer, which is empty in a restarted group, loop over ``round.updates()``::
+
+        updater = SoftUpdate(loss, tau=0.005)
+        learner = Learner(manager, loss, [actor_optimizer, critic_optimizer], target_updater=updater)
+        for round in learner.rounds(collector, updates=4, stop=100_000):
+            if round.data is not None:
+                buffer.extend(round.data)
+            for _ in round.updates():
+                learner.update(buffer.sample() if len(buffer) else None)
+
     Args:
         manager: This rank's Manager, before its first step.
         loss: The loss module, on its device.

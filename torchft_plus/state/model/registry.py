@@ -65,6 +65,9 @@ class StateRegistry:
     boundaries, and on the fetch thread while this replica is catching up and not computing. The ``state_dict()`` of
     a module or an optimizer is called only if it is overridden or has hooks, and must then not run a collective.
 
+    Tensors may be DTensors, sparse, or subclasses with ``__tensor_flatten__``, such as torchao's. Aliases and views
+    of registered tensors stay aliases and views. Partial overlaps and Python attributes are lost.
+
     Args:
         shard: The part of the model that this rank holds, for example ``"rank 1 of 4"``. Ranks of different
             replicas exchange state only if their values are equal.
@@ -130,6 +133,17 @@ class StateRegistry:
         For DTensors, the local shards are registered. A joiner also receives the ``requires_grad`` flags, modes and scalar
         attributes that have changed since training began.
 
+        Parameters and persistent buffers are received in place, including buffers that a forward creates or resizes.
+        A module can add state with ``get_extra_state``, by overriding ``state_dict`` or ``_save_to_state_dict``, or
+        by state-dict hooks. These *extra entries* are copied at the start of each step, and loaded by the module's
+        own code.
+
+        - Once an extra entry changes, a joiner downloads the whole state while the others wait, because a replay
+          would not advance it. Entries that are computed from parameters and buffers alone do not count.
+        - Under DiLoCo and LocalSGD all extra entries are local.
+        - Hooks that have added nothing so far are called only after steps 1 to 4 and after steps whose number is a
+          power of two, so an entry that first appears in between is missed until then.
+
         Args:
             name: Unique name, used as the prefix of the tensor names.
             module: The module. It must not be lazy or on the meta device.
@@ -193,6 +207,10 @@ class StateRegistry:
 
         Parameters are identified by their index. Optimizers that ``optimizer`` wraps are included, and so is its
         ``state_dict()`` if that is overridden or has hooks.
+
+        Wrapped optimizers are found among its attributes, as with ``ZeroRedundancyOptimizer``, SAM and Lookahead. A
+        joiner passes the result of a custom ``state_dict()`` to ``load_state_dict``. Tensors keep their dtype, and
+        other attributes are not transferred.
 
         Args:
             name: Unique name, used as the prefix of the tensor names.
