@@ -258,7 +258,8 @@ class Process:
 
     def shutdown(self, wait: bool = True) -> None:
         unsaved = self.job.before_leaving(wait)
-        self.emit("end", step=self.core.head.step, done=True, writer=self.job.final_writer, exiting=False)
+        exiting = self.job.is_unwinding
+        self.emit("end", step=self.core.head.step, done=True, writer=self.job.final_writer, exiting=exiting)
         self.world.first_shutdown_s = min(self.world.first_shutdown_s, self.world.now_s)
         self.job.left()
         self.is_connected, self.has_shut_down = False, True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -1032,7 +1031,7 @@ class Manager:
                 done=not core.ended,
                 writer=self._job.final_writer,
                 # As in ``finally: manager.shutdown()``, which also runs after a crash in the middle of training.
-                exiting=at_exit or sys.exception() is not None,
+                exiting=at_exit or self._job.is_unwinding,
                 **peak_usage(),
             )
 

@@ -281,6 +281,7 @@ def test_a_last_save_that_fails_everywhere_raises_in_the_last_group_to_try(two_g
     assert first is None and "No space left" in str(second)
     assert len(events(tmp_path, "not_saved")) == 2
     assert all(event["done"] for event in events(tmp_path, "end"))
+    assert not events(tmp_path, "end")[1]["exiting"], "the launcher would train this group again"
 
 
 def test_weights_that_the_script_has_replaced_are_not_written_in_a_takeover(two_groups, tmp_path):

@@ -242,7 +242,7 @@ class JobServices:
 
     def before_leaving(self, wait: bool) -> OSError | None:
         """Complete the saves. Call first in ``shutdown``, and raise the returned error last."""
-        done = wait and not self._runtime.loop.core.ended and sys.exception() is None
+        done = wait and not self._runtime.loop.core.ended and not self.is_unwinding
         self._settle_role()
         self.group.reach(math.inf, publish=done)
         error = self.checkpoints.complete(hold=done) if wait else None
@@ -264,6 +264,11 @@ class JobServices:
         is_outdated = role.writer == self.settings.replica_id and not role.holds_state
         is_presumed = role.head is None and role.is_writer_group
         return role.writer if self.script_writes_output and not (is_presumed or is_outdated) else ""
+
+    @property
+    def is_unwinding(self) -> bool:
+        """Whether an exception is being handled that may have cut training short. That of a lost last save has not."""
+        return sys.exception() is not None and sys.exception() is not self.checkpoints.lost_last_save
 
     @contextlib.contextmanager
     def _finishing_if_lost(self) -> Generator[None]:
