@@ -128,6 +128,7 @@ class RunHistory:
             self.record,
             end or self.end() or End(False, NO_END if self.record.has_launcher else NO_END_WITHOUT_LAUNCHER),
             steps_wanted=self.steps_wanted,
+            # A run that has resumed from a checkpoint of its last step, and begun no step, has nothing to compare.
             digests_expected=has_digests and not (self._was_alone or self.record.output.resumed_at_end),
             signal=signal,
             stragglers=self.charts.stragglers,

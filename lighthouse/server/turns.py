@@ -1,7 +1,8 @@
 """Keeps the Lighthouse's decisions in order while its store is used on another thread.
 
 While the store does not answer, training continues, and that time counts against no group. No new quorum forms, so a
-recovery waits for the store.
+recovery waits for the store. The Lighthouse queues what members send meanwhile. It keeps their streams alive without
+acknowledging their heartbeats (rule M8), because it may have been replaced.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Expands ``~`` and ``$VAR`` in the paths of a run file. docs/configuration.md says which process does it for which key.
+"""Expands ``~`` and ``$VAR`` in the paths of a run file. docs/configuration.md has the syntax.
 
-Ranks expand TorchTitan's keys that end in ``path``, ``folder``, ``dir``, ``file`` or ``csv``, with ``launch.env``
-applied.
+Each process expands the paths that it uses. Ranks expand TorchTitan's keys that end in ``path``, ``folder``, ``dir``,
+``file`` or ``csv``, with ``launch.env`` applied.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Data that one rank reads for all, as under Accelerate's ``dispatch_batches``."""
+"""Data that one rank reads for all, as under Accelerate's ``dispatch_batches``.
+
+Each process reads the stream once for all virtual ranks, so a group that takes a rank over reads nothing again.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Every group offers its terms with its first step, so groups that start together compare them before the first update. The
 agreed terms then travel with the state, and a group that joins later compares its own before it computes a gradient.
 A checkpoint does not bind the terms, because a job may resume with more steps.
+
+A group that differs when it joins exits with status 2. If it has trained before, the launcher restarts it up to
+``launch.max_restarts`` times.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ A failure changes the order of floating-point sums, and training amplifies that 
 fixed tolerance fits, so anything above a few rounding errors is judged against a *control*: a third run without kills, whose
 gradients are perturbed by a rounding error.
 
-A checkpoint and log points that were lost with a killed writer are listed, and do not make a script unsafe.
+A checkpoint and log points that were lost with a killed writer are listed, and do not make a script unsafe. A script
+that starts from step 0 after a kill of all groups is safe too, and the report says that nothing was resumed.
 """
 
 from __future__ import annotations
