@@ -74,7 +74,8 @@ class Regressor(nn.Module):
     def forward(self, x, labels):
         WORK["trained" if self.training else "evaluated"] += 1
         if not self.training:
-            self.seen += labels.tolist() if OPTIONS.get("collects") else []
+            # Only the last part of the set has such rows.
+            self.seen += labels[x[:, 0] > 1].tolist() if OPTIONS.get("collects") else []
             time.sleep(0.02)
             if WORK["evaluations"] == 1 and WORK["evaluated"] == 2:
                 die("replica_2")
@@ -135,7 +136,10 @@ def failures():
         Regressor(),
         stream.shuffle(seed=1, buffer_size=16).map(tokenize),
         Watch(),
-        [row(number) for number in range(OPTIONS["held_out"])],
+        [
+            row(number) | ({"x": [2.0, 0.0]} if 100 <= number < 104 else {})
+            for number in range(OPTIONS["held_out"])
+        ],
         per_device_train_batch_size=2,
         per_device_eval_batch_size=2,
         gradient_accumulation_steps=2,

@@ -4,6 +4,7 @@ import functools
 import logging
 import sys
 import types
+import weakref
 from collections import defaultdict
 
 import numpy as np
@@ -119,6 +120,21 @@ def test_a_metric_outside_the_model_is_noticed(collect, is_hook):
     if is_hook:
         model.register_forward_hook(collect)
     assert changes(model) == (False, True)
+
+
+def test_a_hook_that_collects_on_a_module_of_a_library_is_noticed():
+    layer = nn.Linear(2, 1)
+    layer.calls = 0
+    layer.register_forward_hook(lambda module, *_: setattr(module, "calls", module.calls + 1))
+    assert changes(layer) == (True, False)
+
+
+def test_a_corpus_is_not_read_and_an_unreadable_value_does_not_raise(tmp_path):
+    with open(tmp_path / "corpus", "wb") as file:
+        file.truncate(1 << 40)
+    assert collected.inside(Model(np.memmap(tmp_path / "corpus", mode="r"))).is_complete
+    assert not collected.inside(Model(np.memmap(tmp_path / "corpus", mode="r+"))).is_complete
+    assert not collected.inside(Model([weakref.proxy(Counted())])).is_complete
 
 
 def test_an_ordinary_forward_changes_nothing():

@@ -84,7 +84,7 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
     first, *_, alone = evaluations
     assert (ours.folder / "fault-replica_2.0-1").exists()
     if options.get("collects"):
-        assert first["seen"] == alone["seen"] != []
+        assert alone["seen"] and all(row["seen"] == alone["seen"] for row in ours.rows("evaluations"))
         return
     warnings = (ours.folder / "0.log").read_text().count("changed a global, a closure or a class attribute")
     assert warnings == options.get("ranks", 1), "the model counts its batches in a global"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import functools
 import itertools
 import sys
@@ -21,6 +22,7 @@ from torch import nn
 _LIBRARIES = frozenset(("torch", "transformers", "peft", "accelerate", "deepspeed", "torchft_plus"))
 _KEPT_BY_TORCH = ("training", "_parameters", "_modules")
 _MOST_VALUES = 200_000
+_MOST_ARRAY_BYTES = 64 << 20
 _SMALL_TENSOR = 64
 """The elements of such a tensor are compared, because a write through ``data`` leaves its version unchanged."""
 
@@ -31,14 +33,14 @@ class Snapshot:
 
     summaries: list[object]
     is_complete: bool
-    """False if more than ``_MOST_VALUES`` values were reachable."""
+    """False if too much was reachable, or if a value could not be read."""
     values: dict[int, object] = field(compare=False)
     """Keeps the values alive, so that no later one has the same ``id``."""
 
 
 def inside(model: nn.Module) -> Snapshot:
-    """Return a snapshot of the attributes of the modules that do not come from a library."""
-    roots = [value for module in filter(_is_own_module, model.modules()) for value in _attributes(module)]
+    """Return a snapshot of the attributes of the modules that run code from outside the libraries."""
+    roots = [value for module in filter(_runs_own_code, model.modules()) for value in _attributes(module)]
     return _walk(model, roots, follows_code=False)
 
 
@@ -46,8 +48,7 @@ def outside(model: nn.Module) -> Snapshot:
     """Return a snapshot of the globals, closures and class attributes that those modules and all forward hooks name."""
     roots: list[Any] = []
     for module in model.modules():
-        roots += module._forward_pre_hooks.values()  # pyright: ignore[reportPrivateUsage]
-        roots += module._forward_hooks.values()  # pyright: ignore[reportPrivateUsage]
+        roots += _hooks_of(module)
         roots += filter(callable, vars(module).values())
         roots += type(module).__mro__
     return _walk(model, roots, follows_code=True)
@@ -57,8 +58,8 @@ def _walk(model: nn.Module, roots: list[Any], follows_code: bool) -> Snapshot:
     seen: dict[int, object] = {id(module): module for module in model.modules()}
     summaries: list[object] = []
     queue = deque(roots)
-    while queue and len(summaries) < _MOST_VALUES:
-        value = queue.popleft()
+
+    def visit(value: Any) -> None:
         if value is None or isinstance(value, Number | str | bytes | np.generic):
             summaries.append(repr(value))
         elif id(value) not in seen:
@@ -66,8 +67,15 @@ def _walk(model: nn.Module, roots: list[Any], follows_code: bool) -> Snapshot:
             found = _named_by(value) if callable(value) and follows_code else ()
             parts = list(itertools.islice(itertools.chain(_held_by(value), found), _MOST_VALUES))
             summaries.append((len(parts), _contents(value)))
-            queue += parts
-    return Snapshot(summaries, not queue, seen)
+            queue.extend(parts)
+
+    is_readable = True
+    while queue and len(summaries) < _MOST_VALUES:
+        try:
+            visit(queue.popleft())
+        except Exception:  # noqa: BLE001 - A value may be any object of the script's.
+            is_readable = False
+    return Snapshot(summaries, is_readable and not queue, seen)
 
 
 def _contents(value: Any) -> object:
@@ -76,7 +84,9 @@ def _contents(value: Any) -> object:
         is_plain = type(value) is torch.Tensor and value.layout == torch.strided and not value.is_meta
         is_small = is_plain and value.numel() <= _SMALL_TENSOR
         return id(value), version, str(value.tolist()) if is_small else ""  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
-    if isinstance(value, np.ndarray):
+    if isinstance(value, np.ndarray) and value.flags.writeable:
+        if value.nbytes > _MOST_ARRAY_BYTES:
+            raise OverflowError("the array is too large to be compared")
         return zlib.crc32(value.tobytes())
     return None
 
@@ -119,18 +129,21 @@ def _named_by(code: Any) -> Iterable[Any]:
         return [
             getattr(one, "__func__", None) if isinstance(one, methods) else one for one in vars(code).values()
         ]
-    names = sorted(set(_names_in(code.__code__)))
-    found = [code.__globals__[name] for name in names if name in code.__globals__]
+    uses = sorted(set(_uses_in(code.__code__)))
+    names = [name for name, _ in uses]
+    found = [code.__globals__.get(name) for name, is_global in uses if is_global]
     for module in [one for one in found if isinstance(one, ModuleType)]:
         found += [vars(module)[name] for name in names if name in vars(module)]
     return [*found, *_closure_of(code), code.__defaults__]
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)
+def _uses_in(code: CodeType) -> Iterator[tuple[str, bool]]:
+    """Yield each name in ``code``, and whether it is a global's and not an attribute's."""
+    for instruction in dis.get_instructions(code):
+        if isinstance(instruction.argval, CodeType):
+            yield from _uses_in(instruction.argval)
+        elif instruction.opcode in dis.hasname:
+            yield instruction.argval, instruction.opname.endswith("_GLOBAL")
 
 
 def _closure_of(function: FunctionType) -> Iterator[Any]:
@@ -141,11 +154,16 @@ def _closure_of(function: FunctionType) -> Iterator[Any]:
             yield None
 
 
-def _is_own_module(module: nn.Module) -> bool:
+def _hooks_of(module: nn.Module) -> list[Any]:
+    return [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]  # pyright: ignore[reportPrivateUsage]
+
+
+def _runs_own_code(module: nn.Module) -> bool:
     """FSDP2 gives a module a subclass of its own, so the base classes count too."""
     kinds = (kind for kind in type(module).__mro__ if issubclass(kind, nn.Module))
-    return any(_package(kind) not in _LIBRARIES for kind in kinds)
+    hooks = (getattr(hook, "func", hook) for hook in _hooks_of(module))
+    return any(_package(code) not in _LIBRARIES for code in (*kinds, *hooks))
 
 
-def _package(definition: type | FunctionType) -> str:
-    return str(definition.__module__).partition(".")[0]
+def _package(code: object) -> str:
+    return str(getattr(code, "__module__", "")).partition(".")[0]

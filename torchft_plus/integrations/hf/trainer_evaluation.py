@@ -7,7 +7,7 @@ import itertools
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import transformers
@@ -21,6 +21,12 @@ from torchft_plus.process.patching import replaced
 
 _SEE_BATCHES = ("evaluation_loop", "prediction_step", "compute_loss", "get_eval_dataloader")
 """A subclass that overrides one of these may collect metrics of its own, as TRL's trainers do."""
+_COLLECTS = -math.inf
+"""Stands for the loss of a part in which the model has collected a metric. Each group's model must then see every part."""
+_COLLECTS_TWICE = (
+    "an evaluation that the groups shared was repeated, because a loss was not finite, so a metric that the model collects "
+    "has seen each batch twice. Pass compute_metrics, so that each group evaluates the whole set once"
+)
 _COLLECTS_OUTSIDE = (
     "the model's forward changed a global, a closure or a class attribute during an evaluation that the groups shared. "
     "A metric that it collects there covers only this group's part. Keep the metric in an attribute of the model, "
@@ -84,11 +90,8 @@ def _evaluate(
     named: dict[str, Any] = options_of(loader.base_dataloader) | {"persistent_workers": False}
     drop_last, size = trainer.args.dataloader_drop_last, trainer.args.eval_batch_size
 
-    others = set(range(len(parts)))
-    """The parts that this group has not evaluated."""
-
+    @cache
     def loss_of(part: int) -> float:
-        others.discard(part)
         subset = Subset(loader.dataset, [index for indices in parts[part] for index in indices])
         own = trainer.accelerator.prepare(DataLoader(subset, size, drop_last=drop_last, **named))
         # The filter would hide how many batches a part's mean covers.
@@ -98,16 +101,23 @@ def _evaluate(
 
     inside = collected.inside(trainer.model)
     outside = collected.outside(trainer.model)
-    losses = services.share_work(f"{name} of {len(loader.dataset)}", len(parts), loss_of)
-    if len(others) == len(parts):
-        loss_of(0)  # Only a forward shows whether the model collects.
-    may_collect = not inside.is_complete or inside != collected.inside(trainer.model)
-    if any(services.exchange(may_collect)):
-        for part in sorted(others):  # The model must see every batch.
-            loss_of(part)
+
+    def has_collected() -> bool:
+        return any(services.exchange(not inside.is_complete or inside != collected.inside(trainer.model)))
+
+    def result_of(part: int) -> float:
+        loss = loss_of(part)
+        return _COLLECTS if has_collected() else loss
+
+    losses = services.share_work(f"{name} of {len(loader.dataset)}", len(parts), result_of)
+    collects = has_collected() or _COLLECTS in losses
+    if collects:
+        losses = [loss_of(part) for part in range(len(parts))]
     elif outside != collected.outside(trainer.model):
         warn_once(_COLLECTS_OUTSIDE)
     if not all(map(math.isfinite, losses)):
+        if collects:
+            warn_once(_COLLECTS_TWICE)
         return loop(loader, *args, **options)
     counts = [sum(map(len, part[:1] if drop_last else part)) for part in parts]
     metrics[name] = sum(loss * count for loss, count in zip(losses, counts, strict=True)) / sum(counts)
