@@ -137,6 +137,43 @@ class Curriculum(Module):
         self.trainer.train_dataloader.dataset.set_epoch(3 * self.current_epoch + 1)
 
 
+class OneCycle(Module):
+    """Asks for the number of steps, which makes Lightning set the data up before there is an optimizer."""
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(
+            optimizer, 0.1, self.trainer.estimated_stepping_batches
+        )
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+class Rotating(Stream):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return (POINTS[(index + 5 * self.epoch) % 53] for index in self.indices)
+
+
+class Wrapping(IterableDataset):
+    def __init__(self, module):
+        self.dataset = Rotating(module.trainer.global_rank, module.trainer.world_size)
+
+    def advance_to(self, epoch):
+        self.dataset.set_epoch(epoch)
+
+    def __iter__(self):
+        return iter(self.dataset)
+
+
+class Advancing(Module):
+    def on_train_epoch_start(self):
+        self.trainer.train_dataloader.dataset.advance_to(self.current_epoch)
+
+
 class Scaling(Module):
     def on_train_batch_start(self, batch, batch_idx):
         batch[1].mul_(2)
@@ -194,6 +231,9 @@ RECIPES = {
     ),
     "epoch_set_by_a_hook": (Curriculum, lambda _: DataLoader(Shifted(*POINTS.tensors), 4), {}),
     "batch_changed_by_a_hook": (Scaling, shuffled, {}),
+    "one_cycle": (OneCycle, shuffled, {}),
+    "wrapped_stream": (Module, lambda module: DataLoader(Wrapping(module), 4), {}),
+    "wrapped_stream_that_advances": (Advancing, lambda module: DataLoader(Wrapping(module), 4), {}),
     "teacher": (Momentum, shuffled, {}),
 }
 

@@ -13,7 +13,7 @@ from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
-IN_CI = ["weighted", "stream", "teacher"]
+IN_CI = ["weighted", "stream", "teacher", "one_cycle", "wrapped_stream", "wrapped_stream_that_advances"]
 OTHERS = [name for name in recipes.RECIPES if name not in IN_CI]
 
 

@@ -57,8 +57,9 @@ class StepLoader(EpochLoop):
 
     - The model has persistent buffers, or the data is a stream that Accelerate does not dispatch.
     - The run sets ``exact_sums``, ``max_micro_batches`` or ``on_death = "skip"``.
-    - A ``LightningModule`` has frozen parameters, or its hooks read the gradients after each batch.
-    - A Trainer's own step reads ``sync_gradients`` or ``gradient_accumulation_steps``.
+    - A ``LightningModule`` has frozen parameters, or its hooks may read the gradients after each batch.
+    - The ``training_step`` of a Trainer or a ``LightningModule`` may follow the accumulation: it names a setting such
+      as ``gradient_accumulation_steps``, or uses the operator ``%``.
 
     A virtual rank's workers end, also with ``persistent_workers``, when the group hands that rank back, and at
     ``Manager.shutdown``. Workers that the script has started itself keep running. For a map-style dataset,

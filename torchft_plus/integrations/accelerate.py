@@ -254,7 +254,7 @@ class Accelerator(_Accelerator):
             seed=seed,
             random_seed=config.data_seed or 0,
             batch=self._options.batch,
-            splits_turns=True,
+            splits_turns=lambda: True,
         )
         if not self.gradient_state.sync_with_dataloader and loader.accumulate > 1:
             loader._accumulate_across_epochs()  # pyright: ignore[reportPrivateUsage]

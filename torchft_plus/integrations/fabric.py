@@ -279,7 +279,7 @@ class _Replicated(Convertible, Checkpointing):
             random_seed=seed,
             batch=batch,
             sets_dataset_epoch=False,
-            splits_turns=True,
+            splits_turns=lambda: True,
         )
         place = self.batch_to_device if move_to_device else lambda batch: batch
         advice = (

@@ -226,7 +226,7 @@ class FaultTolerantMixin(HubUploads):
             default_batch="elastic" if self._own_split else "constant",
             obstacle=self._own_split,
             likely_obstacle=one_turn_code.in_trainer(self),
-            splits_turns=not one_turn_code.follows_accumulation(self),
+            splits_turns=lambda: not one_turn_code.follows_accumulation(self),
         )
 
     def _shared_with_loaders(self) -> list[object]:

@@ -152,7 +152,7 @@ class Job:
         obstacle: str = "",
         likely_obstacle: str = "",
         sets_dataset_epoch: bool = True,
-        splits_turns: bool = False,
+        splits_turns: Callable[[], bool] = lambda: False,
         kind: type[FrameworkLoader] = FrameworkLoader,
     ) -> StepLoader:
         """Convert the training loader.
@@ -169,7 +169,7 @@ class Job:
             obstacle: what makes "constant" impossible in this script, if anything.
             likely_obstacle: what seems to do so. It counts only if nothing asks for a constant batch.
             sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
-            splits_turns: whether several groups may each compute some batches of one virtual rank's step.
+            splits_turns: returns at the first step whether several groups may each compute some batches of one virtual rank's step.
             kind: the class of the loader, unless the mode is "elastic".
 
         Raises:

@@ -21,7 +21,10 @@ _LIBRARIES = {
     "lightning_fabric",
     "pytorch_lightning",
 }
-_KNOW_PLACE = {"sync_gradients", "gradient_accumulation_steps", "gradient_state"}
+_MODULO = "%"
+"""Counts as a name, because ``index % 4`` may be the place in an accumulation of four."""
+_KNOW_PLACE = {_MODULO, "sync_gradients", "gradient_accumulation_steps", "gradient_state"}
+_KNOW_PLACE_IN_LIGHTNING = {_MODULO, "accumulate_grad_batches", "is_last_batch", "total_batch_idx"}
 _USE_GRADIENTS = {"grad", "clip_grad_norm_", "clip_grad_value_"}
 
 
@@ -41,20 +44,30 @@ def in_lightning(module: object, callbacks: Iterable[object]) -> str:
     """Return a description of such code in a ``LightningModule`` or its callbacks, or an empty string."""
     if _USE_GRADIENTS & _names(module, ["backward"], after=("backward",)):
         return "a backward that uses the gradients"
-    anywhere = {name for owner in (module, *callbacks) for name in names_in_methods(owner)}
+    anywhere = {name for owner in (module, *callbacks) for name in _names_in_methods(owner)}
     in_batch = _names(module, ["training_step", "on_before_backward", "backward"])
     return _manager_call(anywhere, "set_weight") or _manager_call(in_batch, "allreduce")
 
 
-def reads_partial_gradients(module: object, callbacks: Iterable[object]) -> bool:
-    """Return whether a hook of Lightning may read the gradients between two batches of a step."""
-    hooks = ["on_after_backward", "on_train_batch_end"]
-    return any(_USE_GRADIENTS & _names(owner, hooks) for owner in (module, *callbacks))
+def follows_accumulation_in_lightning(module: object, callbacks: Iterable[object]) -> bool:
+    """Return whether a hook may treat a batch by its place in the accumulation, or read the gradients so far."""
+    read_gradients = _USE_GRADIENTS | {"grad_norm", "clip_gradients"}
+    return any(
+        _KNOW_PLACE_IN_LIGHTNING & _names(owner, ["training_step", "on_train_batch_start"])
+        or read_gradients & _names(owner, ["on_train_batch_end"])
+        or _names(owner, ["on_after_backward"])
+        for owner in (module, *callbacks)
+    )
 
 
-def names_in_methods(owner: object) -> set[str]:
-    """Return the attributes and variables that the script's own methods of ``owner`` name."""
-    return _names(owner, dir(type(owner)))
+def sets_epoch(owners: Iterable[object], dataset: object) -> bool:
+    """Return whether the script's methods of ``owners`` call a ``set_epoch``, also through a method of ``dataset``."""
+    names = {name for owner in owners for name in _names_in_methods(owner)}
+    return "set_epoch" in names or "set_epoch" in _names(dataset, names)
+
+
+def _names_in_methods(owner: object) -> set[str]:
+    return _names(owner, {*dir(type(owner)), *getattr(owner, "__dict__", ())})
 
 
 def _manager_call(names: set[str], method: str) -> str:
@@ -90,6 +103,8 @@ def _names_in(code: CodeType) -> Iterator[str]:
         value = instruction.argval
         if isinstance(value, CodeType):
             yield from _names_in(value)
+        elif instruction.opname == "BINARY_OP" and instruction.argrepr == _MODULO:
+            yield _MODULO
         elif isinstance(value, str) and instruction.opcode in (*dis.hasname, *dis.hasfree):
             if (previous, value) not in (("autograd", "grad"), ("func", "grad")):
                 yield value
@@ -97,7 +112,9 @@ def _names_in(code: CodeType) -> Iterator[str]:
 
 
 def _versions(owner: object, method: str) -> list[FunctionType]:
-    return [function for kind in type(owner).__mro__ for function in _own_functions(vars(kind).get(method))]
+    """``LambdaCallback`` keeps its hooks on the instance."""
+    scopes = (getattr(owner, "__dict__", {}), *map(vars, type(owner).__mro__))
+    return [function for scope in scopes for function in _own_functions(scope.get(method))]
 
 
 def _variable(function: FunctionType, name: str) -> object:

@@ -143,8 +143,8 @@ class FrameworkStep(Step):
 class FrameworkLoader(StepLoader):
     """A ``StepLoader`` of ``FrameworkStep`` objects.
 
-    With ``splits_turns``, the framework can compute some batches of a turn without the others. ``options`` are those of
-    ``StepLoader``.
+    ``splits_turns`` returns whether the framework can compute some batches of a turn without the others. ``options`` are
+    those of ``StepLoader``.
     """
 
     _adds_script_seed = True
@@ -155,7 +155,7 @@ class FrameworkLoader(StepLoader):
         data: LoaderFunction | Split,
         hooks: LoaderHooks,
         sets_dataset_epoch: bool,
-        splits_turns: bool,
+        splits_turns: Callable[[], bool],
         **options: Any,
     ) -> None:
         self._hooks, self._sets_dataset_epoch = hooks, sets_dataset_epoch
@@ -174,7 +174,7 @@ class FrameworkLoader(StepLoader):
         return self._hooks.split()
 
     def _needs_whole_turns(self) -> bool:
-        return not self._splits_turns or super()._needs_whole_turns()
+        return not self._splits_turns() or super()._needs_whole_turns()
 
     def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> FrameworkStep:
         return FrameworkStep(turns, shards, self.epoch, first_batch, self._hooks)

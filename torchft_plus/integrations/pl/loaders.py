@@ -57,7 +57,8 @@ def _leave_epoch_of_stream(loader: Any) -> None:
     """Lightning tells only samplers the epoch, so a stream keeps its order unless the script calls its ``set_epoch``."""
     if not isinstance(loader.dataset, IterableDataset):
         return
-    takers = [taker for taker in epoch_takers(loader) if taker is not loader.dataset]
+    streams = epoch_takers(loader.dataset)
+    takers = [taker for taker in epoch_takers(loader) if all(taker is not stream for stream in streams)]
     is_hugging_face = isinstance(loader.dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ()))
     loader.epoch_takers = [*takers, _SameInEveryEpoch()] if is_hugging_face else takers
 
@@ -120,7 +121,7 @@ class VirtualLoaders:
     def _script_sets_epoch(self) -> bool:
         trainer = self._trainer
         owners = (trainer.lightning_module, trainer.datamodule, *trainer.callbacks)
-        return any("set_epoch" in one_turn_code.names_in_methods(owner) for owner in owners)
+        return one_turn_code.sets_epoch(owners, getattr(self._given, "dataset", None))
 
     def _first(self, request: Callable[[], Any]) -> Any:
         strategy, self._generators = self._trainer.strategy, generator_states()

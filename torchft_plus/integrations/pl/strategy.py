@@ -67,6 +67,8 @@ class FaultTolerant(Checkpointing):
         check_version(self._package.name)
         self._batch: BatchMode | None = batch
         self._virtual: VirtualLoaders | None = None
+        self._splits_turns = False
+        """Known once training starts."""
         self._turns: Turns | None = None
         """None unless the batch is constant."""
         self._manual: ManualLoop | None = None
@@ -230,7 +232,8 @@ class FaultTolerant(Checkpointing):
             obstacle=obstacle_in(self.lightning_module),
             likely_obstacle=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
             sets_dataset_epoch=False,
-            splits_turns=is_automatic and can_split_turns(trainer),
+            # estimated_stepping_batches gets here from configure_optimizers, before there is an optimizer.
+            splits_turns=lambda: self._splits_turns,
             kind=FrameworkLoader if is_automatic else BatchLoader,
         )
         refuse(
@@ -264,6 +267,7 @@ class FaultTolerant(Checkpointing):
     def on_train_start(self) -> None:
         trainer, job, loader = self._trainer, self._job, self._loader
         assert loader is not None
+        self._splits_turns = self._turns is not None and can_split_turns(trainer)
         batches, accumulate = trainer.num_training_batches, trainer.accumulate_grad_batches
         length = self._package.fabric("utilities.data.sized_len")(loader)
         is_cut = batches < (length or math.inf) and batches % accumulate

@@ -69,7 +69,7 @@ class Turns:
         for self._place, batch in enumerate(step.turn):
             step.seed()
             # Hooks may change a batch, and this group may yet have to compute it.
-            yield copy.deepcopy(batch) if self._only_shows else batch
+            yield _copy_of(batch) if self._only_shows else batch
 
     @property
     def is_last_place(self) -> bool:
@@ -189,12 +189,20 @@ class Turns:
 def can_split_turns(trainer: Any) -> bool:
     """Return whether a batch can be computed without those before it in its turn.
 
-    A ``training_step`` may update a frozen parameter, such as a teacher's, and a hook may read the gradients so far.
+    A ``training_step`` may update a frozen parameter, such as a teacher's, and a hook may keep something from the
+    earlier batches, or read their gradients.
     """
     module = trainer.lightning_module
     trained = {id(parameter) for parameter in _optimized(trainer) if parameter.requires_grad}
     has_frozen = any(id(parameter) not in trained for parameter in module.parameters())
-    return not (has_frozen or one_turn_code.reads_partial_gradients(module, trainer.callbacks))
+    return not (has_frozen or one_turn_code.follows_accumulation_in_lightning(module, trainer.callbacks))
+
+
+def _copy_of(batch: Any) -> Any:
+    try:
+        return copy.deepcopy(batch)
+    except Exception:  # noqa: BLE001 - A batch may hold any object of the script's.
+        return tree_map_only(torch.Tensor, torch.clone, batch)
 
 
 def _optimized(trainer: Any) -> list[torch.Tensor]:
