@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
-import select
 import socket
 import time
 from dataclasses import dataclass
+from multiprocessing.connection import wait
 
 _DEADLINE_S = 420
 """The longest case waits for a very late rank, an eviction and the watchdog, a minute each."""
@@ -53,7 +53,7 @@ class Launch:
             for report in [one for one in self._waiting if not hold(one)]:
                 self._waiting.remove(report)
                 self.release(report)
-            if select.select([self._socket], [], [], 0.05)[0]:
+            if wait([self._socket], 0.05):
                 text, address = self._socket.recvfrom(1 << 16)
                 self.reports.append(Report(*json.loads(text), address))
                 self._waiting.append(self.reports[-1])

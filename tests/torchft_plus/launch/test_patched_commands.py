@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
+from multiprocessing.connection import wait
 
 import pytest
 from launching import ROOT, eventually
@@ -109,7 +109,7 @@ def test_the_training_process_dies_with_the_launcher(start, tmp_path):
     eventually((tmp_path / "pid").is_symlink)
     child = open_pidfd(int(os.readlink(tmp_path / "pid")))
     launcher.kill()
-    assert select.select([child], [], [], 100)[0]
+    assert wait([child], 100)
     os.close(child)
 
 
