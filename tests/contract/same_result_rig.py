@@ -120,11 +120,15 @@ class Run:
             assert len(processes) == 1 + killed.count(group), self
         assert bool(self.events("top_up")) == top_up, self
 
-    def assert_workers_ended(self):
-        """Check that group 0 had a second worker only while it stood in for group 1, and that none outlived training."""
+    def assert_workers_ended(self, is_dealt=False):
+        """Check that group 0 had a second worker only while it stood in for group 1, and that none outlived training.
+
+        One worker reads a dealt stream for all virtual ranks, so there is never a second.
+        """
         counts = [row["workers"] for row in self.steps if row["group"] == 0]
         # If the groups start with different seeds, group 0 also stands in while group 1 fetches the state.
-        assert [count for count, _ in itertools.groupby(counts)] in ([1, 2, 1], [2, 1, 2, 1]), counts
+        expected = ([1],) if is_dealt else ([1, 2, 1], [2, 1, 2, 1])
+        assert [count for count, _ in itertools.groupby(counts)] in expected, counts
         assert [row["workers"] for row in self.steps if row["group"] == 1][-1] == 1, self
         assert [file.read_text() for file in self.folder.glob("workers-*")] == ["0", "0"], self
 

@@ -136,7 +136,7 @@ def test_persistent_workers_end_with_their_virtual_rank(tmp_path, stock, framewo
         tmp_path, framework, groups=2, keys=keys, persistent=1, faults=[("kill", 1, 4, 2)], **options
     )
     assert_equals(run, stock)
-    run.assert_workers_ended()
+    run.assert_workers_ended(is_dealt=options.get("data") == "running")
 
 
 @long
