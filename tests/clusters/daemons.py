@@ -146,6 +146,10 @@ class ApiServer:
 
     def start_controllers(self) -> None:
         """Start the controllers of Jobs, nodes and garbage. A node counts as dead after 10 s without a heartbeat."""
+        # The controller manager exits if the server is not ready within 10 s.
+        ready = ["kubectl", f"--kubeconfig={self.kubeconfig()}", f"--cache-dir={self._folder}/cache"]
+        ready += ["get", "--raw=/readyz"]
+        eventually(lambda: subprocess.run(ready, capture_output=True, timeout=60).returncode == 0, 240)
         flags = (
             "--leader-elect=false",
             "--secure-port=0",
