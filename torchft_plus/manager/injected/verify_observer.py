@@ -210,7 +210,9 @@ class _Observer(StepObserver):
         ranks = self._orders.groups * settings.group_world_size
         self._wait(lambda: len(marks.names(prefix)) == ranks and (autosave is None or autosave.is_idle))
         if not marks.has("give-up"):
-            self._die(number, ALL, {marks.get(name) for name in marks.names(prefix)} - {os.getpgrp()})
+            # This group's ranks come last, because the launcher kills this rank once one of them has died.
+            names = sorted(marks.names(prefix), key=lambda name: name.startswith(f"{prefix}{self._name}-"))
+            self._die(number, ALL, [one for one in map(marks.get, names) if one != os.getpgrp()])
 
     def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
         """Die in a planned save: before its first rename, which would commit it, or else before it is reported."""
