@@ -112,7 +112,7 @@ def _names_in(code: CodeType) -> Iterator[str]:
 
 
 def _versions(owner: object, method: str) -> list[FunctionType]:
-    """``LambdaCallback`` keeps its hooks on the instance."""
+    """Return the script's own versions of ``method``, including one on the instance, as in a ``LambdaCallback``."""
     scopes = (getattr(owner, "__dict__", {}), *map(vars, type(owner).__mro__))
     return [function for scope in scopes for function in _own_functions(scope.get(method))]
 

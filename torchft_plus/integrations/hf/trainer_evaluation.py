@@ -67,7 +67,7 @@ def _computes_only_the_loss(trainer: Any) -> bool:
     return (
         trainer.compute_metrics is None
         and trainer.compute_loss_func is None
-        and (trainer.args.metric_for_best_model or "loss").endswith("loss")
+        and trainer.args.metric_for_best_model in (None, "loss", "eval_loss")
         and all(getattr(method, "__module__", "") == transformers.Trainer.__module__ for method in methods)
         and all(getattr(method, "__module__", "").startswith("transformers.") for method in callbacks)
     )
