@@ -111,7 +111,14 @@ class Runtime:
             transport,
             system,
         )
-        dispatcher = Dispatcher(self.mailbox, self.communicators, self.server, self.timeouts)
+        dispatcher = Dispatcher(
+            self.mailbox,
+            self.communicators,
+            self.server,
+            self.timeouts,
+            self._report_overdue,
+            self._hand_over,
+        )
         self._progress = ThreadWatch(
             lambda: (self._phase, self._counter),
             lambda: self.loop.core,
@@ -120,8 +127,6 @@ class Runtime:
             system.now_s,
         ).sample
         self.agent = self._make_agent(dispatcher)
-        self.agent.on_overdue = lambda command: system.report_overdue(self.events, command.step)
-        self.agent.on_handover = self._hand_over
         self.loop = StepLoop(
             self.agent,
             self.mailbox,
@@ -257,6 +262,9 @@ class Runtime:
             state, settings.digest_every, settings.on_divergence == "warn", events.emit, RegistrationError
         )
         return events, server, catch_up, sentinel, WholeDigest(state), transfers.transport
+
+    def _report_overdue(self, command: pb.OverdueCommand) -> None:
+        self._system.report_overdue(self.events, command.step)
 
     def _hand_over(self, has_taken_over: bool) -> None:
         """Only one incarnation of a group writes to its event log at a time."""

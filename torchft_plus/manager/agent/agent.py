@@ -67,10 +67,6 @@ class Agent(ABC):
         """The current contribution weight, set by the training thread. Members choose their common scale from it."""
         self.shutting_down = False
         """Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum."""
-        self.on_overdue: Callable[[pb.OverdueCommand], None] = lambda command: None
-        """Called on the agent thread of every rank when the group is overdue (rule M20). It must not block."""
-        self.on_handover: Callable[[bool], None] = lambda has_taken_over: None
-        """Likewise, when this group has replaced its predecessor (True), or its successor has replaced it (rule M26)."""
         self._silent_rank: int | None = None
         """The rank whose silence has ended this group, if any."""
         self._thread: threading.Thread | None = None
@@ -191,17 +187,6 @@ class Agent(ABC):
             self.failure = error
             self._stop.set()
 
-    def _handle_command(self, command: pb.Command) -> None:
-        """Carry out a command of the leader on this rank."""
-        if command.HasField("overdue"):
-            self.on_overdue(command.overdue)
-        elif command.HasField("take_over"):
-            self.on_handover(True)
-        else:
-            if command.left.succeeded:
-                self.on_handover(False)
-            self._dispatcher.deliver(command)
-
     def rank_lost(self, message: str) -> None:
         """End this incarnation because another rank is gone (rule M7).
 
@@ -284,7 +269,7 @@ class RankAgent(Agent):
                 limit_ms = max(self._settings.busy_timeout_ms, self._timeouts.current.timeout_ms)
                 asyncio.get_running_loop().call_later(limit_ms / 1000, self._end_if_hung, limit_ms)
         self._failed |= command.WhichOneof("body") == "fatal"
-        self._handle_command(command)
+        self._dispatcher.deliver(command)
 
     def _end_if_hung(self, limit_ms: int) -> None:
         """Exit unless the training thread has read the command to leave. The leader no longer watches it (rule M9)."""

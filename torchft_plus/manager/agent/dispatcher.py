@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.manager.agent.mailbox import Mailbox
@@ -12,7 +14,11 @@ from torchft_plus.state.donor.server import StateServer
 
 
 class Dispatcher:
-    """Delivers the leader's commands on one rank. Commands for the training thread go to its mailbox."""
+    """Delivers the leader's commands on one rank. Commands for the training thread go to its mailbox.
+
+    ``on_overdue`` is called when the group is overdue (rule M20). ``on_handover`` is called with True when this group has
+    replaced its predecessor, and with False when its successor has replaced it (rule M26). Neither may block.
+    """
 
     def __init__(
         self,
@@ -20,11 +26,15 @@ class Dispatcher:
         communicators: CommunicatorBuilder,
         server: StateServer,
         timeouts: SharedTimeouts,
+        on_overdue: Callable[[pb.OverdueCommand], None],
+        on_handover: Callable[[bool], None],
     ) -> None:
         self._mailbox = mailbox
         self._communicators = communicators
         self._server = server
         self._timeouts = timeouts
+        self._on_overdue = on_overdue
+        self._on_handover = on_handover
 
     def deliver(self, command: pb.Command) -> None:
         """Act on a command (agent thread). Never blocks."""
@@ -44,7 +54,13 @@ class Dispatcher:
                 communicator.renew_deadline()
         elif body == "save":
             self._mailbox.save_is_wanted = True
+        elif body == "overdue":
+            self._on_overdue(command.overdue)
+        elif body == "take_over":
+            self._on_handover(True)
         elif body == "left":
+            if command.left.succeeded:
+                self._on_handover(False)
             self._mailbox.is_relieved = command.left.relieved
             self._mailbox.put(command)
         elif body == "rank_finished":

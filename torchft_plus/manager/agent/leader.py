@@ -595,7 +595,7 @@ class LeaderAgent(Agent):
     def _send_commands(self, commands: list[pb.Command]) -> None:
         for rank in range(1, len(commands)):
             self._hub.send(rank, commands[rank])
-        self._handle_command(commands[0])
+        self._dispatcher.deliver(commands[0])
 
     def _emit(self, effect: Emit) -> None:
         log_event(effect)
