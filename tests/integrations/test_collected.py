@@ -44,12 +44,12 @@ class Model(nn.Module):
 
 
 def changes(model, batch=None):
-    """Return whether an evaluation changes what is inside the model, and what is outside."""
-    before = collected.inside(model), collected.outside(model)
+    """Return whether an evaluation changes what the model can reach."""
+    before = collected.snapshot(model)
     with torch.no_grad():
         for _ in range(2):
             model.eval()(torch.ones(1, 2) if batch is None else batch)
-    return before[0] != collected.inside(model), before[1] != collected.outside(model)
+    return before != collected.snapshot(model)
 
 
 def add_one(holder, key):
@@ -71,7 +71,7 @@ def add_one(holder, key):
     ],
 )
 def test_a_metric_in_an_attribute_is_noticed(kept, collect):
-    assert changes(Model(kept, collect)) == (True, False)
+    assert changes(Model(kept, collect))
 
 
 def in_a_global(*_):
@@ -119,28 +119,28 @@ def test_a_metric_outside_the_model_is_noticed(collect, is_hook):
     model = nn.Linear(2, 1) if is_hook else Model(None, collect)
     if is_hook:
         model.register_forward_hook(collect)
-    assert changes(model) == (False, True)
+    assert changes(model)
 
 
 def test_a_hook_that_collects_on_a_module_of_a_library_is_noticed():
     layer = nn.Linear(2, 1)
     layer.calls = 0
     layer.register_forward_hook(lambda module, *_: setattr(module, "calls", module.calls + 1))
-    assert changes(layer) == (True, False)
+    assert changes(layer)
 
 
 def test_a_corpus_is_not_read_and_an_unreadable_value_does_not_raise(tmp_path):
     with open(tmp_path / "corpus", "wb") as file:
         file.truncate(1 << 40)
-    assert collected.inside(Model(np.memmap(tmp_path / "corpus", mode="r"))).is_complete
-    assert not collected.inside(Model(np.memmap(tmp_path / "corpus", mode="r+"))).is_complete
-    assert not collected.inside(Model([weakref.proxy(Counted())])).is_complete
+    assert collected.snapshot(Model(np.memmap(tmp_path / "corpus", mode="r"))).is_complete
+    assert not collected.snapshot(Model(np.memmap(tmp_path / "corpus", mode="r+"))).is_complete
+    assert not collected.snapshot(Model([weakref.proxy(Counted())])).is_complete
 
 
 def test_an_ordinary_forward_changes_nothing():
     cycle = [float("nan"), torch.full([2], torch.nan), sys.stdout]
     cycle.append(cycle)
-    assert changes(Model(cycle)) == (False, False)
+    assert not changes(Model(cycle))
 
     class Own(transformers.LlamaForCausalLM):
         pass
@@ -148,9 +148,9 @@ def test_an_ordinary_forward_changes_nothing():
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     model = Own(transformers.LlamaConfig(vocab_size=8, **sizes))
     model(torch.ones(1, 2, dtype=torch.long))
-    assert changes(model, torch.ones(1, 2, dtype=torch.long)) == (False, False)
+    assert not changes(model, torch.ones(1, 2, dtype=torch.long))
 
 
 def test_a_model_that_is_too_large_to_search_says_so():
-    assert collected.inside(Model([0] * 1000)).is_complete
-    assert not collected.inside(Model([0] * 300_000)).is_complete
+    assert collected.snapshot(Model([0] * 1000)).is_complete
+    assert not collected.snapshot(Model([0] * 300_000)).is_complete

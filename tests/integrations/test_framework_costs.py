@@ -1,12 +1,14 @@
 """Counts the work of a step, of a failure and of an evaluation under the frameworks, beside their stock jobs."""
 
 import statistics
+from types import SimpleNamespace
 
 import pytest
 import torch
+import transformers
 from framework_runs import HERE, run
 
-from torchft_plus.integrations.hf.trainer_evaluation import split_samples
+from torchft_plus.integrations.hf.trainer_evaluation import sharing_evaluations, split_samples
 from torchft_plus.state import StateError, StateRegistry
 
 LONG = pytest.mark.long
@@ -49,7 +51,8 @@ def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, 
         pytest.param({"ranks": 2, "rows": 400, "held_out": 119}, id="two ranks", marks=LONG),
         pytest.param({"kill": 6000, "steps": 6100, "rows": 20_000}, id="step 6000", marks=LONG),
         pytest.param({"groups": 4}, id="four groups", marks=LONG),
-        pytest.param({"collects": True}, id="a model that collects", marks=LONG),
+        pytest.param({"collects": "attribute"}, id="a model that collects", marks=LONG),
+        pytest.param({"collects": "global"}, id="a model that collects in a global", marks=LONG),
         pytest.param({"workers": 2}, id="workers", marks=LONG),
         pytest.param({"dispatches": False}, id="by shards", marks=LONG),
         pytest.param({"dispatches": False, "shards": 2, "rows": 803}, id="by batches", marks=LONG),
@@ -86,8 +89,6 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
     if options.get("collects"):
         assert alone["seen"] and all(row["seen"] == alone["seen"] for row in ours.rows("evaluations"))
         return
-    warnings = (ours.folder / "0.log").read_text().count("changed a global, a closure or a class attribute")
-    assert warnings == options.get("ranks", 1), "the model counts its batches in a global"
     batches = [row["batches"] for row in ours.rows("evaluations") if row["step"] == first["step"]]
     assert sum(batches) < 2 * alone["batches"], "a group repeats only the part of one that is very slow"
     if groups == 4:
@@ -132,6 +133,19 @@ def test_the_parts_of_an_evaluation_have_the_batches_of_the_whole(samples, size,
 
 
 @LONG
+@pytest.mark.parametrize(
+    ("metric", "is_shared"),
+    [(None, True), ("loss", True), ("eval_loss", True), ("eval_my_loss", False), ("accuracy", False)],
+)
+def test_an_evaluation_is_shared_only_if_its_loss_picks_the_best_model(tmp_path, metric, is_shared):
+    arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, metric_for_best_model=metric)
+    trainer = transformers.Trainer(torch.nn.Linear(2, 1), arguments)
+    services = SimpleNamespace(sharing_groups=2, exchange=lambda value: [value])
+    stock_loop = trainer.evaluation_loop
+    with sharing_evaluations(trainer, services, print):
+        assert (trainer.evaluation_loop != stock_loop) == is_shared
+
+
 def test_the_scales_of_quantized_layers_are_read_only_when_they_have_changed(monkeypatch):
     import bitsandbytes as bnb
 

@@ -38,23 +38,20 @@ class Snapshot:
     """Keeps the values alive, so that no later one has the same ``id``."""
 
 
-def inside(model: nn.Module) -> Snapshot:
-    """Return a snapshot of the attributes of the modules that run code from outside the libraries."""
-    roots = [value for module in filter(_runs_own_code, model.modules()) for value in _attributes(module)]
-    return _walk(model, roots, follows_code=False)
+def snapshot(model: nn.Module) -> Snapshot:
+    """Return a snapshot of what the script's modules and forward hooks can reach.
 
-
-def outside(model: nn.Module) -> Snapshot:
-    """Return a snapshot of the globals, closures and class attributes that those modules and all forward hooks name."""
+    That is their attributes, and the globals, closures and class attributes that their code names.
+    """
     roots: list[Any] = []
     for module in model.modules():
+        roots += _attributes(module) if _runs_own_code(module) else filter(callable, vars(module).values())
         roots += _hooks_of(module)
-        roots += filter(callable, vars(module).values())
         roots += type(module).__mro__
-    return _walk(model, roots, follows_code=True)
+    return _walk(model, roots)
 
 
-def _walk(model: nn.Module, roots: list[Any], follows_code: bool) -> Snapshot:
+def _walk(model: nn.Module, roots: list[Any]) -> Snapshot:
     seen: dict[int, object] = {id(module): module for module in model.modules()}
     summaries: list[object] = []
     queue = deque(roots)
@@ -64,7 +61,7 @@ def _walk(model: nn.Module, roots: list[Any], follows_code: bool) -> Snapshot:
             summaries.append(repr(value))
         elif id(value) not in seen:
             seen[id(value)] = value
-            found = _named_by(value) if callable(value) and follows_code else ()
+            found = _named_by(value) if callable(value) else ()
             parts = list(itertools.islice(itertools.chain(_held_by(value), found), _MOST_VALUES))
             summaries.append((len(parts), _contents(value)))
             queue.extend(parts)

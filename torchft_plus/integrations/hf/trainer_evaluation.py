@@ -27,11 +27,6 @@ _COLLECTS_TWICE = (
     "an evaluation that the groups shared was repeated, because a loss was not finite, so a metric that the model collects "
     "has seen each batch twice. Pass compute_metrics, so that each group evaluates the whole set once"
 )
-_COLLECTS_OUTSIDE = (
-    "the model's forward changed a global, a closure or a class attribute during an evaluation that the groups shared. "
-    "A metric that it collects there covers only this group's part. Keep the metric in an attribute of the model, "
-    "or pass compute_metrics, so that each group evaluates the whole set"
-)
 
 
 def sharing_evaluations(
@@ -99,11 +94,10 @@ def _evaluate(
             metrics.update(loop(own, *args, **options).metrics)
         return metrics.get(name, math.nan)
 
-    inside = collected.inside(trainer.model)
-    outside = collected.outside(trainer.model)
+    before = collected.snapshot(trainer.model)
 
     def has_collected() -> bool:
-        return any(services.exchange(not inside.is_complete or inside != collected.inside(trainer.model)))
+        return any(services.exchange(not before.is_complete or before != collected.snapshot(trainer.model)))
 
     def result_of(part: int) -> float:
         loss = loss_of(part)
@@ -113,8 +107,6 @@ def _evaluate(
     collects = has_collected() or _COLLECTS in losses
     if collects:
         losses = [loss_of(part) for part in range(len(parts))]
-    elif outside != collected.outside(trainer.model):
-        warn_once(_COLLECTS_OUTSIDE)
     if not all(map(math.isfinite, losses)):
         if collects:
             warn_once(_COLLECTS_TWICE)
