@@ -28,7 +28,8 @@ def chosen_seeds():
     in_ci = [*seeds.essential(FIRST_SEED), *seeds.expected_failures()]
     for index, seed in enumerate([*in_ci, *seeds.other_pairs(FIRST_SEED)]):
         case = draw(seed)
-        marks = [pytest.mark.xdist_group(queue_of(case, index))]
+        # In one queue, the waits would add up while the other workers are idle.
+        marks = [] if seeds.waits_for_minutes(case) else [pytest.mark.xdist_group(queue_of(case, index))]
         if seed not in in_ci or seeds.waits_for_minutes(case):
             marks.append(pytest.mark.long)
         yield pytest.param(seed, id=f"{seed}-{case.front_end}-{case.condition}-{case.fault}", marks=marks)
@@ -54,6 +55,17 @@ def test_a_job_leaves_what_the_stock_job_leaves(seed, player, tmp_path):
         pytest.fail("\n".join(lines), pytrace=False)
     for defect in known_for(case):
         pytest.xfail(defect.name)
+
+
+@pytest.mark.long
+def test_a_paused_group_survives_when_its_peer_frees_the_buffers_that_its_kernel_reads(player, tmp_path):
+    words = (
+        "front_end=trainer device=cuda ranks=2 condition=gil_pause paused=each_group moment=save pause_s=8"
+    )
+    try:
+        assert not player.compare(parse(words.split()), tmp_path), describe(tmp_path)
+    except Unavailable as error:
+        pytest.skip(str(error))
 
 
 @pytest.mark.parametrize(

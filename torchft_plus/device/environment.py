@@ -22,6 +22,8 @@ RCCL_DEFAULTS = {"RCCL_MSCCL_ENABLE": "0", "RCCL_MSCCLPP_ENABLE": "0"}
 """MSCCL kernels are not known to respond to an abort."""
 WITHOUT_REVOKE = {"NCCL_NVLS_ENABLE": "0", "NCCL_CUMEM_ENABLE": "1"}
 """With these, memory that a peer frees stays mapped for the kernels that still read it (NCCL's issue 863)."""
+ON_ONE_MACHINE = {"NCCL_NVLS_ENABLE": "0"}
+"""A paused rank cannot stop its kernel before its peers free their buffers. Only a peer on its machine can fault it."""
 
 _NOT_INITIALISED = 3
 _WATCHDOG_MARGIN_S = 60

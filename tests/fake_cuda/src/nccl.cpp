@@ -224,7 +224,7 @@ bool advance(ncclComm* comm, Transfer& one, bool& moved) {
 // A model of NCCL's issue 863: a kernel that waits reads the buffers of its peers, also those that were freed.
 void read_peers(ncclComm* comm) {
   // Whether RCCL faults in the same way is unknown.
-  if (comm->blocking || fake::get("rocm") || (is_set("NCCL_CUMEM_ENABLE", "1") && is_set("NCCL_NVLS_ENABLE", "0"))) return;
+  if (comm->blocking || fake::get("rocm") || (!is_set("NCCL_CUMEM_ENABLE", "0") && is_set("NCCL_NVLS_ENABLE", "0"))) return;
   for (int peer = 0; peer < comm->size; peer++)
     if (comm->shared->ranks[peer].freed && !comm->stop) fake_poison(comm->device, cudaErrorIllegalAddress);
 }

@@ -24,7 +24,7 @@ from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
 from torchft_plus.device.interfaces import nearest_interface
 from torchft_plus.launch.check import check
-from torchft_plus.launch.host.rank_environment import Place, rank_environment
+from torchft_plus.launch.host.rank_environment import Place, common_environment, rank_environment
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.start import state_settings
 from torchft_plus.manager.start.state_settings import StateSettings
@@ -84,6 +84,21 @@ def test_defaults_do_not_override_the_users_variables(
     monkeypatch.setattr(torch.version, "hip", "7.2")
     assert prepare_environment(frozenset(), {}) == TORCH_DEFAULTS | RCCL_DEFAULTS
     assert caplog.text.count("may fault a survivor") == 1
+
+
+@pytest.mark.parametrize(
+    ("launch", "inherited", "nvls"),
+    [
+        ({}, {}, "0"),
+        ({}, {"NCCL_NVLS_ENABLE": "1"}, "1"),
+        ({"replicas": 1}, {}, None),
+        ({"backend": "slurm"}, {}, None),
+    ],
+)
+def test_nvls_is_off_only_where_groups_share_a_machine(tmp_path: Path, launch, inherited, nvls) -> None:
+    launch = {"replicas": 2, "gpus_per_rank": 1, "command": ["true"]} | launch
+    run = RunFile.from_document(tmp_path / "run.toml", {"launch": launch})
+    assert common_environment(inherited, run).get("NCCL_NVLS_ENABLE") == nvls
 
 
 @pytest.mark.parametrize(

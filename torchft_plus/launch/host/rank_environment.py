@@ -11,7 +11,7 @@ from pathlib import Path
 from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
-from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
+from torchft_plus.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
 from torchft_plus.process import fault_orders, succession, version
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
@@ -73,6 +73,8 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     }
     if run.uses_gpus:
         defaults |= TORCH_DEFAULTS | RCCL_DEFAULTS
+        if run.launch.is_local and run.launch.most_replicas > 1:
+            defaults |= ON_ONE_MACHINE
     if any(entry.action not in SIGNALS for entry in run.chaos):
         defaults[fault_orders.VARIABLE] = "1"
     sizes = {
