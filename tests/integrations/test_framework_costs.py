@@ -8,6 +8,7 @@ import torch
 import transformers
 from framework_runs import HERE, run
 
+from torchft_plus.integrations.hf import short_steps
 from torchft_plus.integrations.hf.trainer_evaluation import sharing_evaluations, split_samples
 from torchft_plus.state import StateError, StateRegistry
 
@@ -63,7 +64,8 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
     options = {
         "dispatches": True,
         "shards": 6,
-        "rows": 271,
+        # An older transformers would carry a short last step over into the next epoch.
+        "rows": 272 if short_steps._carries_gradients_over() else 271,
         "kill": 50,
         "steps": 150,
         "held_out": 118,
