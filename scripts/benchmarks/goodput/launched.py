@@ -36,6 +36,8 @@ class LaunchedGroups(Job):
         self._ready: dict[int, float] = {}
         lines, file = stage.folder / "lines", stage.folder / "run.toml"
         self._lines = stage.enter_context(lines.open("a+"))
+        self._unfinished = ""
+        """The start of a line. A read can see a part of a write, even if one call makes it."""
         worker = [
             str(Path(__file__).with_name("launched_worker.py")),
             str(lines),
@@ -62,7 +64,8 @@ class LaunchedGroups(Job):
     def tend(self) -> None:
         if not self._launcher.alive:
             raise ChildFailed(f"the launcher has ended, see {self._launcher.log}")
-        for line in map(json.loads, self._lines.readlines()):  # Each line was written by one call.
+        *whole, self._unfinished = (self._unfinished + self._lines.read()).split("\n")
+        for line in map(json.loads, whole):
             name, pid = line.pop("replica_id"), line.pop("pid")
             if "ready" in line:
                 self._ready[pid] = line["ready"]
