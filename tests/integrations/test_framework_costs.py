@@ -134,7 +134,6 @@ def test_the_parts_of_an_evaluation_have_the_batches_of_the_whole(samples, size,
     assert all(len(part) <= samples / size / parts + 2 for part in found)
 
 
-@LONG
 @pytest.mark.parametrize(
     ("metric", "is_shared"),
     [(None, True), ("loss", True), ("eval_loss", True), ("eval_my_loss", False), ("accuracy", False)],
@@ -148,6 +147,7 @@ def test_an_evaluation_is_shared_only_if_its_loss_picks_the_best_model(tmp_path,
         assert (trainer.evaluation_loop != stock_loop) == is_shared
 
 
+@LONG
 def test_the_scales_of_quantized_layers_are_read_only_when_they_have_changed(monkeypatch):
     import bitsandbytes as bnb
 

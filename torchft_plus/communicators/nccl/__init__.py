@@ -29,8 +29,8 @@ These failures can cost a process:
 - With RCCL, a peer dies while a launch waits behind a ``synchronize`` of the whole device. Only an abort under the blocked
   call ends that deadlock. RCCL does not allow it, so this group may crash.
 - A kernel still runs after its abort. Training continues after 10 s, and after 30 minutes the process exits with status 75.
-- A group was frozen for longer than the heartbeat limit, and finds that its peers' buffers are gone. If groups share a
-  machine, the launcher prevents this by turning off NVLS.
+- A group was frozen for longer than the heartbeat limit, and finds that its peers' buffers are gone. If groups share an
+  NVIDIA machine, the launcher prevents this by turning off NVLS.
 - The device has a sticky error. The process exits at once with an error message.
 
 A rank may have collectives both within its group and between groups. The two take turns bucket by bucket. In the first step
