@@ -419,7 +419,8 @@ class Lighthouse:
                 self._begin_again(members)
         elif members != self._members:
             self._form(members, self.head)
-        elif all(one.wants_step and one.started for one in holders):
+        # After a total loss, a group can hold the head while it is still in a fetch. It cannot vote there.
+        elif all(one.wants_step and one.started and not one.core.catching_up for one in holders):
             self._commit(holders)
 
     def _position(self, process: Process) -> Position:
@@ -646,6 +647,11 @@ class World:
                 process.thread.switch()
         self.is_intact = True
 
+    def _no_survivor_took_the_last_step(self) -> bool:
+        """No process has then reached the loop's last save, so the product cannot know that the script has one."""
+        is_requested = any(event.fields.get("name") == "checkpoint" for event in self.launcher.log)
+        return not is_requested and not any(one.has_trained for one in self.processes.values())
+
     def run_to_end(self) -> Summary:
         """Let the run end without new faults, and check its verdict against the disk."""
         deadline_s = self.now_s + 3 * FINISH_S
@@ -656,8 +662,11 @@ class World:
         overran = [event for event in self.launcher.log if event.fields.get("cause") == "unfinished"]
         assert not overran, "no script waits until the launcher's limit"
         missing = self.job.outputs - self.disk
-        if "own_code" in self.job.script and any("own code" in text for text in summary.reservations):
-            missing.discard("model")
+        if any("own code" in text for text in summary.reservations):
+            if "own_code" in self.job.script:
+                missing.discard("model")
+            if self._no_survivor_took_the_last_step():
+                missing.discard("checkpoint")
         assert not (missing and summary.exit_code in (0, 4)), (
             f"a finished run has its output, but not {missing}"
         )

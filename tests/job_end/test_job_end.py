@@ -113,6 +113,18 @@ def test_the_rules_hold() -> None:
     run_state_machine_as_test(EndOfJob, settings=SEARCH)
 
 
+def test_a_group_that_joins_after_the_last_step_saves_the_model_and_names_what_may_be_missing() -> None:
+    world = World(Job("plain", join_s=0, restart_s=12))
+    world.traps += [("replica_0", "last step", "slow"), ("replica_0", "last step", "kill")]
+    world.traps += [("replica_1", "load", "slow")]
+    try:
+        summary = world.run_to_end()
+    finally:
+        world.close()
+    assert (summary.exit_code, world.disk) == (0, {"model"})
+    assert any("whatever that code writes may be missing" in text for text in summary.reservations)
+
+
 # --- planted bugs -------------------------------------------------------------------------------------------
 
 
