@@ -327,7 +327,9 @@ class Process:
         self.writes_model = False
         if world.take_trap(self.name, name, "fail"):
             raise OSError("No space left on device")
-        if "checkpoint" in name and self.core.head.step >= world.checkpoint.step:
+        # A save that is taken over within the next step holds the step before, which this model does not keep.
+        is_of_head = name == "checkpoint" or (name == "earlier checkpoint" and self.core.head.step < STEPS)
+        if is_of_head and self.core.head.step >= world.checkpoint.step:
             world.checkpoint = self.core.head
         if self.core.head.step == STEPS:
             world.disk.add(name)
@@ -650,7 +652,8 @@ class World:
     def _no_survivor_took_the_last_step(self) -> bool:
         """No process has then reached the loop's last save, so the product cannot know that the script has one."""
         is_requested = any(event.fields.get("name") == "checkpoint" for event in self.launcher.log)
-        return not is_requested and not any(one.has_trained for one in self.processes.values())
+        survivors = [one for one in self.processes.values() if one.status in (None, 0)]
+        return not is_requested and not any(one.has_trained for one in survivors)
 
     def run_to_end(self) -> Summary:
         """Let the run end without new faults, and check its verdict against the disk."""

@@ -125,6 +125,26 @@ def test_a_group_that_joins_after_the_last_step_saves_the_model_and_names_what_m
     assert any("whatever that code writes may be missing" in text for text in summary.reservations)
 
 
+BROKEN = {
+    "a restarted writer trains the last step again, and writes beside the group that took over": 1000002122,
+    "the writer dies before its only save, and the other group has joined after the last step": 1000003892,
+    "the launcher signals a writer after two kills at the last step": 1000004216,
+    "a group waits for one that cannot hold its head after a total loss": 1000002565,
+    "a restarted group waits for a writer that has finished": 1000004979,
+}
+"""Seeds of ``draw_run`` that break a rule. A random search can find these too."""
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a defect of the product or of this model")
+@pytest.mark.parametrize("name", BROKEN)
+def test_the_rules_hold_in_a_rare_run(name: str) -> None:
+    machine = EndOfJob()
+    try:
+        machine.launch(draw_run(random.Random(BROKEN[name])))
+    finally:
+        machine.teardown()
+
+
 # --- planted bugs -------------------------------------------------------------------------------------------
 
 
