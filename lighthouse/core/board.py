@@ -33,7 +33,12 @@ RESUMED = "resumed {step} {quorum_id}"
 """A value of ``waits_for``: the group has loaded this head, finds no step left, and asks who has trained up to it."""
 _RESUMED = re.compile(RESUMED.format(step=r"(\d{1,20})", quorum_id=r"(\d{1,20})"))
 FINISHED = "finished"
-"""In ``Attendance.reached``: the group has left training without a step, so a launcher starts no further process."""
+"""In ``Attendance.reached``: the group has finished training, so a launcher starts no further process."""
+NO_STEP_LEFT = "no step left after {step}"
+"""In ``Attendance.reached``: the first group has resumed from this step, and has come to a last save."""
+_NO_STEP_LEFT = re.compile(NO_STEP_LEFT.format(step=r"(\d{1,20})"))
+WRITER_SEEN = "writer seen"
+"""In ``Attendance.reached``: the group has passed a barrier before its first step, so the writer has started."""
 START = "start"
 """In ``Attendance.failed``: the process is exiting with an error before its first step."""
 LEAVING = "leaving"
@@ -58,7 +63,7 @@ class Verdict(StrEnum):
     RELIEVED = "relieved"
     """For a group that has left: others have taken further steps, so its state is not needed.
 
-    For one that has ``RESUMED``: the groups in ``awaited`` hold that state, and write the output.
+    For one that has ``RESUMED``: the groups in ``awaited`` hold that state or train towards it, and write the output.
     """
     NO_WRITER = "no writer"
     """Before the first step, the writer has not appeared in time."""
@@ -89,6 +94,14 @@ class Attendance:
     """A barrier, one of ``reached``, or empty."""
     work: Work | None = None
     """The computation that the group shares with the others right now. It then waits for nothing else."""
+
+    @property
+    def finished_step(self) -> int | None:
+        """The step whose output the group may write, if it has finished training or has found no step left."""
+        if self.head is not None:
+            return self.head.step if FINISHED in self.reached else None
+        marks = filter(None, map(_NO_STEP_LEFT.fullmatch, self.reached if self.writer else ()))
+        return max((int(mark[1]) for mark in marks), default=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +162,8 @@ class Board:
         """The last report of a writer that has failed before its first step, and its time. None once it has restarted."""
         self._released: dict[Process, int] = {}
         """Before the first step: the barriers that the writer has reached, for each process that was there to see it."""
+        self._next_release_ms = 0
+        """A release visits all groups, so it does not follow the report of each one that has finished."""
         self._writer_has_started = False
         """Whether a process of the group of index 0 has reported before its first step, or has exited."""
 
@@ -166,6 +181,10 @@ class Board:
             self._writer_has_started = True
             self._failed_writer = (report, now_ms) if START in report.failed else None
             self._released = {other.report.process: report.barriers for other in self._connections.values()}
+        if report.head is not None and FINISHED in report.reached and now_ms >= self._next_release_ms:
+            self._next_release_ms = now_ms + REPORT_EVERY_MS
+            self._release_late_groups(meeting)
+        self._writer_has_started |= WRITER_SEEN in report.reached
         meeting.written |= report.written
         meeting.absent_since_ms.pop(name, None)
         if report.term > meeting.term or not meeting.writer:
@@ -201,6 +220,8 @@ class Board:
             verdict, awaited = self._before_first_step(meeting, report, view, now_ms)
         elif report.waits_for.startswith(OVERDUE):
             verdict, awaited = self._overdue(meeting, report.waits_for.removeprefix(OVERDUE), view, now_ms)
+        elif resumed_writers := self._resumed_writers(report, now_ms):
+            verdict, awaited = Verdict.WAIT, resumed_writers
         elif report.waits_for and report.head is not None:
             training = _training(view, report.head)
             names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
@@ -216,6 +237,16 @@ class Board:
             elif report.head.digest == LEAVING:
                 verdict = Verdict.RELIEVED
         return Answer(verdict, meeting.writer, meeting.term, meeting.previous, meeting.complete, awaited)
+
+    def _release_late_groups(self, ended: _Meeting) -> None:
+        """A group has finished training, so the writer has passed all barriers that precede the first step."""
+        # The new process of a group that has finished too belongs to another launch.
+        finished = {name for name, report in ended.reports.items() if FINISHED in report.reached}
+        self._released = {
+            connection.report.process: SCRIPT_ENDED
+            for name, connection in self._connections.items()
+            if name not in finished
+        }
 
     def _deal(self, meeting: _Meeting, report: Attendance, work: Work, now_ms: int) -> Answer:
         shared = meeting.work.setdefault((work.key, work.parts), SharedWork(work.parts, now_ms))
@@ -240,16 +271,44 @@ class Board:
         return not any(connection.report.head == report.head for connection in self._connections.values())
 
     def _holders(self, head: Head, view: JobView | None, now_ms: int) -> tuple[str, ...]:
-        """Return the live groups that have trained up to ``head``, before or after their Manager's shutdown."""
+        """Return the live groups that will write the output of ``head``'s step, before or after their Manager's shutdown.
+
+        After a total loss, these may be training that step again.
+        """
         attending = [
             name
             for name, connection in self._connections.items()
-            if connection.report.committed and connection.report.head == head and self._is_heard(name, now_ms)
+            if (own := connection.report.head) is not None
+            and own.step == head.step
+            and own.digest != LEAVING
+            and self._is_heard(name, now_ms)
         ]
-        quorum = None if view is None else view.quorum
-        members = set() if quorum is None else {member.process.replica_id for member in quorum.members}
-        training = [name for name in _training(view, head) if name in members]
-        return tuple(dict.fromkeys((*attending, *training)))
+        if view is None or view.quorum is None:
+            return tuple(attending)
+        connected = {peer.process for peer in view.peers if peer.connected and peer.state != "lost"}
+        training = _training(view, head)
+        members = [
+            member.process.replica_id
+            for member in view.quorum.members
+            if member.process in connected and (member.contributor or member.process.replica_id in training)
+        ]
+        return tuple(dict.fromkeys((*attending, *members)))
+
+    def _resumed_writers(self, waiting: Attendance, now_ms: int) -> tuple[str, ...]:
+        """Return the first group if it writes the output from the last checkpoint, unaware that ``waiting`` holds the state."""
+        if (
+            waiting.waits_for in ("", WRITER_BARRIER)
+            or waiting.head is None
+            or waiting.head.digest == LEAVING
+        ):
+            return ()
+        return tuple(
+            name
+            for name, connection in self._connections.items()
+            if connection.report.head is None
+            and connection.report.finished_step == waiting.head.step
+            and self._is_heard(name, now_ms)
+        )
 
     def _before_first_step(
         self, meeting: _Meeting, report: Attendance, view: JobView | None, now_ms: int
@@ -391,7 +450,9 @@ def _at_save(meeting: _Meeting, report: Attendance, present: list[str]) -> tuple
     reached = writer in meeting.reports and key in meeting.reports[writer].reached
     if name not in candidates:
         return (Verdict.WAIT if candidates else Verdict.FAILED), candidates
-    if not reached and _barriers(meeting, writer) > report.barriers:
+    # A restarted writer that has joined after the last step has skipped that step's saves, whether wanted or not.
+    is_late = writer in meeting.reports and report.committed and not meeting.reports[writer].committed
+    if not (reached or is_late) and _barriers(meeting, writer) > report.barriers:
         return Verdict.CONTINUE, ()
     _take_over(meeting, name, complete=reached)
     return Verdict.WRITE, ()

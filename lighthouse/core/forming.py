@@ -1,4 +1,4 @@
-"""Decides whether and how the next quorum forms (rules L3-L5, L9, R3). Does not modify the roster."""
+"""Decides whether and how the next quorum forms (rules L3-L5, L9, L13, R3). Does not modify the roster."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from lighthouse.common.messages import AWAY, FINISHED, Head, Position, Process, 
 from lighthouse.core.base_choice import choose_base, choose_restart_base, holds, holds_after_reload
 from lighthouse.core.blame import Blame
 from lighthouse.core.clock import NEVER_MS
+from lighthouse.core.finishers import Finishers
 from lighthouse.core.ids import quorum_number
 from lighthouse.core.interface import CoreConfig
 from lighthouse.core.peer import Liveness, Peer
@@ -64,6 +65,7 @@ class View:
     """
     total_loss_since_ms: int
     highest_step: int
+    finishers: Finishers
 
     @property
     def join_by_ms(self) -> int:
@@ -183,6 +185,10 @@ def _total_loss(
         names = ", ".join(f"{peer.process} ({why})" for peer, why in missing.items())
         until_ms = min(peer.heard_ms for peer in missing) + view.config.certainly_gone_ms
         return Wait(f"for the state, which may be held by {names}", until_ms)
+    steps = {p.replica_id: p.position.head.step if p.position.in_sync else 0 for p in stayers}
+    if finishers := view.finishers.awaited(steps, view.highest_step, roster.timer.now_ms):
+        text = f"for {', '.join(sorted(finishers)[:8])} to exit after training"
+        return Wait(text, min(finishers.values()), release_leavers=True)
     if roster.run_has_ended():
         return _after_the_end(view, roster, stayers)
     known = {m.process.replica_id for m in q_last.members}

@@ -129,11 +129,28 @@ class ExitSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class FinisherHeard:
+    """A process has told the board that it has finished training, and holds ``step``. See ``Finishers``."""
+
+    process: Process
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
+class FinisherDisconnected:
+    """The stream of such a process to the board has ended."""
+
+    process: Process
+
+
+@dataclass(frozen=True, slots=True)
 class Resumed:
     """The Lighthouse itself was paused, so streams may have broken although their processes are healthy."""
 
 
-Event = Connected | Received | Ponged | Disconnected | ExitSeen | Resumed
+Event = (
+    Connected | Received | Ponged | Disconnected | ExitSeen | FinisherHeard | FinisherDisconnected | Resumed
+)
 
 
 # --- effects, to be carried out in order ------------------------------------------------------------------------

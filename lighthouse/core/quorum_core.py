@@ -1,4 +1,4 @@
-"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L12, R1-R4).
+"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L13, R1-R4).
 
 ``now_ms`` is the Lighthouse's running time (``RunningClock``), so a pause of the Lighthouse does not count as silence
 of its peers.
@@ -28,6 +28,7 @@ from lighthouse.core.blame import EVERYBODY, Blame
 from lighthouse.core.clock import NEVER_MS, Timer
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.failure_detector import FailureDetector
+from lighthouse.core.finishers import Finishers
 from lighthouse.core.forming import Plan, View, Wait
 from lighthouse.core.ids import QuorumIds, quorum_number
 from lighthouse.core.interface import (
@@ -37,6 +38,8 @@ from lighthouse.core.interface import (
     Effect,
     Event,
     ExitSeen,
+    FinisherDisconnected,
+    FinisherHeard,
     JobView,
     PeerView,
     Ponged,
@@ -76,6 +79,7 @@ class QuorumCore:
         self._blame = Blame(config.timeouts.heartbeat_timeout_ms)
         self._preparation = Preparation(self._roster, self._blame)
         self._reunion = Reunion(self._roster)
+        self._finishers = Finishers(config.timeouts)
         self._round: Round | None = None
         self._fault: str | None = None
         self._highest_step = 0
@@ -203,6 +207,11 @@ class QuorumCore:
                     self._admission.on_waiting_ended(process)
             case ExitSeen():
                 self._on_exit(event.process)
+            case FinisherHeard(process, step):
+                self._finishers.heard(process, step, self._timer.now_ms)
+                return False
+            case FinisherDisconnected(process):
+                self._finishers.disconnected(process, self._timer.now_ms)
             case Resumed():
                 self._detector.on_resume()
                 self._decisions.log("this Lighthouse was paused: giving the members time to reconnect")
@@ -272,6 +281,7 @@ class QuorumCore:
             self._blame.fault(fault.quorum_id, reporter, fault.peer, fault.reason)
 
     def _on_exit(self, process: Process) -> None:
+        self._finishers.exited(process)
         exited = process if process.incarnation else self._find(process)
         if exited is not None and exited not in self._roster.gone:
             self._roster.retire(exited, "the process exited")
@@ -432,12 +442,12 @@ class QuorumCore:
         self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
 
     def _form(self, round_: Round) -> None:
-        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, R3)."""
+        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, R3)."""
         if self._blame.is_out(EVERYBODY, self._timer.now_ms):
             self._decisions.wait("to retry: these groups repeatedly failed to commit a step together")
             return
         since_ms = min(round_.total_loss_since_ms, self._timer.now_ms)
-        view = View(self.config, round_.first_request_ms, since_ms, self._highest_step)
+        view = View(self.config, round_.first_request_ms, since_ms, self._highest_step, self._finishers)
         plan = forming.decide(view, self._roster, self._blame)
         stuck = isinstance(plan, Wait) and not (plan.awaited or plan.could_form)
         if stuck and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 
 from lighthouse.history.event import Event
 
@@ -28,6 +28,13 @@ class Claim(IntEnum):
     TOOK_OVER = 5
 
 
+class Arrival(Enum):
+    """The state of a process that has had to fetch the state, and has not taken a step with it since."""
+
+    FETCHING = auto()
+    HAS_STATE = auto()
+
+
 class Output:
     """Follows the ``end`` and ``took_over`` events. A later step shows that they did not concern the end of the run."""
 
@@ -44,8 +51,14 @@ class Output:
         """For each group that has ever begun a step, whether its newest process has."""
         self._views: dict[str, tuple[Claim, str]] = {}
         """Whom the newest process of each group has taken for the writer since its last commit, by its greatest claim."""
+        self._failed: set[str] = set()
+        """The groups in which a rank has failed since their last start."""
+        self._arrivals: dict[str, Arrival] = {}
+        """The groups whose newest process is arriving. It has made none of the saves that follow the newest step."""
+        self._late_first_members: set[str] = set()
+        """The groups that were arriving as the first member of a quorum, which may be the writer without a takeover."""
         self._gaps: dict[str, int] = {}
-        """A caveat for each takeover that skipped some of the script's own code, with its step."""
+        """A caveat for each change of the writer that skipped some of the script's own code, with its step."""
 
     @property
     def writer(self) -> str:
@@ -61,6 +74,10 @@ class Output:
         """Return whether the group's newest process has left the output to another, as a restarted writer may."""
         return group in self._views and self._resolve(*self._views[group]) not in ("", group)
 
+    def has_arrived_late(self, group: str) -> bool:
+        """Return whether the group's newest process lacked the state in the last step, or joined after it."""
+        return group in self._arrivals
+
     def add(self, event: Event) -> None:
         """Process one event."""
         match event.kind:
@@ -69,9 +86,15 @@ class Output:
             case "start" if event.group_rank == 0:
                 self._started(event.replica_id)
             case "quorum":
-                self._has_begun[event.replica_id] = True
+                self._joined(event)
+            case "catching_up":
+                self._arrivals[event.replica_id] = Arrival.FETCHING
+            case "in_sync" if event.replica_id in self._arrivals:
+                self._arrivals[event.replica_id] = Arrival.HAS_STATE
             case "commit":
                 self._committed(event)
+            case "exit" if event.fields.get("first"):
+                self._failed.add(event.subject)
             case "saved" if event.fields.get("last"):
                 self.is_saved = True
             case "announce" if event.text("cause") == "total_loss":
@@ -93,13 +116,24 @@ class Output:
 
     def _started(self, group: str) -> None:
         self._views.pop(group, None)
+        self._arrivals.pop(group, None)
+        self._failed.discard(group)
         if group in self._has_begun:
             self._has_begun[group] = False
         if group == self._named:
             self.claim = Claim.NONE
 
+    def _joined(self, quorum: Event) -> None:
+        group = quorum.replica_id
+        self._has_begun[group] = True
+        if group in self._arrivals and group in quorum.texts("members")[:1]:
+            self._late_first_members.add(group)
+
     def _committed(self, event: Event) -> None:
         self._has_begun[event.replica_id] = True
+        if event.did_its_part or self._arrivals.get(event.replica_id) is Arrival.HAS_STATE:
+            self._arrivals.pop(event.replica_id, None)
+            self._late_first_members.discard(event.replica_id)
         self._views.pop(event.replica_id, None)
         if event.integer("step") > self._step:
             self._step = event.integer("step")
@@ -109,13 +143,19 @@ class Output:
 
     def _ended(self, event: Event) -> None:
         if writer := event.text("writer"):
+            if writer == event.replica_id and writer in self._arrivals and self.claim is not Claim.TOOK_OVER:
+                self._note_late_writer(writer, event)
             self._take(Claim.OWN if writer == event.replica_id else Claim.NAMED, writer, event)
         elif self._has_begun.get(event.replica_id):
             self._take(Claim.ANY_GROUP, "", event)
         elif event.integer("step"):
+            if self._named in self._failed:  # Its restart may begin only after this script has ended.
+                self.claim = Claim.NONE
             self._take(Claim.FIRST_GROUP, "", event)
 
     def _took_over(self, event: Event) -> None:
+        if event.text("previous") in self._late_first_members:
+            self._note_late_writer(event.text("previous"), event)
         self._take(Claim.TOOK_OVER, event.replica_id, event)
         if not event.fields.get("complete"):
             text = (
@@ -123,6 +163,13 @@ class Output:
                 " of the script's own code, so whatever that code writes may be missing"
             )
             self._gaps[text] = event.integer("step")
+
+    def _note_late_writer(self, writer: str, event: Event) -> None:
+        text = (
+            f"{writer} joined after the last step and became the writer, so whatever the script's own code writes in"
+            " that step may be missing"
+        )
+        self._gaps[text] = event.integer("step")
 
     def _take(self, claim: Claim, named: str, event: Event) -> None:
         if event.group_rank == 0:  # The other ranks may not have learned of a takeover.

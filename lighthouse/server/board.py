@@ -11,7 +11,7 @@ from lighthouse.common import wire
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.board import LEAVING, Attendance, Board
-from lighthouse.core.interface import JobView
+from lighthouse.core.interface import FinisherDisconnected, FinisherHeard, JobView
 from lighthouse.core.shared_work import Work
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
@@ -25,6 +25,7 @@ class BoardService:
         now_ms: The Lighthouse's clock.
         view: Returns the view of a job, or None if no group of it has connected.
         may_answer: Waits until this Lighthouse may answer.
+        tell_core: Passes an event to a job's quorum core, if there is one.
     """
 
     def __init__(
@@ -33,14 +34,17 @@ class BoardService:
         now_ms: Callable[[], int],
         view: Callable[[str], JobView | None],
         may_answer: Callable[[], Awaitable[None]],
+        tell_core: Callable[[str, FinisherHeard | FinisherDisconnected], None],
     ) -> None:
         self._timeouts, self._now_ms, self._view = timeouts, now_ms, view
         self._may_answer = may_answer
+        self._tell_core = tell_core
         self._boards: dict[str, Board] = {}
 
     async def call(self, _requests: object, context: Context) -> None:
         """Handle one stream."""
         stream, used = object(), set[Board]()
+        finishers = set[tuple[str, Process]]()
         try:
             while isinstance(data := await context.read(), bytes):
                 try:
@@ -52,6 +56,9 @@ class BoardService:
                 board = self._boards.setdefault(job_id, Board(self._timeouts))
                 used.add(board)
                 board.report(stream, report, self._now_ms())
+                if (step := report.finished_step) is not None:
+                    finishers.add((job_id, report.process))
+                    self._tell_core(job_id, FinisherHeard(report.process, step))
                 answer = board.answer(
                     report, self._view(job_id) if report.waits_for else None, self._now_ms()
                 )
@@ -59,6 +66,8 @@ class BoardService:
         finally:
             for board in used:
                 board.closed(stream)
+            for job_id, process in finishers:
+                self._tell_core(job_id, FinisherDisconnected(process))
         return None
 
     def exited(self, job_id: str, process: Process) -> None:

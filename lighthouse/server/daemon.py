@@ -30,6 +30,7 @@ from lighthouse.core.interface import (
     Connected,
     CoreConfig,
     Disconnected,
+    Event,
     ExitSeen,
     JobView,
     Ponged,
@@ -116,7 +117,9 @@ class LighthouseDaemon:
         self._jobs: dict[str, Job] = {}
         self._legacy = LegacyTrainers()
         self._weights = WeightsService(self._now_ms)
-        self._board = BoardService(config.timeouts, self._now_ms, self._view, self._await_election)
+        self._board = BoardService(
+            config.timeouts, self._now_ms, self._view, self._await_election, self._handle_if_open
+        )
         heartbeat_ms = config.timeouts.heartbeat_timeout_ms
         self._tick_ms, gap_ms = tick_and_gap_ms(heartbeat_ms, tick_ms)
         self._clock = RunningClock(gap_ms)
@@ -409,9 +412,13 @@ class LighthouseDaemon:
 
     # --- jobs ---------------------------------------------------------------------------------------------------
 
-    def _handle(self, job: Job, event: Connected | Received | Ponged | Disconnected | ExitSeen) -> None:
+    def _handle(self, job: Job, event: Event) -> None:
         """Pass an event to a job's core. The decision is deferred, so that events that arrive together are batched."""
         self._turns.add(partial(self._note_and_schedule, job, partial(job.note, event)))
+
+    def _handle_if_open(self, job_id: str, event: Event) -> None:
+        if (job := self._jobs.get(job_id)) is not None:
+            self._handle(job, event)
 
     def _handle_torchft(self, job: TorchftJob, event: TorchftEvent) -> None:
         self._turns.add(partial(self._note_and_schedule, job, partial(job.note_torchft, event)))

@@ -38,7 +38,8 @@ class Fault:
         do: the name of a method of ``Actions``.
         at: a name that is passed to ``Probe.point``. "step" follows each step and its save, "write" precedes the writing of
             each file in the output folder, "operation" is each change to that folder, and "prune" each that removes
-            a part of the first checkpoint. "evaluation" needs the option ``best``.
+            a part of the first checkpoint. "evaluation" needs the option ``best``. Trainer also has "train" and
+            "trained", before and after ``train``.
         step: the number of committed steps, or None for any.
         index: how often the process has reached that point before, in that step. None for any.
         group: the index of the group, or None for any.
@@ -91,6 +92,13 @@ class Actions:
     def sleep(self):
         time.sleep(self._fault.seconds)
 
+    def await_restart(self):
+        wait_until(lambda: any(row["restarted"] for row in self._probe.rows("members")))
+
+    def return_after_training(self):
+        if self._probe.restarted:
+            wait_until(lambda: self._probe.rows("trained"))
+
     def spike(self):
         from torchft_plus.manager.injected import faults
 
@@ -131,14 +139,14 @@ class Probe:
         self.manager = None
         contract_recipe.bad_batch = self.options.get("bad_batch")
         contract_recipe.width = self.options.get("width", contract_recipe.width)
-        self._restarted = any(row["group"] == self.group for row in self.rows("killed"))
+        self.restarted = any(row["group"] == self.group for row in self.rows("killed"))
         self._faults = [Fault(**one) for one in plan["faults"]]
         self._reached, self._outcome, self._pause_s, self._in_point = {}, None, 0.05, False
         self._last_operation = ""
 
     def note(self, kind, **fields):
         """Add a row to ``Run.rows(kind)``."""
-        row = {"group": self.group, "rank": self.rank, "restarted": self._restarted} | fields
+        row = {"group": self.group, "rank": self.rank, "restarted": self.restarted} | fields
         with (self.folder / f"{kind}.jsonl").open("a") as file:
             file.write(json.dumps(row) + "\n")
 

@@ -45,6 +45,7 @@ def train(probe):
         train_sampling_strategy="sequential",
         lr_scheduler_type="constant",
         max_grad_norm=0.0,
+        save_strategy=probe.options.get("save_strategy", "steps"),
         save_steps=recipe.SAVE_EVERY,
         save_total_limit=recipe.KEEP,
         disable_tqdm=True,
@@ -62,7 +63,10 @@ def train(probe):
     )
     probe.training_begins(trainer.manager)
     probe.hand_over("before", trainer.is_world_process_zero, trainer.accelerator.wait_for_everyone)
+    probe.point("train")
     trainer.train(resume_from_checkpoint=probe.options.get("named", {"path": True})["path"])
+    probe.note("trained")
+    probe.point("trained")
     if trainer.is_world_process_zero() or not probe.options.get("saves_on_main_only"):
         trainer.save_model(f"{probe.save_to}/final")
     probe.hand_over("after", trainer.is_world_process_zero, trainer.accelerator.wait_for_everyone)

@@ -188,6 +188,27 @@ def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job, tmp_
         assert '"is_world_process_zero": false' not in state.read_text(), state
 
 
+@pytest.mark.long
+@pytest.mark.front_ends("trainer", ranks=(1,))
+@pytest.mark.parametrize("is_late", [False, True], ids=["joins the last quorum", "comes too late"])
+def test_a_restarted_writer_does_not_train_again_while_another_group_finishes(job, is_late):
+    """The other group works for longer than the Lighthouse waits for it to return, and then saves the model slowly."""
+    faults = [
+        Fault("kill", "step", STEPS, group=0),
+        Fault("await_restart", "step", STEPS, group=1),
+        Fault("return_after_training", "train", always=True)
+        if is_late
+        else Fault("sleep", "step", STEPS, group=1, seconds=3),
+        Fault("sleep", "trained", group=1, seconds=8),
+        Fault("sleep", "write", STEPS, group=1, seconds=3),
+    ]
+    keys = "lighthouse.restart_timeout_ms = 3000\nlighthouse.join_timeout_ms = 3000"
+    run = job.launch(*faults, keys=keys, save_strategy="no")
+    assert run.status == 0 and not run.summary["total_losses"], run
+    assert not any(row["restarted"] for row in run.rows("step")), run
+    job.assert_right_output()
+
+
 def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):
     run = job.launch(Fault("kill", "own_code"))
     assert run.status != 0 and "may be missing" in run.console, run

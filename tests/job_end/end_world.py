@@ -1,8 +1,8 @@
 """A job of a few groups around its end, in virtual time.
 
-Production code: each group's ``JobServices`` (role, saves and barriers), the ``Board``, and the launcher's ``RunHistory``,
-``JobEnd`` and ``RestartPolicy``. Models: the scripts, the disk, quorums and steps, and the supervisor's loop. A group has one
-rank, and a write is atomic. There is no watchdog and no operator.
+Production code: each group's ``JobServices`` (role, saves and barriers), the Lighthouse's ``Board`` and ``Finishers``, and
+the launcher's ``RunHistory``, ``JobEnd`` and ``RestartPolicy``. Models: the scripts, the disk, quorums and steps, and the
+supervisor's loop. A group has one rank, and a write is atomic. There is no watchdog and no operator.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from lighthouse.common import messages
 from lighthouse.common.messages import Head, Member, Position, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.board import Answer, Attendance, Board, Verdict
+from lighthouse.core.finishers import Finishers
 from lighthouse.core.interface import JobView, PeerView
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
@@ -65,6 +66,10 @@ class Refused(Exception):
     """The script cannot start, for example because of a damaged checkpoint."""
 
 
+class Exit(Exception):
+    """Ends the script with status 0."""
+
+
 # --- the scripts --------------------------------------------------------------------------------------------
 
 
@@ -85,7 +90,7 @@ def own_code(process: Process) -> None:
 def framework(process: Process) -> None:
     """Like Trainer, with ``save_model`` after ``train``."""
     process.train(last=True, barrier=True)
-    process.job.finish()
+    process.finish()
     process.job.barrier()
     process.save("model", last=True)
 
@@ -99,7 +104,7 @@ def framework_with_last_barrier(process: Process) -> None:
 def framework_with_own_code(process: Process) -> None:
     """Like Trainer, with ``save_pretrained`` on the main process."""
     process.train(last=True, barrier=True)
-    process.job.finish()
+    process.finish()
     process.write_if_writer("model")
 
 
@@ -191,6 +196,11 @@ class Process:
     def has_trained(self) -> bool:
         return self.last_outcome is not None
 
+    @property
+    def decides_on_writer(self) -> bool:
+        """Whether it has been in a quorum, and is the writer or has named one."""
+        return self.started and (self.has_shut_down or (self.is_alive and self.job.is_writer_group))
+
     def holds(self, head: Head) -> bool:
         return self.is_alive and self.weights == head
 
@@ -220,6 +230,13 @@ class Process:
         pause()
         self.reach("after the loop")
 
+    def finish(self) -> None:
+        """End a framework's training. A group that has not caught up exits here."""
+        if self.core.catching_up:
+            self.shutdown()
+            raise Exit
+        self.job.finish()
+
     def save(self, name: str, last: bool) -> None:
         self.job.save(name, lambda save: self._write(name), last=last)
 
@@ -231,9 +248,7 @@ class Process:
         if (self.name, place, "slow") in self.world.traps:
             for _ in range(SLOW_S):
                 pause()
-        if self.world.take_trap(self.name, place, "kill"):
-            self.die(-9)
-            pause()
+        self._die_at(place)
 
     # --- for JobServices ---
 
@@ -274,7 +289,8 @@ class Process:
             for _ in range(self._delay_s):
                 pause()
             self.reach("start")
-            SCRIPTS[self.world.job.script](self)
+            with contextlib.suppress(Exit):
+                SCRIPTS[self.world.job.script](self)
             self.reach("exit")
         except (OSError, Refused) as error:
             self.error = error
@@ -300,21 +316,39 @@ class Process:
         core.head, core.catching_up = lighthouse.head, self.weights != lighthouse.head
         self.job.step_began(first_of_run=core.head.step == 0)
         if core.catching_up:
-            self.reach("fetch")
-            while not lighthouse.holders:
-                pause()
+            self.emit("catching_up", base_step=core.head.step)
+            self._fetch()
             has_followed = lighthouse.head.step > core.head.step
-            core.head = self.weights = lighthouse.head
-            core.catching_up = self.wants_step = False
-            self.emit("in_sync", step=core.head.step)
+            core.head, self.wants_step = lighthouse.head, False
+            if has_followed:
+                self.shown_step = core.head.step
+                self.emit("commit", step=core.head.step, quorum_id=core.head.quorum_id, contributed=False)
+            # A joiner takes part in every step, so its loop ends with the others', even without the state.
+            if not (has_followed and core.head.step == STEPS):
+                self.weights, core.catching_up = core.head, False
+                self.emit("in_sync", step=core.head.step)
             if not has_followed:
                 return False
-            self.emit("commit", step=core.head.step, quorum_id=core.head.quorum_id, contributed=False)
         while self.wants_step:
             pause()
         self.last_outcome = SimpleNamespace(refused=False)
         self.job.step_finished(self.last_outcome)
         return True
+
+    def _fetch(self) -> None:
+        """Wait until the state has arrived, or the last step has been committed without it."""
+        lighthouse, base_step = self.world.lighthouse, self.core.head.step
+        slow_until_s = self.world.now_s + SLOW_S * ((self.name, "fetch", "slow") in self.world.traps)
+        while self.world.now_s < slow_until_s or not lighthouse.holders:
+            if base_step < lighthouse.head.step == STEPS:
+                break
+            pause()
+        self._die_at("fetch")
+
+    def _die_at(self, place: str) -> None:
+        if self.world.take_trap(self.name, place, "kill"):
+            self.die(-9)
+            pause()
 
     def _write(self, name: str) -> None:
         world = self.world
@@ -365,6 +399,8 @@ class Link:
                 self.last_board, self.first_ms = world.lighthouse.board, world.now_ms
             self.last_ms = world.now_ms
             self.last_board.report(self, self.attendance, world.now_ms)
+            if (step := self.attendance.finished_step) is not None:
+                world.lighthouse.finishers.heard(self._process.id, step, world.now_ms)
 
     def ask(self, timeout_s: float, silence_s: float = 0.0, **changes: Any) -> Answer | None:
         self.update(**changes)
@@ -378,6 +414,7 @@ class Link:
     def close(self) -> None:
         self._is_closed = True
         self._process.world.lighthouse.board.closed(self)
+        self._process.world.lighthouse.finishers.disconnected(self._process.id, self._process.world.now_ms)
 
 
 class Lighthouse:
@@ -386,6 +423,7 @@ class Lighthouse:
     def __init__(self, world: World) -> None:
         self._world = world
         self.board = Board(TIMEOUTS)
+        self.finishers = Finishers(TIMEOUTS)
         self.head: Head | None = None
         self._quorum: Quorum | None = None
         self._members: list[Process] = []
@@ -397,6 +435,11 @@ class Lighthouse:
 
     def has_member(self, process: Process) -> bool:
         return process in self._members
+
+    def restart(self) -> None:
+        """Its store keeps only the quorum. A total loss has to wait until the groups have reconnected."""
+        self.board, self.finishers = Board(TIMEOUTS), Finishers(TIMEOUTS)
+        self._waited_s = -1
 
     def view(self) -> JobView:
         """A group appears once it has asked for a step. It asks as one that is in sync with the checkpoint it has loaded."""
@@ -415,15 +458,23 @@ class Lighthouse:
         holders = self.holders
         if not asking:
             return
-        if not holders:
+        if not holders and self._awaits_finishers(asking):
+            self._waited_s = 0
+        elif not holders:
             self._waited_s += 1
             if len(asking) == self._world.job.groups or self._waited_s > self._world.job.join_s:
-                self._begin_again(members)
+                self._begin_again([one for one in members if one in asking])
         elif members != self._members:
             self._form(members, self.head)
         # After a total loss, a group can hold the head while it is still in a fetch. It cannot vote there.
         elif all(one.wants_step and one.started and not one.core.catching_up for one in holders):
             self._commit(holders)
+
+    def _awaits_finishers(self, asking: list[Process]) -> bool:
+        steps = {one.name: one.weights.step for one in asking}
+        return self.head is not None and bool(
+            self.finishers.awaited(steps, self.head.step, self._world.now_ms)
+        )
 
     def _position(self, process: Process) -> Position:
         return Position(0, process.weights, in_sync=True, progress=Progress(process.shown_step))
@@ -431,6 +482,8 @@ class Lighthouse:
     def _begin_again(self, members: list[Process]) -> None:
         base = max((one.weights for one in members), key=lambda head: head.order)
         if self.head is not None and base.step < self.head.step:
+            # Only a launcher that knows of the end can stop a group that starts after all others have ended.
+            self._world.has_failures |= self._world.launcher.is_behind
             lost = self.head.step - base.step
             self._log("announce", cause="total_loss", text="total loss", lost_steps=lost)
         self._form(members, base)
@@ -480,6 +533,11 @@ class Launcher:
         self.summary: Summary | None = None
         self._end: policy.End | None = None
         self.start(adopts=False)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether it is absent, or a host's reports are late."""
+        return self.absent_until_s > 0 or max(self.silent_until_s.values()) > self._world.now_s
 
     def start(self, adopts: bool) -> None:
         """Start a launcher. One that adopts the run knows only the logs and ``launcher.json``."""
@@ -583,7 +641,7 @@ class World:
         self.is_intact = True
         """False if an exception has interrupted a ``tick``."""
         self.has_failures = False
-        """Whether a script has been killed by the test, or has met an error."""
+        """Whether a script has been killed by the test, has met an error, or has begun again without a launcher."""
         self.first_shutdown_s = math.inf
         self._all: list[Process] = []
         self._events = 0
@@ -626,8 +684,8 @@ class World:
         return process
 
     def restart_lighthouse(self) -> None:
-        """Its store keeps the quorum, but not the board, whose waits begin again."""
-        self.lighthouse.board = Board(TIMEOUTS)
+        """The waits at the board begin again."""
+        self.lighthouse.restart()
         self._in_vain_since_s.clear()
 
     def take_trap(self, name: str, place: str, what: str) -> bool:
@@ -681,10 +739,9 @@ class World:
         if process.is_alive:
             head = process.weights or self.checkpoint
             is_writer = process.job.is_writer_group and head.step == STEPS
-            if not process.started and any(one.has_trained and one.has_shut_down for one in self._all):
-                is_writer = (
-                    False  # The first group takes itself for the writer, but those that trained decide.
-                )
+            if not process.started and any(one.decides_on_writer for one in self._all):
+                # The first group takes itself for the writer, but those that were in a quorum decide.
+                is_writer = False
             assert not (is_writer and self.job.outputs - self.disk), "no healthy writer is signalled"
             if not any(one.has_trained for one in self.processes.values()):
                 assert self.now_s >= self.first_shutdown_s + GRACE_S, (
@@ -706,7 +763,10 @@ class World:
 
     def _is_in_vain(self, asker: Process, report: Attendance, name: str) -> bool:
         if report.head is not None:
-            return not self.processes[name].holds(report.head)
+            awaited = self.processes[name]
+            # Only a joiner itself knows whether it had caught up in the last step for which it has voted.
+            has_voted = awaited.is_connected and awaited.has_trained and awaited.core.head == report.head
+            return not (awaited.holds(report.head) or has_voted)
         # Before the first step, a writer that is gone may return. But it may have reached this barrier already.
         if name not in (self.job.names[0], "the writer"):
             return False

@@ -6,7 +6,7 @@ import inspect
 import itertools
 import random
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,6 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from seeding import RANDOM_SEED
 
 from lighthouse.core import board
+from lighthouse.core.finishers import Finishers
 from lighthouse.history.output import Output
 from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.policy.core import RestartPolicy
@@ -103,6 +104,16 @@ class EndOfJob(RuleBasedStateMachine):
         return self.world.job.names[group % self.world.job.groups]
 
 
+def play(job: Job, traps: Iterable[Trap], *rules: Callable[[EndOfJob], None]) -> None:
+    machine = EndOfJob()
+    try:
+        machine.launch((job, traps))
+        for apply in rules:
+            apply(machine)
+    finally:
+        machine.teardown()
+
+
 @pytest.fixture(autouse=True)
 def same_draws(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hypothesis mixes in constants from the modules that are imported, which depend on the tests that ran before."""
@@ -125,24 +136,16 @@ def test_a_group_that_joins_after_the_last_step_saves_the_model_and_names_what_m
     assert any("whatever that code writes may be missing" in text for text in summary.reservations)
 
 
-BROKEN = {
-    "a restarted writer trains the last step again, and writes beside the group that took over": 1000002122,
-    "the writer dies before its only save, and the other group has joined after the last step": 1000003892,
-    "the launcher signals a writer after two kills at the last step": 1000004216,
-    "a group waits for one that cannot hold its head after a total loss": 1000002565,
-    "a restarted group waits for a writer that has finished": 1000004979,
-}
-"""Seeds of ``draw_run`` that break a rule. A random search can find these too."""
-
-
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a defect of the product or of this model")
-@pytest.mark.parametrize("name", BROKEN)
-def test_the_rules_hold_in_a_rare_run(name: str) -> None:
-    machine = EndOfJob()
-    try:
-        machine.launch(draw_run(random.Random(BROKEN[name])))
-    finally:
-        machine.teardown()
+@pytest.mark.long
+def test_the_rules_hold_in_many_drawn_runs() -> None:
+    """Some runs need four or five rare traps together, which the search above seldom finds."""
+    for number in range(10_000):
+        seed = f"{RANDOM_SEED} {number}"
+        try:
+            play(*draw_run(random.Random(seed)))
+        except AssertionError as error:
+            error.add_note(f"in {draw_run(random.Random(seed))}")
+            raise
 
 
 # --- planted bugs -------------------------------------------------------------------------------------------
@@ -159,6 +162,7 @@ class Bug:
     rule: str
     job: Job
     traps: tuple[Trap, ...]
+    rules: tuple[Callable[[EndOfJob], None], ...] = ()
 
     def plant(self, monkeypatch: pytest.MonkeyPatch) -> None:
         function = getattr(self.owner, self.function)
@@ -169,16 +173,13 @@ class Bug:
         monkeypatch.setattr(self.owner, self.function, made[self.function])
 
     def play(self) -> None:
-        machine = EndOfJob()
-        try:
-            machine.launch((self.job, self.traps))
-        finally:
-            machine.teardown()
+        play(self.job, self.traps, *self.rules)
 
 
 IN_VAIN = "nobody waits in vain"
 SIGNALLED = "no healthy writer is signalled"
 LOST = "a finished run has its output"
+TWO_WRITERS = "one group writes at a time"
 NO_GRACE = "all get the grace period"
 BUGS = {
     "waits for a restarted writer that is behind": Bug(
@@ -198,15 +199,6 @@ BUGS = {
         IN_VAIN,
         Job("plain"),
         ((0, "last step", "kill"), (0, "fetch", "slow")),
-    ),
-    "waits for a restarted writer that trains again": Bug(
-        board,
-        "_training",
-        " and continues_head",
-        "",
-        IN_VAIN,
-        Job("framework", skips_last_checkpoint=True, join_s=0),
-        ((0, "last step", "kill"),),
     ),
     "waits for a writer that has failed to start": Bug(
         Meetings,
@@ -228,7 +220,7 @@ BUGS = {
     ),
     "stops the other groups of a run with no step left at once": Bug(
         RestartPolicy,
-        "_end_training",
+        "_wind_down",
         " or took_no_step",
         "",
         NO_GRACE,
@@ -246,7 +238,7 @@ BUGS = {
     ),
     "stops the other groups at once after a restart from the last step": Bug(
         RestartPolicy,
-        "_end_training",
+        "_wind_down",
         "group.incarnation.progressed",
         "group.has_trained",
         NO_GRACE,
@@ -285,18 +277,141 @@ BUGS = {
         "yield_to_holders",
         "answer.verdict is Verdict.RELIEVED",
         "False",
-        "one group writes at a time",
+        TWO_WRITERS,
         Job("plain"),
-        ((0, "after the loop", "kill"), (0, "model", "slow"), (1, "model", "slow")),
+        ((0, "start", "slow"), (0, "earlier checkpoint", "kill"), (1, "model", "slow")),
     ),
     "waits for the dead writer of a run with no step left": Bug(
         Meetings,
         "note_finished",
-        "self._role.head is None",
+        'self._marks[FINISHED] = "reached"',
+        "pass",
+        "no script waits until",
+        Job("framework_with_last_barrier", resumes_from=STEPS),
+        ((0, "model", "kill"),),
+    ),
+    "forgets the dead writer of a run with no step left when the Lighthouse restarts": Bug(
+        board.Board,
+        "report",
+        "WRITER_SEEN in report.reached",
         "False",
         "no script waits until",
         Job("framework_with_last_barrier", resumes_from=STEPS),
         ((0, "model", "kill"),),
+        (lambda run: run.wait(5), EndOfJob.restart_lighthouse),
+    ),
+    "lets a late group train again while the writer saves": Bug(
+        Finishers,
+        "awaited",
+        "if not asking:",
+        "if True:",
+        TWO_WRITERS,
+        Job("framework_with_last_barrier", groups=3, resumes_from=1, skips_last_checkpoint=True, join_s=0),
+        ((0, "last step", "kill"), (0, "model", "slow"), (1, "start", "slow"), (2, "load", "slow")),
+    ),
+    "lets a late group train again while the first saves from the last checkpoint": Bug(
+        Meetings,
+        "yield_to_holders",
+        'self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"',
+        "pass",
+        TWO_WRITERS,
+        Job("plain", resumes_from=1, join_s=3),
+        ((0, "after the loop", "kill"), (0, "model", "slow"), (1, "load", "slow")),
+    ),
+    "lets a late joiner take over while the first group saves from the last checkpoint": Bug(
+        board.Board,
+        "_resumed_writers",
+        "connection.report.finished_step == waiting.head.step",
+        "False",
+        TWO_WRITERS,
+        Job("framework_with_last_barrier", join_s=0),
+        (
+            (0, "checkpoint", "slow"),
+            (0, "after the loop", "kill"),
+            (0, "model", "slow"),
+            (1, "start", "slow"),
+            (1, "after the loop", "slow"),
+        ),
+    ),
+    "stops a writer that has trained again and completes together with another group": Bug(
+        JobEnd,
+        "poll",
+        "return at_end +",
+        "return [one for one in at_end if (one.replica_id, Stage.COMPLETED) not in changed] +",
+        SIGNALLED,
+        Job("framework_with_own_code", skips_last_checkpoint=True),
+        ((0, "load", "slow"), (1, "last step", "kill"), (1, "model", "slow")),
+    ),
+    "waits in a first barrier for a writer that has finished": Bug(
+        board.Board,
+        "report",
+        "self._release_late_groups(meeting)",
+        "pass",
+        IN_VAIN,
+        Job("framework", resumes_from=1),
+        (
+            (0, "checkpoint", "kill"),
+            (0, "after the loop", "slow"),
+            (1, "start", "slow"),
+            (1, "last step", "kill"),
+        ),
+    ),
+    "trusts a group that has joined after the last step": Bug(
+        Output,
+        "has_arrived_late",
+        "group in self._arrivals",
+        "False",
+        LOST,
+        Job("titan", join_s=0),
+        ((0, "last step", "kill"), (0, "last step", "slow"), (1, "start", "slow")),
+    ),
+    "trusts a group that was still catching up in the last step": Bug(
+        Output,
+        "_committed",
+        "is Arrival.HAS_STATE",
+        "is not None",
+        LOST,
+        Job("titan", join_s=0),
+        (
+            (0, "earlier checkpoint", "slow"),
+            (0, "last step", "kill"),
+            (0, "last step", "slow"),
+            (1, "start", "slow"),
+            (1, "fetch", "slow"),
+        ),
+    ),
+    "has no reservation for a writer that has joined after the last step": Bug(
+        Output,
+        "_ended",
+        "writer in self._arrivals",
+        "False",
+        LOST,
+        Job("plain", groups=3),
+        (
+            (0, "last step", "kill"),
+            (0, "last step", "slow"),
+            (1, "start", "slow"),
+            (1, "after the loop", "slow"),
+            (2, "load", "slow"),
+            (2, "fetch", "slow"),
+        ),
+    ),
+    "keeps the claim of a dead group when a script has resumed from the last step": Bug(
+        Output,
+        "_ended",
+        "self._named in self._failed",
+        "False",
+        SIGNALLED,
+        Job("framework_with_own_code", groups=3, resumes_from=1, join_s=0, restart_s=12),
+        (
+            (0, "start", "slow"),
+            (0, "last step", "kill"),
+            (0, "after the loop", "slow"),
+            (1, "last step", "slow"),
+            (1, "after the loop", "kill"),
+            (2, "after the loop", "slow"),
+            (2, "after the loop", "kill"),
+        ),
     ),
 }
 

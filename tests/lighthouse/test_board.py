@@ -10,6 +10,7 @@ from lighthouse.core.board import (
     BARRIER,
     FINISHED,
     LEAVING,
+    NO_STEP_LEFT,
     OVERDUE,
     RESUMED,
     SCRIPT_ENDED,
@@ -251,21 +252,64 @@ def test_a_run_with_no_step_left_waits_long_only_for_a_writer_that_has_not_start
     assert groups.barrier("b").verdict is Verdict.NO_WRITER
 
 
-@pytest.mark.parametrize("other", ["trains", "has shut down", "has died", "has only loaded it"])
-def test_a_group_that_resumes_from_the_last_step_learns_who_has_trained_up_to_it(other):
+@pytest.mark.parametrize(
+    ("other", "is_relieved"),
+    [
+        ("trains", True),
+        ("trains again from an older step", True),
+        ("has shut down", True),
+        ("has trained it again", True),
+        ("has fetched it", True),
+        ("has died", False),
+        ("was told to leave", False),
+        ("holds an older step", False),
+    ],
+)
+def test_a_group_that_resumes_from_the_last_step_learns_who_else_writes_its_output(other, is_relieved):
     groups = Groups()
+    heads = {
+        "has trained it again": replace(HEAD, quorum_id=HEAD.quorum_id + 1),
+        "was told to leave": replace(HEAD, digest=LEAVING),
+        "holds an older step": replace(HEAD, step=HEAD.step - 1),
+    }
     if other == "trains":
         groups.training("b")
+    elif other == "trains again from an older step":
+        groups.training("b", HEAD.step - 2)
+        groups.view = replace(groups.view, quorum=replace(groups.view.quorum, id=HEAD.quorum_id + 1))
     else:
-        groups.ask("b", committed=other != "has only loaded it")
+        groups.ask("b", head=heads.get(other, HEAD), committed=other != "has fetched it")
     if other == "has died":
         groups.board.closed("b")
     question = RESUMED.format(step=HEAD.step, quorum_id=HEAD.quorum_id)
     answer = groups.ask("a", head=None, committed=False, waits_for=question)
-    is_relieved = other in ("trains", "has shut down")
     assert (answer.verdict, answer.awaited) == (
         (Verdict.RELIEVED, ("b",)) if is_relieved else (Verdict.CONTINUE, ())
     )
+
+
+@pytest.mark.parametrize(
+    ("step", "writer", "is_awaited"),
+    [(HEAD.step, "a", True), (HEAD.step - 1, "a", False), (HEAD.step, "", False)],
+)
+def test_a_first_group_is_awaited_while_it_writes_the_same_step_from_a_checkpoint(step, writer, is_awaited):
+    groups = Groups()
+    groups.ask("a", head=None, writer=writer, reached=frozenset({NO_STEP_LEFT.format(step=step)}))
+    groups.save("b")
+    groups.now_ms += GONE_MS
+    groups.ask("a")
+    assert groups.save("b").verdict is (Verdict.WAIT if is_awaited else Verdict.WRITE)
+
+
+@pytest.mark.parametrize("is_new_launch", [False, True])
+def test_a_group_that_has_finished_releases_the_first_barriers_only_in_its_own_launch(is_new_launch):
+    groups = Groups()
+    groups.ask("a", reached=frozenset({FINISHED}))
+    groups.ask("b", reached=frozenset({FINISHED} if is_new_launch else ()))
+    groups.ask("b", process=Process("b", "2"), head=None, committed=False, writer="", reached=frozenset())
+    groups.now_ms += 1_000
+    groups.ask("a")
+    assert groups.barrier("b").verdict is (Verdict.WAIT if is_new_launch else Verdict.CONTINUE)
 
 
 def test_a_barrier_waits_for_a_paused_group():

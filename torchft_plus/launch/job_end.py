@@ -59,6 +59,8 @@ class JobEnd:
         self._is_patched = is_patched
         self._stages: dict[str, Stage] = {}
         """The stage of each incarnation that was not training at the last ``poll``, by its id."""
+        self._last_writer = ""
+        """The writer at the last ``poll``."""
         self._notice_at_s: float | None = None
 
     @property
@@ -67,7 +69,7 @@ class JobEnd:
         return self._history.record.output.writer
 
     def poll(self, current: Mapping[str, Incarnation]) -> list[Finishing]:
-        """Return the changes since the last call. Groups that completed come last, since they may end the others."""
+        """Return the changes since the last call. Completions come last, since they stop the groups that are not at their end."""
         replicas = self._history.progress.replicas
         is_reached = self._steps is not None and self._history.record.step >= self._steps
         if not (self._stages or is_reached or any(replica.done for replica in replicas.values())):
@@ -82,13 +84,23 @@ class JobEnd:
             # Nothing makes the other groups wait for this writer, which may not even have a Manager yet.
             logged[current[self.writer].id] = replicas[self.writer]
         stages = {incarnation: self._derive_stage(one, is_over) for incarnation, one in logged.items()}
-        changes = [
-            Finishing(logged[incarnation].replica_id, stage is not Stage.TRAINING, stage is Stage.COMPLETED)
+        replaced = self._last_writer if is_over and self.writer not in ("", self._last_writer) else ""
+        self._last_writer = self.writer
+        changed = [
+            (logged[incarnation].replica_id, stage)
             for incarnation, stage in stages.items()
             if stage is not self._stages.get(incarnation, Stage.TRAINING)
         ]
         self._stages = {one: stage for one, stage in stages.items() if stage is not Stage.TRAINING}
-        return sorted(changes, key=lambda event: event.completed)
+        at_end = [
+            Finishing(name, at_end=False, is_replaced=name == replaced)
+            if stage is Stage.TRAINING
+            else Finishing(name)
+            for name, stage in changed
+        ]
+        return at_end + [
+            Finishing(name, completed=True) for name, stage in changed if stage is Stage.COMPLETED
+        ]
 
     def is_at_end(self, incarnation: Incarnation) -> bool:
         """Return whether the incarnation has no more steps to take."""
@@ -107,12 +119,7 @@ class JobEnd:
     def may_hold_output(self, incarnation: Incarnation) -> bool:
         """Return whether the incarnation is at its end, and the job's output may still depend on it."""
         writer = self._groups.get(self.writer)
-        if writer is None:
-            is_written = self._history.record.output.is_saved or any(
-                map(self._has_written, self._groups.values())
-            )
-        else:
-            is_written = self._has_written(writer)
+        is_written = self._any_has_written() if writer is None else self._has_written(writer)
         return self.is_at_end(incarnation) and not is_written
 
     def notice(self, now_s: float) -> str:
@@ -174,11 +181,24 @@ class JobEnd:
             group.replica_id
         )
 
+    def _any_has_written(self) -> bool:
+        output = self._history.record.output
+        return output.is_saved or any(
+            self._has_written(group) and not output.has_arrived_late(name)
+            for name, group in self._groups.items()
+        )
+
     def _why_output_is_lost(self) -> str:
-        """Return an empty string if the writer's script has succeeded on all its ranks. Without a writer, any group will do."""
+        """Return an empty string if the writer's script has succeeded on all its ranks.
+
+        Without a writer, any group will do that has reached the saves of the last step.
+        """
         writer = self._groups.get(self.writer)
         needed = list(self._groups.values()) if writer is None else [writer]
-        if any(map(self._has_written, needed)):
+        finished = [group for group in needed if self._has_written(group)]
+        if writer is None and finished and not self._any_has_written():
+            return "the groups that took the last step did not run to their end"
+        if finished:
             return ""
         why = "no group's script ran to its end" if writer is None else writer_failed(writer.replica_id)
         if any(group.incarnation.work is Work.OVERRAN for group in needed):

@@ -72,6 +72,12 @@ def test_a_group_with_more_steps_to_take_gets_the_long_limit_for_each() -> None:
     assert policy.next_at(8 + LIMIT_MS) == terminated(B)
 
 
+def test_a_restarted_writer_that_has_been_replaced_is_stopped() -> None:
+    policy = Policy((A, B), trained="b")
+    policy.at(5, Finishing(A), completed(B))
+    assert policy.at(7, Finishing(A, at_end=False, is_replaced=True)) == terminated(A)
+
+
 def test_a_group_that_finishes_early_sets_no_short_limit_for_the_others() -> None:
     policy = Policy(trained="abc")
     policy.at(5, replace(exited(A, 0, 0, True), is_behind=True), gone(A))
@@ -85,6 +91,25 @@ def test_a_takeover_before_the_last_step_does_not_name_the_final_writer() -> Non
     output.add(Event("b", 0, 0.0, "took_over", fields={"step": 3, "previous": "a", "complete": False}))
     output.add(Event("b", 0, 0.0, "end", fields={"step": 4, "done": True, "writer": "a"}))
     assert (output.writer, output.reservations()) == ("a", [])
+
+
+@pytest.mark.parametrize("writer", ["a", "b"])
+def test_a_group_that_joins_after_the_last_step_gives_a_reservation_only_as_the_writer(writer: str) -> None:
+    output = Output()
+    output.add(Event("b", 0, 0.0, "catching_up", fields={"base_step": 4}))
+    output.add(Event("b", 0, 0.0, "quorum", fields={"base_step": 4, "members": ["b"]}))
+    output.add(Event("b", 0, 0.0, "end", fields={"step": 4, "done": True, "writer": writer}))
+    assert bool(output.reservations()) == (writer == "b")
+
+
+def test_a_takeover_from_a_writer_that_joined_after_the_last_step_gives_a_reservation() -> None:
+    output = Output()
+    output.add(Event("b", 0, 0.0, "catching_up", fields={"base_step": 4}))
+    output.add(Event("b", 0, 0.0, "quorum", fields={"base_step": 4, "members": ["b", "c"]}))
+    output.add(Event("b", 0, 0.0, "start"))
+    output.add(Event("c", 0, 0.0, "took_over", fields={"step": 4, "previous": "b", "complete": True}))
+    (reservation,) = output.reservations()
+    assert reservation.startswith("b joined after the last step")
 
 
 def test_a_stop_does_not_wait_for_the_limit() -> None:

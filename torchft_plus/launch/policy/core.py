@@ -17,7 +17,7 @@ The policy knows all groups up to ``launch.max_replicas``. Those that are not pa
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import launcher as deadlines
@@ -783,6 +783,9 @@ class RestartPolicy:
             is_restart_due = incarnation.reopen()
         if group.phase is Phase.RUNNING and event.at_end:
             self._let_finish(group)
+        elif group.phase is Phase.RUNNING and event.is_replaced and self._ending:
+            incarnation.train_on(outlasts=False)
+            self._wind_down([group])
         elif group.phase is Phase.RUNNING and incarnation.finishing:
             incarnation.train_on(outlasts=self._ending)
             is_awaited = self._ending or incarnation.ended_ranks or incarnation.unwinding
@@ -854,12 +857,15 @@ class RestartPolicy:
         if self._ending:
             return
         self._ending = True
+        self._wind_down(self.groups.values())
+
+    def _wind_down(self, ending: Iterable[SupervisedGroup]) -> None:
         groups = self.groups.values()
         # If the groups have resumed from the last step, each is about to end, although none has trained.
         took_no_step = any(group.incarnation.completed for group in groups) and not any(
             group.incarnation.progressed for group in groups
         )
-        for other in groups:
+        for other in ending:
             if other.trains or (
                 other.phase is Phase.RUNNING and (other.incarnation.finishing or took_no_step)
             ):

@@ -66,6 +66,8 @@ class Finishing:
     """Whether it has no more steps to take."""
     completed: bool = False
     """Whether it has also shut its Manager down, after the run's newest step."""
+    is_replaced: bool = False
+    """It was awaited only as the writer, and another group has taken that role."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,11 +18,13 @@ from lighthouse.core.board import (
     BARRIER,
     FINISHED,
     LEAVING,
+    NO_STEP_LEFT,
     OVERDUE,
     RESUMED,
     SCRIPT_ENDED,
     START,
     WRITER_BARRIER,
+    WRITER_SEEN,
     Answer,
     Verdict,
 )
@@ -120,6 +122,11 @@ class Meetings:
         self._follow_head()
         state = self._marks.setdefault(key, "reached")
         if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
+            if verdict is Verdict.CONTINUE and state == "reached":
+                del self._marks[
+                    key
+                ]  # If this group becomes the writer, nobody may wait for it to write that.
+                self.attend(wait=False)
             return verdict
         if state != "reached":
             return Verdict.FAILED if state == "failed" else Verdict.CONTINUE
@@ -151,6 +158,7 @@ class Meetings:
         """
         if (link := self._link) is None:
             return
+        self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"
         question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
         answer = link.ask(deadlines.WRITERS_REPORT.s, **self._state(question))
         if answer is not None and answer.verdict is Verdict.RELIEVED:
@@ -160,8 +168,8 @@ class Meetings:
 
     def note_finished(self) -> None:
         """Tell the board that training is over, and wait until the other groups can see that this one is alive."""
-        if self._role.head is None:
-            self._marks[FINISHED] = "reached"
+        self._follow_head()
+        self._marks[FINISHED] = "reached"
         self.attend(wait=True)
 
     def barrier(self, only_writer: bool) -> None:
@@ -176,7 +184,10 @@ class Meetings:
             return
         if self._role.head is None and (self._writer_is_absent or not self._role.has_index):
             return
-        if self._wait(WRITER_BARRIER if only_writer else BARRIER, "a barrier") is Verdict.NO_WRITER:
+        verdict = self._wait(WRITER_BARRIER if only_writer else BARRIER, "a barrier")
+        if verdict is Verdict.CONTINUE and self._role.head is None:
+            self._marks[WRITER_SEEN] = "reached"
+        elif verdict is Verdict.NO_WRITER:
             self._writer_is_absent = True
             self._warn(
                 "continues past a barrier although the group of index 0, which is the main process before the first"
