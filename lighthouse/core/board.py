@@ -63,7 +63,7 @@ class Verdict(StrEnum):
     RELIEVED = "relieved"
     """For a group that has left: others have taken further steps, so its state is not needed.
 
-    For one that has ``RESUMED``: the groups in ``awaited`` hold that state or train towards it, and write the output.
+    For one that has ``RESUMED``: the groups in ``awaited`` hold that state, and write the output.
     """
     NO_WRITER = "no writer"
     """Before the first step, the writer has not appeared in time."""
@@ -271,9 +271,9 @@ class Board:
         return not any(connection.report.head == report.head for connection in self._connections.values())
 
     def _holders(self, head: Head, view: JobView | None, now_ms: int) -> tuple[str, ...]:
-        """Return the live groups that will write the output of ``head``'s step, before or after their Manager's shutdown.
+        """Return the live groups that hold ``head``'s step, before or after their Manager's shutdown.
 
-        After a total loss, these may be training that step again.
+        They may have fetched it, or trained it again after a total loss.
         """
         attending = [
             name
@@ -283,16 +283,10 @@ class Board:
             and own.digest != LEAVING
             and self._is_heard(name, now_ms)
         ]
-        if view is None or view.quorum is None:
-            return tuple(attending)
-        connected = {peer.process for peer in view.peers if peer.connected and peer.state != "lost"}
-        training = _training(view, head)
-        members = [
-            member.process.replica_id
-            for member in view.quorum.members
-            if member.process in connected and (member.contributor or member.process.replica_id in training)
-        ]
-        return tuple(dict.fromkeys((*attending, *members)))
+        quorum = None if view is None else view.quorum
+        members = set() if quorum is None else {member.process.replica_id for member in quorum.members}
+        training = [name for name in _training(view, head) if name in members]
+        return tuple(dict.fromkeys((*attending, *training)))
 
     def _resumed_writers(self, waiting: Attendance, now_ms: int) -> tuple[str, ...]:
         """Return the first group if it writes the output from the last checkpoint, unaware that ``waiting`` holds the state."""
@@ -416,6 +410,11 @@ def _barriers(meeting: _Meeting, name: str) -> int:
     return meeting.reports[name].barriers if name in meeting.reports else 0
 
 
+def _is_saving(report: Attendance) -> bool:
+    unfinished = report.reached - report.written - report.failed - {FINISHED}
+    return bool(unfinished) and report.waits_for not in (BARRIER, WRITER_BARRIER)
+
+
 def _take_over(meeting: _Meeting, name: str, complete: bool) -> None:
     meeting.previous, meeting.writer = meeting.writer, name
     meeting.term += 1
@@ -454,5 +453,7 @@ def _at_save(meeting: _Meeting, report: Attendance, present: list[str]) -> tuple
     is_late = writer in meeting.reports and report.committed and not meeting.reports[writer].committed
     if not (reached or is_late) and _barriers(meeting, writer) > report.barriers:
         return Verdict.CONTINUE, ()
+    if is_late and writer in present and _is_saving(meeting.reports[writer]):
+        return Verdict.WAIT, (writer,)
     _take_over(meeting, name, complete=reached)
     return Verdict.WRITE, ()

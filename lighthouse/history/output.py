@@ -52,7 +52,7 @@ class Output:
         self._views: dict[str, tuple[Claim, str]] = {}
         """Whom the newest process of each group has taken for the writer since its last commit, by its greatest claim."""
         self._failed: set[str] = set()
-        """The groups in which a rank has failed since their last start."""
+        """The groups that have lost a rank or a host since their last start."""
         self._arrivals: dict[str, Arrival] = {}
         """The groups whose newest process is arriving. It has made none of the saves that follow the newest step."""
         self._late_first_members: set[str] = set()
@@ -94,6 +94,8 @@ class Output:
             case "commit":
                 self._committed(event)
             case "exit" if event.fields.get("first"):
+                self._failed.add(event.subject)
+            case "host" if event.text("state") == "lost":
                 self._failed.add(event.subject)
             case "saved" if event.fields.get("last"):
                 self.is_saved = True
@@ -166,8 +168,8 @@ class Output:
 
     def _note_late_writer(self, writer: str, event: Event) -> None:
         text = (
-            f"{writer} joined after the last step and became the writer, so whatever the script's own code writes in"
-            " that step may be missing"
+            f"{writer} became the writer without having taken the last step, so whatever the script's own code"
+            " writes in that step may be missing"
         )
         self._gaps[text] = event.integer("step")
 

@@ -136,6 +136,20 @@ def test_a_group_that_joins_after_the_last_step_saves_the_model_and_names_what_m
     assert any("whatever that code writes may be missing" in text for text in summary.reservations)
 
 
+def test_a_launcher_that_adopts_the_run_does_not_restart_a_group_that_has_completed() -> None:
+    world = World(Job("own_code"))
+    world.traps += [("replica_0", "model", "slow"), ("replica_1", "exit", "kill")]
+    try:
+        while world.traps[1:]:
+            world.tick()
+        world.tick()
+        world.launcher.absent_until_s = world.now_s + 1
+        summary = world.run_to_end()
+    finally:
+        world.close()
+    assert (summary.exit_code, world.launcher.current["replica_1"].number) == (0, 1)
+
+
 @pytest.mark.long
 def test_the_rules_hold_in_many_drawn_runs() -> None:
     """Some runs need four or five rare traps together, which the search above seldom finds."""

@@ -256,7 +256,7 @@ def test_a_run_with_no_step_left_waits_long_only_for_a_writer_that_has_not_start
     ("other", "is_relieved"),
     [
         ("trains", True),
-        ("trains again from an older step", True),
+        ("trains again from an older step", False),
         ("has shut down", True),
         ("has trained it again", True),
         ("has fetched it", True),
@@ -310,6 +310,15 @@ def test_a_group_that_has_finished_releases_the_first_barriers_only_in_its_own_l
     groups.now_ms += 1_000
     groups.ask("a")
     assert groups.barrier("b").verdict is (Verdict.WAIT if is_new_launch else Verdict.CONTINUE)
+
+
+def test_a_writer_that_has_joined_too_late_for_a_save_is_taken_over_once_it_is_not_writing():
+    groups, model = Groups(), frozenset({"model"})
+    late = {"committed": False, "barriers": 1, "reached": model}
+    assert groups.ask("a", waits_for="model", **late).verdict is Verdict.WRITE
+    assert groups.save("b").awaited == ("a",)
+    groups.ask("a", waits_for="", written=model)
+    assert groups.save("b").verdict is Verdict.WRITE
 
 
 def test_a_barrier_waits_for_a_paused_group():

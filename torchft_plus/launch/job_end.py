@@ -34,7 +34,7 @@ class Stage(Enum):
 
 
 class JobEnd:
-    """Follows the end of one run. It stores nothing of its own, so a launcher that adopts the run reaches the same result.
+    """Follows the end of one run. It decides from the logs, so a launcher that adopts the run reaches the same verdict.
 
     Args:
         history: the run's history, which the caller keeps up to date.
@@ -97,6 +97,7 @@ class JobEnd:
             if stage is Stage.TRAINING
             else Finishing(name)
             for name, stage in changed
+            if not (stage is Stage.COMPLETED and self._groups[name].incarnation.completed)
         ]
         return at_end + [
             Finishing(name, completed=True) for name, stage in changed if stage is Stage.COMPLETED

@@ -109,7 +109,17 @@ def test_a_takeover_from_a_writer_that_joined_after_the_last_step_gives_a_reserv
     output.add(Event("b", 0, 0.0, "start"))
     output.add(Event("c", 0, 0.0, "took_over", fields={"step": 4, "previous": "b", "complete": True}))
     (reservation,) = output.reservations()
-    assert reservation.startswith("b joined after the last step")
+    assert reservation.startswith("b became the writer without having taken the last step")
+
+
+@pytest.mark.parametrize(("kind", "fields"), [("exit", {"first": True}), ("host", {"state": "lost"})])
+def test_a_script_that_resumes_from_the_last_step_voids_the_claim_of_a_dead_writer(kind, fields) -> None:
+    output = Output()
+    output.add(Event("launcher", 0, 0.0, "run", fields={"groups": ["a", "b"]}))
+    output.add(Event("b", 0, 0.0, "took_over", fields={"step": 4, "previous": "a", "complete": True}))
+    output.add(Event("launcher", 0, 0.0, kind, fields={"replica_id": "b"} | fields))
+    output.add(Event("a", 0, 0.0, "end", fields={"step": 4, "done": True, "writer": ""}))
+    assert output.writer == "a"
 
 
 def test_a_stop_does_not_wait_for_the_limit() -> None:

@@ -123,9 +123,8 @@ class Meetings:
         state = self._marks.setdefault(key, "reached")
         if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
             if verdict is Verdict.CONTINUE and state == "reached":
-                del self._marks[
-                    key
-                ]  # If this group becomes the writer, nobody may wait for it to write that.
+                # If this group becomes the writer later, nobody may wait for it to write this save.
+                del self._marks[key]
                 self.attend(wait=False)
             return verdict
         if state != "reached":
