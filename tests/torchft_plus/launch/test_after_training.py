@@ -164,8 +164,17 @@ def test_a_slow_final_save_is_waited_for(tmp_path: Path, ranks: int, after: str)
             "if GROUP: emit('took_over', step=5, previous='replica_0', complete=True)\nend(); sys.exit(GROUP)",
         ),
         ("replicas = 1", "end(''); sys.exit(1)"),
+        ("", "if not GROUP: die()\nemit('catching_up', base_step=5); wait_for_exit(0); end('')"),
     ],
-    ids=["killed", "raises", "before its end", "another rank", "after a takeover", "the only group"],
+    ids=[
+        "killed",
+        "raises",
+        "before its end",
+        "another rank",
+        "after a takeover",
+        "the only group",
+        "the only group with the state",
+    ],
 )
 def test_a_writer_that_fails_gives_status_8(tmp_path: Path, table: str, after: str) -> None:
     never_returns = "if seen(f'replica_{GROUP}.{RANK}', 'start'): time.sleep(50)"
