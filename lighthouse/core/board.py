@@ -30,7 +30,7 @@ WRITER_BARRIER = "writer"
 OVERDUE = "overdue "
 """Precedes a save in ``waits_for``: the next step has made this group the writer, and it asks if the save is missing."""
 RESUMED = "resumed {step} {quorum_id}"
-"""A value of ``waits_for``: the group has loaded this head, finds no step left, and asks who has trained up to it."""
+"""A value of ``waits_for``: the group has loaded this head, finds no step left, and asks who else holds that step."""
 _RESUMED = re.compile(RESUMED.format(step=r"(\d{1,20})", quorum_id=r"(\d{1,20})"))
 FINISHED = "finished"
 """In ``Attendance.reached``: the group has finished training, so a launcher starts no further process."""

@@ -261,7 +261,7 @@ def test_a_run_with_no_step_left_waits_long_only_for_a_writer_that_has_not_start
         ("has trained it again", True),
         ("has fetched it", True),
         ("has died", False),
-        ("was told to leave", False),
+        ("has left the run", False),
         ("holds an older step", False),
     ],
 )
@@ -269,7 +269,7 @@ def test_a_group_that_resumes_from_the_last_step_learns_who_else_writes_its_outp
     groups = Groups()
     heads = {
         "has trained it again": replace(HEAD, quorum_id=HEAD.quorum_id + 1),
-        "was told to leave": replace(HEAD, digest=LEAVING),
+        "has left the run": replace(HEAD, digest=LEAVING),
         "holds an older step": replace(HEAD, step=HEAD.step - 1),
     }
     if other == "trains":
