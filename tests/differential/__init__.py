@@ -6,8 +6,8 @@
 Our run has two groups and the default timeouts, on CPUs or on the fake CUDA. The jobs have no dropout, because our
 random numbers differ from the stock job's. These are the checks:
 
-- ``verdict``: No healthy group is doubted. If TorchTitan without ``batch`` loses a group, a reservation names that key, in
-  place of ``weights`` and ``samples``.
+- ``verdict``: No healthy group is doubted, but one that returns while its peer is paused may be reported as unchecked. If
+  TorchTitan without ``batch`` loses a group, a reservation names that key, in place of ``weights`` and ``samples``.
 - ``weights``: Each saved model has the stock job's tensors, within 1e-5 in float32 and 0.01 in bf16. DeepSpeed's partitions
   are not read.
 - ``files``: The names are the stock job's, apart from numbers of ranks, our metadata, and the checkpoint of a stop.

@@ -102,6 +102,26 @@ def test_short_steps_need_a_reservation_and_a_healthy_group_none(tmp_path):
     assert verdict_fails(Case(), "a returning group's gradient could not be checked")
 
 
+@pytest.mark.parametrize(
+    ("moment", "trains_alone", "doubt", "is_accepted"),
+    [
+        ("recovery", True, "could not be checked", True),
+        ("recovery", False, "could not be checked", False),
+        ("recovery", True, "differed from the others'", False),
+        ("step", True, "could not be checked", False),
+    ],
+)
+def test_a_returning_group_is_unchecked_only_without_a_witness(
+    tmp_path, moment, trains_alone, doubt, is_accepted
+):
+    stock = result(tmp_path / "stock")
+    batch_of_group_0 = Report(1, 0, 11, 9, [18], b"")
+    reports = trace() + [batch_of_group_0] * trains_alone
+    ours = Result(stock.output, [Record(0, reports, (f"a returning group's gradient {doubt}",))])
+    case = Case(condition="gil_pause", paused="one_rank", moment=moment)
+    assert ("verdict" not in judge(case, stock, ours)) == is_accepted
+
+
 def test_a_fault_that_has_not_happened_is_no_success(tmp_path):
     stock = result(tmp_path / "stock")
     assert list(judge(Case(), stock, dataclasses.replace(stock, unfinished="slow_close"))) == ["recovery"]
