@@ -1,4 +1,4 @@
-"""Measures a rank's own time in each step: the time since the last commit, without the waits for other groups.
+"""Measures a rank's own time in each step: the time since the last commit, without ``busy`` blocks and waits for other groups.
 
 The clock is the host's. Kernels that are still queued when a script waits for an ``allreduce`` count as waiting. So does
 the time until a result arrives for which the script polls or holds a future.
