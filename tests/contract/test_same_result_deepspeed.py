@@ -3,6 +3,9 @@
 The differential test draws the stages with their usual settings. These cases add a Llama, padding, and further keys.
 """
 
+import subprocess
+import sys
+
 import pytest
 import torch
 from contract_rig import ENVIRONMENT
@@ -16,7 +19,13 @@ KILL = [("kill", 0, 12, 2)]
 """The writer dies after its first checkpoint, which it loads when it restarts."""
 OVERLAP = {"overlap_comm": True, "round_robin_gradients": True}
 OFFLOAD = {"offload_optimizer": {"device": "cpu"}}
-"""Accelerate then uses DeepSpeedCPUAdam, which the first test compiles, and which makes each restart slower."""
+"""Accelerate then uses DeepSpeedCPUAdam, which makes each restart slower."""
+
+
+def compile_cpu_adam():
+    """The first build takes minutes on a busy machine, which must not count against a run's deadline."""
+    code = "from deepspeed.ops.op_builder import CPUAdamBuilder; CPUAdamBuilder().load()"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=600)
 
 
 def case(front, stage, ranks, name="", marks=long, **options):
@@ -44,6 +53,8 @@ def case(front, stage, ranks, name="", marks=long, **options):
     ],
 )
 def test_a_kill_and_a_resume_change_nothing(tmp_path, stock, ranks, options):  # noqa: F811
+    if options.get("zero") == OFFLOAD:
+        compile_cpu_adam()
     keys = f'fault_tolerance.batch = "{options["batch"]}"' if "batch" in options else ""
     run = launch(tmp_path / "killed", "deepspeed", groups=2, ranks=ranks, keys=keys, faults=KILL, **options)
     assert_equals(run, stock)
