@@ -68,13 +68,13 @@ def verdict(case, stock, ours):
         return f"no reservation names the short steps: {text!r}"
     if case.hidden_state != ("replica_0 stayed out" in text):
         return f"the reservations are wrong about a group that stays out: {text!r}"
-    if case.moment == "recovery" and _returning_group_trained_alone(stock, ours):
+    if case.has(moment="recovery", paused="one_rank") and _returning_group_trained_alone(stock, ours):
         text = text.replace("a returning group's gradient could not be checked", "")
     return "a returning group's gradient" in text and f"a healthy group is doubted: {text!r}"
 
 
 def _returning_group_trained_alone(stock, ours):
-    """Return whether group 1 has computed a whole step. It does so if its only witness is evicted for a pause."""
+    """Return whether group 1 has computed a whole step, as it must without a witness. A proof may look the same."""
     own = {(one.step, *one.samples) for one in ours.batches if one.group == 1}
     incomplete = {one.step for one in stock.batches if (one.step, *one.samples) not in own}
     return len(incomplete) < STEPS
