@@ -24,10 +24,12 @@ import torchtitan.train
 import torchtitan.trainer
 from grain import ReadOptions
 from tiny_llama import tiny_llama
+from torch.nn.attention import varlen
 from torchtitan.components import data
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data.text_datasets import TextProcessor
 from torchtitan.config.transform import LoRATransform, apply_transforms
+from torchtitan.models.common.attention import VarlenInnerAttention
 from torchtitan.training_engine import TrainingEngine
 
 from differential.jobs import GROUPS, HOOK_STEP, SAVE_EVERY, STEPS
@@ -42,6 +44,16 @@ def make_source(job):
     return data.IndexedJsonlSource.Config(patterns=(file,))
 
 
+def attend_in_float32(self, q_THK, k_THK, v_THV, *, attention_metadata, scale=None, enable_gqa=False):
+    """Replace ``VarlenInnerAttention.forward``, which rounds its inputs to bf16 even in a float32 job.
+
+    A group that trains alone adds the gradients in another order. Rounding to bf16 magnifies that difference in the last
+    bit about a hundredfold, and the weights would sometimes exceed the tolerance for float32.
+    """
+    options = {"scale": scale, "window_size": self.window_size, "enable_gqa": enable_gqa}
+    return varlen.varlen_attn(q_THK, k_THK, v_THV, attention_metadata.cu_seq_q, **options)
+
+
 def make_config(job):
     case = job.case
     config = tiny_llama(_TOKENS, layers=8 if job.counts_work else 1)
@@ -49,6 +61,8 @@ def make_config(job):
         from torchft_plus.titan.v04.attention import use_plain_attention
 
         use_plain_attention(config.model)
+    if case.has(device="cuda", precision="float32"):
+        VarlenInnerAttention.forward = attend_in_float32
     config.dump_folder = str(job.folder / "dump")
     config.hf_assets_path = str(job.assets / "tokenizer")
     texts = data.SingleDatasetConfig(source=make_source(job), processor=TextProcessor.Config())
