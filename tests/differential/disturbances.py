@@ -153,6 +153,21 @@ def kills(launch, case):
         kill(launch, case, group)
 
 
+def kill_near_the_end(launch, case):
+    """The restarted group is admitted at the end of the last step, and stays while the last save is slow. No seed draws this."""
+    victim = launch.catch(lambda one: (one.group, one.rank) == (0, 0) and one.step >= STEPS - 3)
+    pids = {one.pid for one in launch.reports}
+    os.kill(victim.pid, signal.SIGKILL)
+    launch.until(lambda: launch.step == STEPS, hold=lambda one: one.pid not in pids or one.step == STEPS)
+    revokes = len(launch.events("lighthouse", "revoke"))
+    launch.until(
+        lambda: len(launch.events("lighthouse", "revoke")) > revokes, hold=lambda one: one.step == STEPS
+    )
+    with _holding_storage(launch, "hold-close") as held:
+        launch.until(held.exists)
+        launch.run_for(case.pause_s, hold=lambda one: False)
+
+
 def hang(launch, case):
     """The watchdog restarts the group after a minute, but only if the other one keeps training."""
     victim = _catch(launch, group=1, rank=case.ranks - 1)

@@ -4,7 +4,7 @@ import pytest
 from fake_cuda.build import Unavailable
 from seeding import FIRST_SEED
 
-from differential import seeds
+from differential import disturbances, seeds
 from differential.known import known_for, surprises
 from differential.moving import compare_resumed
 from differential.play import Player, describe
@@ -66,6 +66,16 @@ def test_a_paused_group_survives_when_its_peer_frees_the_buffers_that_its_kernel
         assert not player.compare(parse(words.split()), tmp_path), describe(tmp_path)
     except Unavailable as error:
         pytest.skip(str(error))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("words", ["ranks=1", "ranks=2 parallel=fsdp2"])
+def test_a_titan_group_that_joins_after_the_last_step_takes_no_further_one(
+    words, player, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(disturbances, "kill", disturbances.kill_near_the_end)
+    case = parse(["front_end=titan", "fault=kill", *words.split()])
+    assert not player.compare(case, tmp_path), describe(tmp_path)
 
 
 @pytest.mark.parametrize(
