@@ -163,9 +163,12 @@ def kill_near_the_end(launch, case):
     launch.until(
         lambda: len(launch.events("lighthouse", "revoke")) > revokes, hold=lambda one: one.step == STEPS
     )
+    launch.run_for(1, hold=lambda one: one.step == STEPS)  # The survivor must hear of it before it commits.
     with _holding_storage(launch, "hold-close") as held:
         launch.until(held.exists)
         launch.run_for(case.pause_s, hold=lambda one: False)
+    quorum = launch.events("lighthouse", "formed")[-1]
+    assert (quorum["base_step"], len(quorum["members"])) == (STEPS, GROUPS), "the group was not admitted"
 
 
 def hang(launch, case):

@@ -49,6 +49,7 @@ def attend_in_float32(self, q_THK, k_THK, v_THV, *, attention_metadata, scale=No
 
     A group that trains alone adds the gradients in another order. Rounding to bf16 magnifies that difference in the last
     bit about a hundredfold, and the weights would sometimes exceed the tolerance for float32.
+    ``use_plain_attention`` would wait for the device in each layer, and distort the counts of work.
     """
     options = {"scale": scale, "window_size": self.window_size, "enable_gqa": enable_gqa}
     return varlen.varlen_attn(q_THK, k_THK, v_THV, attention_metadata.cu_seq_q, **options)
