@@ -53,13 +53,11 @@ class StepLoader(EpochLoop):
     ranks share one position, which advances with each committed step, so a restarted group resumes at the run's epoch
     and batch. Drawing a batch or a step begins a step. Use an ordinary ``DataLoader`` for evaluation.
 
-    With ``accumulate``, the survivors share the batches of an absent group. One survivor computes them all in these cases:
+    With ``accumulate`` and ``split_turns``, the survivors share the batches of an absent group. One survivor still computes
+    them all in these cases:
 
     - The model has persistent buffers, or the data is a stream that Accelerate does not dispatch.
     - The run sets ``exact_sums``, ``max_micro_batches`` or ``on_death = "skip"``.
-    - A ``LightningModule`` has frozen parameters, or its hooks may read the gradients after each batch.
-    - The ``training_step`` of a Trainer or a ``LightningModule`` may follow the accumulation: it names a setting such
-      as ``gradient_accumulation_steps``, or uses the operator ``%``.
 
     A virtual rank's workers end, also with ``persistent_workers``, when the group hands that rank back, and at
     ``Manager.shutdown``. Workers that the script has started itself keep running. For a map-style dataset,
@@ -84,6 +82,8 @@ class StepLoader(EpochLoop):
         virtual_groups: for "constant". Default: the run file's key, else the number in the checkpoint, else
             ``launch.max_replicas``, else ``launch.replicas``.
         accumulate: batches of each virtual rank in a step. The last step of an epoch takes the remainder.
+        split_turns: whether several groups may each compute some of one virtual rank's accumulated batches. Pass True
+            only if the loop treats every batch alike, whatever its place in the accumulation. Default: False.
         seed: dropout and augmentation are seeded by this and the batch, except in a flat loop under "elastic". Default: the
             script's ``torch.manual_seed``, together with the seed of the ``DistributedSampler``.
         name: distinguishes this loader's position if the script has several loaders.
@@ -109,6 +109,7 @@ class StepLoader(EpochLoop):
         batch: BatchMode | None = None,
         virtual_groups: int | None = None,
         accumulate: int = 1,
+        split_turns: bool | None = None,
         seed: int | None = None,
         name: str = "data",
         group: int | None = None,
@@ -126,6 +127,7 @@ class StepLoader(EpochLoop):
         self.batch: BatchMode = self._options.batch or "elastic"
         """The mode in force."""
         self._data = data
+        self._split_turns = split_turns
         self._given_seed = seed if seed is not None else data.seed if isinstance(data, Split) else 0
         self._follows_script = seed is None or self._adds_script_seed
         self._script_seed: int | None = None
@@ -457,7 +459,12 @@ class StepLoader(EpochLoop):
 
     def _needs_whole_turns(self) -> bool:
         """Return whether a batch can depend on those before it in its turn, as it does through BatchNorm's buffers."""
-        return any(reducer.kept_buffers() for reducer in self._reducers())
+        may_split = self._is_known_code() if self._split_turns is None else self._split_turns
+        return not may_split or any(reducer.kept_buffers() for reducer in self._reducers())
+
+    def _is_known_code(self) -> bool:
+        """Return whether the code that computes a batch is known to ignore its place in the accumulation."""
+        return False
 
     # --- the seed ---
 

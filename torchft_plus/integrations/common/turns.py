@@ -173,8 +173,8 @@ class FrameworkLoader(StepLoader):
     def _as_split(self, function: LoaderFunction) -> Split:
         return self._hooks.split()
 
-    def _needs_whole_turns(self) -> bool:
-        return not self._splits_turns() or super()._needs_whole_turns()
+    def _is_known_code(self) -> bool:
+        return self._splits_turns()
 
     def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> FrameworkStep:
         return FrameworkStep(turns, shards, self.epoch, first_batch, self._hooks)
