@@ -62,6 +62,8 @@ class Turns:
     """The quorum deals each turn in this many parts. Its number n stands for part ``n % parts`` of shard ``n // parts``."""
     is_stream: bool = False
     """Reading a batch again may take long."""
+    is_repeatable: Callable[[], bool] = lambda: True
+    """Returns False if two healthy processes may read different batches at one position, as with an unseeded shuffle."""
     weighed: bool | None = None
     """Whether the script calls ``Step.weigh``. None until a batch has had a backward."""
 
