@@ -82,11 +82,15 @@ make_frameworks() {
     grep -qsxF "$stamp" .venv-frameworks/.made && return
     echo "installing the training frameworks into .venv-frameworks"
     .venv-frameworks/bin/pip install -qq --no-compile -c $pins -e ".[transformers,lightning,trl,torchrl]" "${TORCH_FOR[0.2.2]}" \
-        peft gymnasium deepspeed tensorboard pytest pytest-timeout pytest-xdist hypothesis
+        peft gymnasium deepspeed tensorboard webdataset torchdata pytest pytest-timeout pytest-xdist hypothesis
     # The tests only read OpenRLHF's source. It needs flash-attn and GPUs to run.
     .venv-frameworks/bin/pip install -qq --no-compile --no-deps -c $pins openrlhf
+    # litdata gets only what it imports. It also asks for torchvision, which would slow down every import of transformers.
+    .venv-frameworks/bin/pip install -qq --no-compile --no-deps -c $pins litdata boto3 botocore jmespath s3transfer
+    # Accelerate imports boto3 in every process if it finds this metadata.
+    rm -r "$(site_packages .venv-frameworks)"/boto3-*.dist-info
     # Otherwise each test worker would compile these at the same time.
-    .venv-frameworks/bin/python -W ignore -c "import deepspeed, lightning, torchrl.trainers, trl.trainer.sft_trainer" >/dev/null
+    .venv-frameworks/bin/python -W ignore -c "import deepspeed, lightning, litdata, torchrl.trainers, trl.trainer.sft_trainer" >/dev/null
     echo "$stamp" >.venv-frameworks/.made
 }
 
