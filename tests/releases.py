@@ -13,7 +13,13 @@ ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".releases"
 RELEASES = ("5e2441e", "bf1a26e")
 """The commits of earlier releases."""
-ALL_COMMITS = {"5e2441e": "5e2441e", "bf1a26e": "bf1a26e", "0.2.0": "a05e62d", "0.3.0": "52921f28"}
+ALL_COMMITS = {
+    "5e2441e": "5e2441e",
+    "bf1a26e": "bf1a26e",
+    "0.2.0": "a05e62d",
+    "0.3.0": "52921f28",
+    "0.4.0": "93b950a5",
+}
 """The commit of every release."""
 STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0")
 """The releases with a snapshot and fixtures in tests/compat. Those are written before the release has a commit."""

@@ -4,7 +4,7 @@ import forks
 import pytest
 import torch
 from released_examples import run_example
-from releases import ALL_COMMITS
+from releases import ALL_COMMITS, stored_since
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
@@ -38,7 +38,7 @@ def test_the_plain_example_trains_as_it_did(release, tmp_path):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(16, 256), nn.ReLU(), nn.Linear(256, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    for batches in batches_by_loader() if release == "0.3.0" else batches_by_step():
+    for batches in batches_by_loader() if release in stored_since("0.3.0") else batches_by_step():
         inputs = torch.cat(batches)
         optimizer.zero_grad()
         (model(inputs) - inputs.sum(dim=1, keepdim=True)).square().mean().backward()
