@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from torchft_plus.data.identity import passed_to_workers
 from torchft_plus.manager.job.observers import StepObserver
 
 
@@ -25,7 +26,8 @@ def close_reader(reader: Iterator[Any] | None) -> None:
 @contextmanager
 def one_pass(loader: Any) -> Generator[Iterator[Any]]:
     """Begin a pass over ``loader``, and end its workers afterwards, unless the loader keeps them for itself."""
-    iterator = iter(loader)
+    with passed_to_workers(loader):
+        iterator = iter(loader)
     try:
         yield iterator
     finally:

@@ -16,11 +16,13 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from torchft_plus.data.epoch_source import epoch_takers
 from torchft_plus.data.function_source import LoaderFunction
-from torchft_plus.data.seeding import generator_states, restore_generators
+from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.integrations.common import one_turn_code
+from torchft_plus.integrations.common.job import Job, can_be_split
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.training.step_data import OTHER_ORDER
 from torchft_plus.process.patching import replaced
 
 _KNOWN_ORDERS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
@@ -86,6 +88,21 @@ class VirtualLoaders:
         source = trainer.fit_loop._data_source
         request = type(source).dataloader
         source.dataloader = lambda: request(source) if self.place else self._first(lambda: request(source))
+
+    def function(self, dataloader: Any, job: Job) -> LoaderFunction | None:
+        """Return None for a map-style loader that cannot be built for each rank. Its whole dataset is split instead."""
+        try:
+            with generators_kept():
+                self.build(0, job.manager.data_world_size())
+        except Exception as error:
+            if not can_be_split(dataloader):
+                raise
+            job.storage.warn(
+                f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {error}",
+                OTHER_ORDER,
+            )
+            return None
+        return self.build
 
     def build(self, rank: int, world_size: int) -> Any:
         """Return a new loader for ``rank``. This changes the global generators.
