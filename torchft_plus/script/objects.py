@@ -26,7 +26,8 @@ from torchft_plus.script.stock_titan import require_checkpointer
 from torchft_plus.script.training_loop import WrappedModel
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.joiner.fsdp import reshard_all
-from torchft_plus.state.model.registry import attributes_of
+from torchft_plus.state.model.probing import is_saved_directly
+from torchft_plus.state.model.registry import attributes_of, register_for_script
 
 logger = logging.getLogger(__name__)
 
@@ -184,21 +185,19 @@ class ScriptState(StepObserver):
     def _register_scaler(self, scalers: Sequence[torch.amp.GradScaler]) -> None:
         """Register the process's ``GradScaler``, unless it may belong to an earlier Manager or another thread's."""
         state = self._manager.state
-        registered = [scaler for scaler in scalers if state.holds(scaler)]
+        registered = [scaler for scaler in scalers if is_saved_directly(state.sources.values(), scaler)]
         _claimed_scalers.update(registered)
         if threading.current_thread() is not threading.main_thread():
             return
         scalers = [scaler for scaler in scalers if scaler not in _claimed_scalers]
         _claimed_scalers.update(scalers)
         if len(scalers) == 1 and not registered:
-            state.register_values(
-                self.unused_name("GradScaler"), scalers[0].state_dict, scalers[0].load_state_dict
-            )
-        elif scalers:
+            register_for_script(state, self.unused_name("GradScaler"), scalers[0])
+        elif unregistered := [scaler for scaler in scalers if not state.holds(scaler)]:
             logger.warning(
                 "%d of this process's several GradScalers are not registered, so a restarted group would use a wrong loss "
                 "scale and exit: pass each scaler to torchft_plus.prepare(manager, ...)",
-                len(scalers),
+                len(unregistered),
             )
 
     def _local_buffers(self) -> list[torch.Tensor]:

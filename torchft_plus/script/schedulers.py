@@ -16,7 +16,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchft_plus.process.heap import instances_of
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.probing import is_saved_directly
+from torchft_plus.state.model.registry import StateRegistry, register_for_script
 from torchft_plus.state.model.schedulers import children_of, refuse_what_is_not_plain
 
 
@@ -64,7 +66,7 @@ def _identity(scheduler: LRScheduler) -> tuple[str, str, str]:
 def register_schedulers(
     registry: StateRegistry, optimizers: Collection[Optimizer], declared: Sequence[LRScheduler] = ()
 ) -> None:
-    """Register the schedulers of ``optimizers`` that the script has not registered itself.
+    """Register the schedulers of ``optimizers``, unless their own ``state_dict`` is registered already.
 
     Args:
         registry: The registry to add them to.
@@ -80,8 +82,13 @@ def register_schedulers(
     }
     missed = {id(candidate): candidate for candidate in declared if id(candidate) not in known}
     for index, scheduler in enumerate([*found, *missed.values()]):
-        if registry.holds(scheduler):
+        if is_saved_directly(registry.sources.values(), scheduler):
             continue
-        name = f"scheduler_{index}"
-        refuse_what_is_not_plain(scheduler)
-        registry.register_values(name, scheduler.state_dict, scheduler.load_state_dict)
+        try:
+            refuse_what_is_not_plain(scheduler)
+        except StateError:
+            if not registry.holds(scheduler):  # Otherwise the script has followed the message's advice.
+                raise
+        else:
+            name = f"scheduler_{index}"
+            register_for_script(registry, f"{name} state" if name in registry.sources else name, scheduler)

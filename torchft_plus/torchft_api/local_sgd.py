@@ -23,7 +23,8 @@ from torchft_plus.semi_sync.parts import register_rest, trainable_parameters
 from torchft_plus.semi_sync.rate_schedule import OuterRateSchedule, RateCheck, RateSchedule, is_plain
 from torchft_plus.semi_sync.schedule import Schedule, timed_window
 from torchft_plus.state.formats import check_version, versioned
-from torchft_plus.state.model.ownership import refers_to
+from torchft_plus.state.model.probing import following
+from torchft_plus.state.model.sources import StateDictSource
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer as FaultTolerantOptimizer
 
@@ -209,14 +210,17 @@ class DiLoCo:
 
     def _follow_schedulers(self, schedule: RateSchedule) -> None:
         """Find the schedulers. One whose state cannot be sent is left to the script if that registers it."""
-        calls = [call for pair in self._manager.script_state.callables.values() for call in pair]
+        declared = [
+            StateDictSource(name, save, load, changes_in_forward=True, shared=False, local=tuple)
+            for name, (load, save) in self._manager.script_state.callables.items()
+        ]
         schedule.follow(
             [
                 scheduler
                 for scheduler in schedulers_of(schedule.optimizers)
                 if is_plain(scheduler.state_dict())
                 or not (
-                    self._manager.state.holds(scheduler) or any(refers_to(call, scheduler) for call in calls)
+                    self._manager.state.holds(scheduler) or following(declared, [vars(scheduler)])
                 )
             ]
         )

@@ -127,7 +127,7 @@ class Holder:
 
 
 @pytest.mark.parametrize("by", ["methods", "functions", "an object", "callables of torchft"])
-def test_a_scheduler_registered_by_the_script_is_not_registered_twice(by: str) -> None:
+def test_a_scheduler_is_registered_unless_its_own_methods_are(by: str) -> None:
     optimizer, schedule = make("cosine")
     registry = StateRegistry()
     if by == "methods":
@@ -140,7 +140,7 @@ def test_a_scheduler_registered_by_the_script_is_not_registered_twice(by: str) -
     else:
         registry.register_state_dict("mine", lambda: {"s": schedule.state_dict()}, lambda _: None)
     register_schedulers(registry, [optimizer])
-    assert not any(name.startswith("scheduler") for name in registry.snapshot().values)
+    assert ("scheduler_0" in registry.snapshot().values) == (by != "methods")
 
 
 def test_a_scheduler_with_non_plain_state_is_refused_and_can_be_registered_manually() -> None:
@@ -151,11 +151,13 @@ def test_a_scheduler_with_non_plain_state_is_refused_and_can_be_registered_manua
     optimizer, _ = make("cosine")
     odd = Odd(optimizer, lambda _: 1.0)
     registry = StateRegistry()
+    registry.register_values("only refers to it", lambda: type(odd).__name__, lambda _: None)
     with pytest.raises(StateError, match=r"'function' of the scheduler Odd.*register_values"):
         register_schedulers(registry, [optimizer])
     registry = StateRegistry()
     registry.register_values("mine", lambda: {"n": odd.last_epoch}, lambda _: None)
     register_schedulers(registry, [optimizer])
+    assert odd.last_epoch == 0
 
 
 def test_schedulers_are_found_in_the_same_order_in_every_process() -> None:

@@ -19,7 +19,9 @@ from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.process.heap import instances_of
 from torchft_plus.script.schedulers import schedulers_of
-from torchft_plus.state.model.ownership import refers_to
+from torchft_plus.semi_sync.rate_schedule import is_plain
+from torchft_plus.state.model.probing import following, is_saved_directly
+from torchft_plus.state.model.registry import register_for_script
 from torchft_plus.state.model.sources import OptimizerSource
 from torchft_plus.state.model.values import Json, decode, encode
 from torchft_plus.torchft_api.manager import Manager
@@ -49,16 +51,16 @@ class Plateaus(StepObserver):
             return
         state, unused_name = self._manager.state, self._manager.script_state.unused_name
         for scheduler in self.schedulers:
-            if not state.holds(scheduler):
-                state.register_values(
-                    unused_name("scheduler"), scheduler.state_dict, scheduler.load_state_dict
-                )
+            if is_saved_directly(state.sources.values(), scheduler):
+                continue
+            if is_plain(scheduler.state_dict()) or not state.holds(scheduler):
+                register_for_script(state, unused_name("scheduler"), scheduler)
         # This makes a restarted group fetch the state before it takes part.
         state.register_state_dict(unused_name(type(self.schedulers[0]).__name__), dict, lambda _: None)
-        owners = [*self.schedulers, *self.optimizers]
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        with_rates = following(state.sources.values(), [*map(vars, self.schedulers), *groups])
         for source in state.sources.values():
-            holds_rates = any(refers_to(call, owner) for call in source.callables for owner in owners)
-            if holds_rates or isinstance(source, OptimizerSource):
+            if source in with_rates or isinstance(source, OptimizerSource):
                 source.compares_values = False
 
     def notes(self) -> Mapping[str, float]:

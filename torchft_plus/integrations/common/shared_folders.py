@@ -29,7 +29,7 @@ class Setting:
 
 
 class _Choice:
-    """The part that is sent with the state. It must not lead to the framework's objects, which would count as registered."""
+    """The part that is sent with the state."""
 
     def __init__(self) -> None:
         self.folders: list[str] | None = None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from typing import Any
 
 from torchft_plus.torchft_api.manager import Manager
@@ -14,21 +13,21 @@ class RunningLoss:
     """Registers the sums of ``trainer``, which creates them only when its loop begins."""
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
-        # If the functions referred to the trainer, its scheduler would count as registered.
-        self._manager, self._trainer = manager, weakref.ref(trainer)
+        self._manager = manager
+        self._trainer = trainer
         self.received_at: int | None = None
         """The committed step of the sums that this group has last received."""
         manager.state.register_values("running loss", self._get, self._set, shared=False)
 
     def _get(self) -> dict[str, Any]:
-        trainer: Any = self._trainer()
+        trainer = self._trainer
         if not hasattr(trainer, "_tr_loss"):
             return {}
         values = {name: getattr(trainer, name) for name in _FIELDS}
         return values | {"step": self._manager.current_step(), "since_last_log": trainer._tr_loss.item()}
 
     def _set(self, values: dict[str, Any]) -> None:
-        trainer: Any = self._trainer()
+        trainer = self._trainer
         if values and hasattr(trainer, "_tr_loss"):
             self.received_at = values["step"]
             trainer._tr_loss.fill_(values["since_last_log"])

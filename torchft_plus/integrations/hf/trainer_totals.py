@@ -43,7 +43,6 @@ class JobTotals:
         totals = self._totals = {name: getattr(state, name) for name in (_TOKENS, _FLOS)}
         """The job's counts at the last step boundary. Within a step, the trainer's state also has this group's."""
 
-        # If this referred to the trainer, its scheduler would count as registered.
         def receive(values: dict[str, float]) -> None:
             totals.update(values)
             vars(state).update(values)

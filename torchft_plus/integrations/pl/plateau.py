@@ -26,12 +26,11 @@ class Monitors:
         if not self._configs:
             return
         job.plateaus.schedulers += [config.scheduler for config in self._configs]
-        # A function that referred to this object would make the schedulers count as registered.
-        keys, metrics = [config.monitor for config in self._configs], lambda: trainer.callback_metrics
+        keys = [config.monitor for config in self._configs]
         job.manager.state.register_values(
             "monitored metrics",
-            lambda: _numbers(metrics(), keys),
-            lambda numbers: _set_numbers(metrics(), numbers),
+            lambda: _numbers(trainer.callback_metrics, keys),
+            lambda numbers: _set_numbers(trainer.callback_metrics, numbers),
             shared=False,
         )
         loop = trainer.fit_loop.epoch_loop

@@ -21,7 +21,9 @@ from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import attributes_in
 from torchft_plus.state.model.registry import StateRegistry, attributes_of
+from torchft_plus.state.model.probing import following
 from torchft_plus.state.model.segments import gather
+from torchft_plus.state.model.sources import Source
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,15 +192,33 @@ class Search:
             )
         # Groups must agree on the version of torch, but a job may resume with a newer one.
         manifest = replace(manifest, signature=manifest.signature | {"torch": own["torch"]})
+        lacking = [
+            source
+            for source in self._state.sources.values()
+            if source.owner is not None and source.name not in manifest.values
+        ]
+        # These keep their values. They come first, because the script's own functions may restore the same objects.
+        values = {source.name: source.capture().values for source in lacking}
         try:
-            plan = self._state.plan_load(manifest)
+            plan = self._state.plan_load(replace(manifest, values={**values, **manifest.values}))
         except StateError as error:
             raise _mismatch(name, error) from error
+        self._report_lacking(name, lacking)
         omitted = self._frozen(name, omissions.frozen) | self._replicated(
             path, manifest.head, omissions.replicated
         )
         parts = [omitted[spec.name] for spec in manifest.tensors if spec.name in omissions]
         return Verified(path, name, plan, Joined([data, *parts]))
+
+    def _report_lacking(self, name: str, lacking: Collection[Source]) -> None:
+        stored = [source for source in self._state.sources.values() if source not in lacking]
+        for source in lacking:
+            if not following(stored, [vars(source.owner)]):
+                kind = type(source.owner).__name__
+                self._job.warn(
+                    f"{name} has no state for the {kind}, which starts again unless the script advances it",
+                    f"a checkpoint lacked the state of the {kind}",
+                )
 
     def _frozen(self, name: str, expected: Mapping[str, str]) -> dict[str, torch.Tensor]:
         """Return the bytes of this rank's own tensors, which must be those that the file ``name`` has omitted."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 import xxhash
@@ -31,7 +31,7 @@ from torchft_plus.state.model.memory import (
 )
 from torchft_plus.state.model.module_hooks import ExtraState, find_extra_state
 from torchft_plus.state.model.movement import CLOSE_STEPS, Movement, describe_moves
-from torchft_plus.state.model.ownership import refers_to
+from torchft_plus.state.model.probing import following, is_saved_directly
 from torchft_plus.state.model.snapshot import Snapshot, manifest_order
 from torchft_plus.state.model.sources import (
     CapturedTensor,
@@ -397,8 +397,10 @@ class StateRegistry:
     # --- reading ---
 
     def holds(self, owner: object) -> bool:
-        """Return whether registered save or load functions refer to ``owner`` (a scheduler, say). This is a heuristic."""
-        return any(refers_to(call, owner) for source in self._sources.values() for call in source.callables)
+        """Return whether registered functions save ``owner`` (a scheduler, say), or values that follow its numbers."""
+        sources = self._sources.values()
+        numbers = cast("dict[str, Any]", owner if isinstance(owner, dict) else getattr(owner, "__dict__", {}))
+        return is_saved_directly(sources, owner) or bool(following(sources, [numbers]))
 
     @property
     def sources(self) -> Mapping[str, Source]:
@@ -711,6 +713,12 @@ class StateRegistry:
         with self._changed:
             self._holds_state = True
             self._loading = self._plan = None
+
+
+def register_for_script(state: StateRegistry, name: str, owner: Any) -> None:
+    """Register the ``state_dict`` of a scheduler or scaler. It does no harm if the script's functions save it too."""
+    state.register_values(name, owner.state_dict, owner.load_state_dict)
+    state.sources[name].owner = owner
 
 
 def attributes_of(state: StateRegistry) -> ChangedAttributes:
