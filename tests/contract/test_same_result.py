@@ -81,7 +81,7 @@ def test_two_ranks_in_a_group(tmp_path, stock, options):
 @long
 def test_the_survivors_split_the_turn_of_a_group_that_is_down(tmp_path, stock):
     """The last step of an epoch has one batch in place of two, so some parts are empty."""
-    run = Run(tmp_path, prepare=CONSTANT | {"balance": False}, faults=TWO_KILLS[:1], tokens=1, float64=1)
+    run = Run(tmp_path, prepare=CONSTANT | {"balance": False, "split_turns": True}, faults=TWO_KILLS[:1], tokens=1, float64=1)
     run.assert_equals(stock)
     run.assert_recovered()
     absent = [row["batches"] for row in run.steps if row["groups"] == 2 and row["contributed"]]

@@ -159,6 +159,7 @@ class Group(Training):
             data,
             batch="constant",
             accumulate=accumulate,
+            split_turns=True,
             seed=0,
             balance=False,
         )
