@@ -257,6 +257,7 @@ class Step:
         gradients = sums.gradients() if own else []
         result = turn_result(gradients, sums.unit, sums.reduced_buffers(), self._turns.manager.ranks.rank)
         result.batches, result.data, result.loss = len(own), data, sum(map(_as_float, self._losses))
+        result.data_varies = not self._turns.is_repeatable()
         results.append(result)
         self._losses = None
 

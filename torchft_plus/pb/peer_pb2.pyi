@@ -386,7 +386,7 @@ class Proof(_message.Message):
     def __init__(self, need: _Optional[_Union[Proof.Need, str]] = ..., tries: _Optional[int] = ..., shard: _Optional[int] = ..., results: _Optional[_Iterable[_Union[TurnResult, _Mapping]]] = ...) -> None: ...
 
 class TurnResult(_message.Message):
-    __slots__ = ("gradient", "buffers", "batches", "on_accelerator", "data", "loss", "norms")
+    __slots__ = ("gradient", "buffers", "batches", "on_accelerator", "data", "loss", "norms", "data_varies", "drifts")
     GRADIENT_FIELD_NUMBER: _ClassVar[int]
     BUFFERS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -394,6 +394,8 @@ class TurnResult(_message.Message):
     DATA_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     NORMS_FIELD_NUMBER: _ClassVar[int]
+    DATA_VARIES_FIELD_NUMBER: _ClassVar[int]
+    DRIFTS_FIELD_NUMBER: _ClassVar[int]
     gradient: Sketch
     buffers: Sketch
     batches: int
@@ -401,7 +403,9 @@ class TurnResult(_message.Message):
     data: int
     loss: float
     norms: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, gradient: _Optional[_Union[Sketch, _Mapping]] = ..., buffers: _Optional[_Union[Sketch, _Mapping]] = ..., batches: _Optional[int] = ..., on_accelerator: bool = ..., data: _Optional[int] = ..., loss: _Optional[float] = ..., norms: _Optional[_Iterable[float]] = ...) -> None: ...
+    data_varies: bool
+    drifts: bool
+    def __init__(self, gradient: _Optional[_Union[Sketch, _Mapping]] = ..., buffers: _Optional[_Union[Sketch, _Mapping]] = ..., batches: _Optional[int] = ..., on_accelerator: bool = ..., data: _Optional[int] = ..., loss: _Optional[float] = ..., norms: _Optional[_Iterable[float]] = ..., data_varies: bool = ..., drifts: bool = ...) -> None: ...
 
 class Sketch(_message.Message):
     __slots__ = ("bins", "norm", "resolution")

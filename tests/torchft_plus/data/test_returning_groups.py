@@ -105,11 +105,11 @@ def test_a_return_costs_the_survivor_one_micro_batch():
     assert_as_torch_alone(first)
 
 
-@pytest.mark.parametrize("noise", ["loss_noise", "data_noise"])
-def test_noise_that_hides_the_answer_is_a_reservation(noise, tmp_path):
+@pytest.mark.parametrize(("noise", "text"), [("loss_noise", "too noisy"), ("data_noise", "training data")])
+def test_noise_that_hides_the_answer_is_a_reservation(noise, text, tmp_path):
     _, _, ended = play(Script(**{noise: 3.0}), Script(**{noise: 3.0}))
     [warning] = events(tmp_path, "warning")
-    assert ended is None and "too noisy" in warning["reservation"]
+    assert ended is None and text in warning["reservation"]
 
 
 def test_a_difference_is_found_despite_small_noise():

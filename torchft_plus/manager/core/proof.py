@@ -39,6 +39,10 @@ class Outcome(Enum):
     PASSED = "passed"
     NOISY = "noisy"
     """The results agree, but only within a noise that is too large to tell."""
+    OTHER_DATA = "other_data"
+    """The batches differ, as those of any two healthy groups may, so the results cannot be compared."""
+    DRIFTS = "drifts"
+    """The results agree only within their spread, and that may come from a value which each forward changes."""
     NEAR = "near"
     """They differ by no more than other kernels could explain."""
     DISPUTED = "disputed"
@@ -166,9 +170,11 @@ def _compare(own: Member, witness: Member, tolerance: float) -> Finding:
         _gap([result.buffers for result in results], theirs.buffers, tolerance),
     )
     distances = [gap.distance for gap in gaps if gap.is_too_large]
+    data_varies = any(result.data_varies for result in (theirs, *results))
     if not distances:
-        is_hidden = any(NOISE_FACTOR * gap.noise > max(HIDES_THE_ANSWER, tolerance) for gap in gaps)
-        outcome = Outcome.NOISY if is_hidden else Outcome.PASSED
+        outcome = _outcome_within_spread(results, gaps, tolerance)
+    elif data_varies and reads_other_data(results, theirs) and all(map(math.isfinite, distances)):
+        outcome = Outcome.OTHER_DATA
     elif theirs.on_accelerator and all(distance <= OTHER_KERNELS for distance in distances):
         outcome = Outcome.NEAR
     elif own.work.proof.need != pb.Proof.DIFFERED:
@@ -176,6 +182,20 @@ def _compare(own: Member, witness: Member, tolerance: float) -> Finding:
     else:
         outcome = Outcome.DISPUTED if witness.missed_steps > own.missed_steps else Outcome.FAILED
     return Finding(outcome, witness.work, *gaps)
+
+
+def reads_other_data(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) -> bool:
+    """Return whether none of ``results`` is for the batches that the witness has read."""
+    return all(result.data != theirs.data for result in results)
+
+
+def _outcome_within_spread(results: Sequence[pb.TurnResult], gaps: Sequence[Gap], tolerance: float) -> Outcome:
+    spread = NOISE_FACTOR * max(gap.noise for gap in gaps)
+    if spread > max(LEAST_TOLERANCE, tolerance) and any(result.drifts for result in results):
+        return Outcome.DRIFTS
+    if spread <= max(HIDES_THE_ANSWER, tolerance):
+        return Outcome.PASSED
+    return Outcome.OTHER_DATA if len({result.data for result in results}) > 1 else Outcome.NOISY
 
 
 def _gap(own: Sequence[pb.Sketch], theirs: pb.Sketch, tolerance: float) -> Gap:

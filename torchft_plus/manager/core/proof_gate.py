@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from torchft_plus.manager.core.effects import Outbox
-from torchft_plus.manager.core.proof import Finding, Outcome
+from torchft_plus.manager.core.proof import Finding, Outcome, reads_other_data
 from torchft_plus.manager.core.replica import Replica
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -20,6 +20,14 @@ _DOUBTS = {
         "its own results for one batch vary by {noise}. Draw random numbers from the global generators, which are "
         "seeded for each batch"
     ),
+    Outcome.OTHER_DATA: (
+        "its gradient could not be checked, because the training data gives other batches each time it is read. Seed "
+        "its shuffle, and draw other random numbers from the global generators"
+    ),
+    Outcome.DRIFTS: (
+        "its own results for one batch vary by {noise}, and each forward changes a value of the model. Keep that value "
+        "in a persistent buffer"
+    ),
     Outcome.NEAR: (
         "{difference}, which other kernels may explain. If they do, set audit_tolerance above that; otherwise register "
         "the script's state with manager.state.register_values"
@@ -29,6 +37,8 @@ _DOUBTS = {
 }
 _RESERVATIONS = {
     Outcome.NOISY: "a returning group's gradient was too noisy to be checked",
+    Outcome.OTHER_DATA: "a returning group read other batches, because the training data is not repeatable",
+    Outcome.DRIFTS: "a returning group's gradient could not be checked, because each forward changes the model",
     Outcome.NEAR: "a returning group's gradient differed slightly from the others'",
     Outcome.DISPUTED: "a returning group's gradient differed from the others'",
     Outcome.UNTESTED: "a returning group's gradient could not be checked",
@@ -120,6 +130,8 @@ def _merged(ranks: Sequence[pb.TurnResult]) -> pb.TurnResult:
         merged.batches += result.batches
         merged.data = (3 * merged.data + result.data) % 2**64
         merged.loss += result.loss
+        merged.data_varies |= result.data_varies
+        merged.drifts |= result.drifts
     for whole, parts in (
         (merged.gradient, [result.gradient for result in ranks]),
         (merged.buffers, [result.buffers for result in ranks]),
@@ -131,9 +143,7 @@ def _merged(ranks: Sequence[pb.TurnResult]) -> pb.TurnResult:
 
 
 def _reads_other_data(finding: Finding, own: pb.Proof) -> bool:
-    return finding.witness is not None and all(
-        result.data != finding.witness.proof.results[0].data for result in own.results
-    )
+    return finding.witness is not None and reads_other_data(own.results, finding.witness.proof.results[0])
 
 
 def _difference(finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> str:
