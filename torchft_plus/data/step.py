@@ -29,6 +29,7 @@ from torchft_plus.manager.training.shard_step import TurnCalls
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.turn_sums import TurnSums
+from torchft_plus.state.model.registry import attributes_of
 
 
 class Role(Enum):
@@ -91,6 +92,7 @@ class Step:
 
     def __init__(self, turns: Turns, shards: Sequence[int], epoch: int, first_batch: int) -> None:
         self._turns = turns
+        self._forwards = attributes_of(turns.manager.state).forwards
         self.number, self.epoch = turns.manager.current_step(), epoch
         self._first_batch = first_batch
         """How many batches of each virtual rank the epoch had before this step."""
@@ -258,6 +260,7 @@ class Step:
         result = turn_result(gradients, sums.unit, sums.reduced_buffers(), self._turns.manager.ranks.rank)
         result.batches, result.data, result.loss = len(own), data, sum(map(_as_float, self._losses))
         result.data_varies = not self._turns.is_repeatable()
+        result.drifts = bool(self._forwards.drifting)
         results.append(result)
         self._losses = None
 
@@ -295,6 +298,11 @@ class Step:
         self._turn, self._played, self._role, self._shard = batches, own, role, shard
         self._virtual_rank, self._before_turn = turns.virtual_rank(shard), self._weight
         sums.turn_begins(counts=role is Role.COUNTS)
+        if turns.calls.policy.shards:  # An elastic job has no stock job to follow.
+            ranks = turns.manager.ranks
+            self._forwards.turn_begins(
+                shard * ranks.size + ranks.rank, role is Role.COUNTS, len(own) == len(batches)
+            )
         with generators_kept():
             for done, self._index in enumerate(own, 1):
                 self._seed_batch()
@@ -309,6 +317,7 @@ class Step:
                 sums.batch_begins()
                 yield batches[self._index]
                 self._check_batch()
+        self._forwards.turn_ended()
 
     def _count_turn(self, shard: int) -> None:
         """Keep the result of the turn that was just played, unless it had no batch."""

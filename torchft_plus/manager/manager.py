@@ -595,6 +595,8 @@ class Manager:
         if outcome.top_up:
             return outcome
         self._attributes.step_finished(in_sync=not outcome.catching_up)
+        if not outcome.catching_up:
+            self._job.report_lost_state(self._attributes.take_unrestored())
         sums, notes = self._job.notes.receive(outcome.scalars)
         self.scalar_averages = self._job.notes.averages()
         if notes:
@@ -807,7 +809,7 @@ class Manager:
         self.restore_head(self.head(), progress["positions"], progress["reader_states"])
         self._loop.norms.set_values(progress)
         self._job.held_values.begun.update(progress.get("epochs", {}))
-        self._attributes.receive(progress.get("attributes"))
+        self._attributes.receive(progress.get("attributes"), from_checkpoint=True)
 
     def state_dict(self) -> dict[str, int]:
         """Return this group's step, batch count and quorum id, for a checkpoint on disk."""

@@ -24,6 +24,7 @@ from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers, split_shared, transient_buffers
 from torchft_plus.reduce.outputs import graph_tensors
 from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import Manager
 
 _WITHOUT_EFFECT = {
@@ -179,6 +180,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         ]
         """torch's wrappers within the model. They follow ``no_sync()``, which they read in their forward."""
         self._manager = manager
+        self._changed_attributes = attributes_of(manager.state)
+        if buffers == "local":
+            self._changed_attributes.local_buffers |= {(id(place.owner), place.key) for place in persistent}
         self._watch = manager.training_loop.backward
         self._forwards = self.reducer.forwards = WeakSet[_Forward]()
         self._depth = 0
@@ -354,6 +358,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             _refuse_compiled_autograd()
             self._watch.forget_failed()
             self._manager.training_loop.forward_begins()
+            self._changed_attributes.forward_begins()
         self._last_synchronised = self.require_backward_grad_sync
         self._depth += 1
 
@@ -361,6 +366,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
     def _forward_ended(self, output: object) -> None:
         if self._manager.warming_up:
             return
+        self._changed_attributes.forward_ended()
         forward = _Forward(self._last_synchronised)
         for tensor in graph_tensors(output):
             tensor.register_hook(partial(self._backward_passes, forward))

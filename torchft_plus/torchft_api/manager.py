@@ -26,6 +26,7 @@ from torchft_plus.manager.training.outcome import (
 )
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
+from torchft_plus.script.forward_changes import ForwardChanges
 from torchft_plus.script.loop_checks import OutsideReductions, SameData
 from torchft_plus.script.objects import LoadState, SaveState, ScriptState
 from torchft_plus.script.ranks import ScriptRanks
@@ -183,6 +184,7 @@ class Manager(NativeManager):
             self.training_loop,
             self._outside,
             ranks,
+            ForwardChanges(self),
             TransientBuffers(self, self.script_state.declared.transient),
             SameData(self, ranks.averages_everything),
         )

@@ -18,6 +18,7 @@ def is_library_model(model: nn.Module) -> bool:
     modules = list(model.modules())
     code = [*_methods(map(type, modules)), *global_hooks()]
     code += [hook for module in modules for hook in hooks_of_module(module)]
+    code += [value for module in modules for value in vars(module).values() if callable(value)]
     code += [hook for parameter in model.parameters() for hook in hooks_of_tensor(parameter)]
     return all(map(is_library_code, code))
 

@@ -31,6 +31,7 @@ from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import StepPlan
 from torchft_plus.process.patching import replaced
 from torchft_plus.script.schedulers import register_schedulers
+from torchft_plus.state.model.registry import attributes_of
 
 
 @contextmanager
@@ -114,6 +115,11 @@ class _Replica(StepObserver):
         engine.allreduce_gradients = partial(self._end_backward, engine.allreduce_gradients)
         engine.save_checkpoint = partial(self._save, engine.save_checkpoint)
         manager._observe(self)  # pyright: ignore[reportPrivateUsage]
+        attributes = attributes_of(manager.state)
+        engine.register_forward_pre_hook(
+            lambda *_: attributes.forward_begins() if torch.is_grad_enabled() else None
+        )
+        engine.register_forward_hook(lambda *_: attributes.forward_ended())
         # The engine would keep the gradients of a warm-up, and add them to the first step's.
         self._warm_up_guard = engine.module.register_forward_pre_hook(
             lambda *_: refuse({"warm_up() with DeepSpeed": manager.warming_up}, "Remove it")

@@ -372,7 +372,11 @@ class FaultTolerant(Checkpointing):
         with (
             self.precision_plugin.train_step_context()
         ):  # For each run, because autocast may cache the weights.
-            return self.lightning_module.training_step(*args, **kwargs)
+            attributes = attributes_of(self.manager.state)
+            attributes.forward_begins()
+            output = self.lightning_module.training_step(*args, **kwargs)
+            attributes.forward_ended()
+            return output
 
     def _training_step(self, *args: Any, **kwargs: Any) -> Any:
         with self.precision_plugin.train_step_context():

@@ -20,8 +20,8 @@ from torchft_plus.manager.job.services import JobServices
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.load_plan import LoadPlan
 from torchft_plus.state.model.manifest import attributes_in
-from torchft_plus.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.state.model.probing import following
+from torchft_plus.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.state.model.segments import gather
 from torchft_plus.state.model.sources import Source
 
@@ -43,7 +43,7 @@ class Verified:
             self.plan.finish()
             state.apply_values(self.plan.manifest.values)
             state.apply_tensors(self.plan)
-            attributes_of(state).receive(attributes_in(self.plan.manifest))
+            attributes_of(state).receive(attributes_in(self.plan.manifest), from_checkpoint=True)
         except StateError as error:
             raise _mismatch(self.name, error) from error
 

@@ -5,6 +5,7 @@ remembers the values with which its training began, and the differences travel w
 sets up before that, such as a rank's number, stays its own.
 
 The modules are searched when a snapshot is taken, and in a few steps to learn which attributes change all the time.
+``Flags`` decides which changes must stay in their process, and ``ForwardValues`` which belong to a virtual rank.
 """
 
 from __future__ import annotations
@@ -23,20 +24,28 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from torchft_plus.process.code_origin import is_library_code
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.flags import BOOLEANS, Flags
+from torchft_plus.state.model.forward_values import ForwardValues, Rows
+from torchft_plus.state.model.hooks import hooks_of_module, hooks_of_tensor
+from torchft_plus.state.model.marks import (
+    MAX_ITEMS,
+    OF_DEEPSPEED,
+    is_of_script,
+    keeps_only_statistics,
+    marks_of,
+    sums_of,
+)
 from torchft_plus.state.model.movement import CLOSE_STEPS
 
 logger = logging.getLogger(__name__)
 
 _MODE = "training"
 _OF_TORCH = frozenset(vars(nn.Module())) - {_MODE}
-_OF_DEEPSPEED = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn")
-"""ZeRO-3 keeps these on the script's modules."""
 _ABSENT = ""
 """The text of an attribute that does not exist. Any other value's text is its JSON."""
 _MAX_CHARACTERS = 1024
-_MAX_ITEMS = 32
-"""Only this many items of a container are examined."""
 _NAMED = 3
 
 
@@ -52,6 +61,10 @@ class _Changes:
     """Attributes that change in every step."""
     has_modes: bool = True
     """False if a model was being evaluated, so that its modes say nothing about training."""
+    tied: dict[str, str] = field(default_factory=dict[str, str])
+    guarded: list[str] = field(default_factory=list[str])
+    """See ``Flags`` for these two."""
+    of_ranks: Rows = field(default_factory=Rows)
 
     def to_text(self) -> str:
         """Return JSON, or an empty string if there is nothing to tell."""
@@ -65,13 +78,16 @@ class _Changes:
         try:
             found = json.loads(text)
             changed = {key: [was, now] for key, (was, now) in found["changed"].items()}
-            if not all(
-                _is_scalar(json.loads(one)) for was, now in changed.values() for one in (was or now, now)
-            ):
+            tied = dict(found.get("tied", {}))
+            of_ranks = {str(int(rank)): dict(row) for rank, row in found.get("of_ranks", {}).items()}
+            texts = [one for was, now in changed.values() for one in (was or now, now)]
+            texts += [one for row in (tied, *of_ranks.values()) for one in row.values()]
+            if not all(_is_scalar(json.loads(one)) for one in texts):
                 raise ValueError("a value is not a scalar")
             withheld = [str(key) for key in found["withheld"]]
             restless = [str(key) for key in found["restless"]]
-            return _Changes(changed, withheld, restless, bool(found["has_modes"]))
+            guarded = [str(path) for path in found.get("guarded", ())]
+            return _Changes(changed, withheld, restless, bool(found["has_modes"]), tied, guarded, of_ranks)
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
             raise StateError(f"the changed attributes of the modules are malformed: {error}") from error
 
@@ -130,6 +146,18 @@ class ChangedAttributes:
         self._restless: set[str] = set()
         self._warned_of: set[str] = set()
         self._unreported: list[str] = []
+        self._flags = Flags()
+        self._restored_flags: list[str] = []
+        """The booleans that a checkpoint has set, until the first step."""
+        self._is_first_forward = False
+        """Whether the next forward is the first of the run."""
+        self._before_first: tuple[dict[str, str | None], list[torch.Tensor]] | None = None
+        """During that forward, the changed attributes and the sums of the weights before it."""
+        self.local_buffers: set[tuple[int, str]] = set()
+        """See ``marks_of``."""
+        self.forwards = ForwardValues(
+            self._read_carried, self._write, lambda: marks_of(self._modules, self.local_buffers)
+        )
 
     # --- set-up ---
 
@@ -161,6 +189,7 @@ class ChangedAttributes:
                 self._starts[path] = _Start(module)
         for key, parameter in self._parameters.items():
             self._required_grad.setdefault(key, parameter.requires_grad)
+        self._flags.hooks = self._hooks()
         loaded, self._loaded = self._loaded, _Changes()
         for key, (was, now) in loaded.changed.items():
             own, before = self._read(key), self._before_load.get(key)
@@ -170,6 +199,7 @@ class ChangedAttributes:
                 self._received[key] = now
             if own in (was, now) or before == was:
                 self._note(key, was)
+        self._flags.seen |= self._received
         self._warn(
             [key for key in loaded.changed if key not in self._received],
             "this script has given them other values than the checkpoint has",
@@ -187,6 +217,7 @@ class ChangedAttributes:
 
     def step_begins(self, step: int, *, in_sync: bool, begins_iteration: bool) -> None:
         """Call at the boundary after ``step`` commits. A joiner enters the loop only where ``begins_iteration``."""
+        self._is_first_forward = step == 0 and not self._steps
         self._steps += in_sync
         if in_sync and (self._steps <= CLOSE_STEPS or step.bit_count() == 1 or (step - 1).bit_count() == 1):
             self._learn()
@@ -200,10 +231,44 @@ class ChangedAttributes:
 
         These are numbers, which the step may advance, and whatever each step switches back and forth.
         """
-        self._at_boundary = {key: self._read(key) for key in self._restless | self._numbers}
+        self._at_boundary = {
+            key: self._read(key) for key in self._restless | self._numbers | self.forwards.carried
+        }
+
+    def forward_begins(self) -> None:
+        """Call before each training forward of a step."""
+        if self._is_first_forward and (self._flags.hooks or any(map(is_of_script, self._modules.values()))):
+            self._before_first = self._look(), self._sums()
+        self._is_first_forward = False
+        self.forwards.forward_begins()
+
+    def forward_ended(self) -> None:
+        """Call after that forward."""
+        self.forwards.forward_ended()
+        if self._before_first is not None:
+            self._tie_lazy_flags(*self._before_first)
+            self._before_first = None
+
+    def _tie_lazy_flags(self, before: Mapping[str, str | None], sums: list[torch.Tensor]) -> None:
+        """Tie the flags that the first forward has set, unless it has also changed something that travels.
+
+        Their effect must then lie elsewhere, and the first forward of another process will repeat it.
+        """
+        changed = {key: value for key, value in self._look().items() if value and value != before.get(key)}
+        flags = {key: value for key, value in changed.items() if value in BOOLEANS and self._is_plain(key)}
+        if flags and flags == changed and all(map(torch.equal, sums, self._sums())):
+            self._flags.tied |= flags
+
+    def _sums(self) -> list[torch.Tensor]:
+        """The buffers of a library's layers, such as BatchNorm's, change in every forward."""
+        own = filter(is_of_script, self._modules.values())
+        return sums_of(
+            [*self._parameters.values(), *(one for module in own for one in module.buffers(recurse=False))]
+        )
 
     def step_computed(self) -> None:
         """Call before the vote, where a joiner may still ask for the state."""
+        self.forward_ended()  # Under manual optimization, the step ends within the forward.
         if self._last_look is not None:
             self._learn()
         self._trained_modes = {number: root.training for number, root in enumerate(self._roots)}
@@ -213,6 +278,27 @@ class ChangedAttributes:
         self.release()
         if in_sync:
             self._declined = {}
+            self._check_effects()
+
+    def _check_effects(self) -> None:
+        """Report what the flags of a donor or a checkpoint stand for, if this process's first step has not repeated it."""
+        if self._flags.awaits:
+            self._look()
+            keys, paths = self._flags.take_lacking()
+            self._warn(
+                keys, "they changed together with a hook or an object, and this process has not run that code"
+            )
+            if paths:
+                self._unreported.append(f"the hooks that were added to {listed(paths)}")
+        if self._restored_flags:
+            named = listed(self._restored_flags)
+            self._restored_flags = []
+            self._unreported.append(f"any effects outside the model of the code that set {named}")
+            logger.warning(
+                "the checkpoint has restored %s. If such a flag guards code that changes something outside the model, "
+                "give it a private name, so that the code runs again. Otherwise the result is not affected",
+                named,
+            )
 
     def _learn(self) -> None:
         """Count the changes since the last look, which is less than a step ago."""
@@ -243,7 +329,16 @@ class ChangedAttributes:
         changed = {
             key: [self._initial[key], value] for key, value in values.items() if value and key not in withheld
         }
-        return _Changes(changed, sorted(withheld), sorted(self._restless), not self._evaluating()).to_text()
+        tied = self._flags.tied
+        return _Changes(
+            changed,
+            sorted(withheld - tied.keys()),
+            sorted(self._restless | self.forwards.carried),
+            not self._evaluating(),
+            tied,
+            sorted(self._flags.guarded),
+            self.forwards.rows,
+        ).to_text()
 
     def compared(self) -> str:
         """Return what a group that has caught up must have in common with the others. Empty if no module is watched.
@@ -251,7 +346,7 @@ class ChangedAttributes:
         Left out are modes, because it has skipped evaluations, and what changes in every step, such as the last loss.
         """
         values = self._look()
-        left_out = self._restless | self._withheld(values)
+        left_out = self._restless | self.forwards.carried | self._withheld(values)
         own = {
             key: value
             for key, value in values.items()
@@ -278,10 +373,36 @@ class ChangedAttributes:
                     self._note(f"{path}.{name}", _ABSENT)
                 elif value is not start.scalars[name] and _text(value) != _text(start.scalars[name]):
                     self._note(f"{path}.{name}", _text(start.scalars[name]))
-        return {
+        values = {
             key: None if _is_mode(key) and key.partition(".")[0] in evaluating else self._read(key)
             for key in self._initial
         }
+        plain = {key: value for key, value in values.items() if self._is_plain(key)}
+        self._flags.observe(plain, self._initial, self._hooks(), self._has_other_objects)
+        return values
+
+    def _is_plain(self, key: str) -> bool:
+        return key not in self._parameters and not _is_mode(key)
+
+    def _hooks(self) -> Counter[str]:
+        """Count the script's hooks on each module and parameter."""
+        found = [(path, hook) for path, module in self._modules.items() for hook in hooks_of_module(module)]
+        found += [
+            (key.rpartition(".")[0], hook)
+            for key, parameter in self._parameters.items()
+            for hook in hooks_of_tensor(parameter)
+        ]
+        return Counter(path for path, hook in found if not is_library_code(hook))
+
+    def _has_other_objects(self, key: str) -> bool:
+        """Return whether an object has changed in or below the module of ``key``, and not by every forward."""
+        prefix = key.rpartition(".")[0] + "."
+        busy = {drifting.rpartition(".")[0] for drifting in self.forwards.drifting}
+        return not all(
+            keeps_only_statistics(self._modules[path]) or start.has_same_objects(self._modules[path])
+            for path, start in self._starts.items()
+            if f"{path}.".startswith(prefix) and path not in busy
+        )
 
     def _note(self, key: str, initial: str) -> None:
         self._initial.setdefault(key, initial)
@@ -298,22 +419,21 @@ class ChangedAttributes:
 
     def _withheld(self, keys: Iterable[str]) -> set[str]:
         """Return the attributes that may describe an object which does not travel, such as the length of a cache."""
-        paths = {
-            key: key.rpartition(".")[0] for key in keys if key not in self._parameters and not _is_mode(key)
-        }
+        paths = {key: key.rpartition(".")[0] for key in keys if self._is_plain(key)}
         altered = {
             path
             for path in set(paths.values()) & self._starts.keys()
             if not self._starts[path].has_same_objects(self._modules[path])
         }
-        return {key for key, path in paths.items() if path in altered}
+        return {key for key, path in paths.items() if path in altered or key in self._flags.tied}
 
     # --- receiving ---
 
-    def receive(self, text: str | None) -> None:
+    def receive(self, text: str | None, *, from_checkpoint: bool = False) -> None:
         """Take over the result of another process's ``capture``. None, from an earlier release, changes nothing.
 
         An attribute whose initial value differs from the sender's belongs to this group or rank, and keeps its value.
+        No proof checks a job that resumes, so with ``from_checkpoint`` the flags that this sets are reported.
 
         Raises:
             StateError: ``text`` is malformed.
@@ -326,6 +446,16 @@ class ChangedAttributes:
             changes.withheld,
             "their modules have also changed a tensor or an object that is not registered, which they may describe",
         )
+        if not self._has_begun:
+            self._find_modules()
+        self._restored_flags = [
+            key
+            for key, (_, now) in changes.changed.items()
+            if from_checkpoint and now in BOOLEANS and self._is_plain(key)
+            if key not in self._restless and self._read(key) != now
+        ]
+        self._flags.receive(changes.tied, changes.guarded, changes.changed)
+        self.forwards.receive(changes.of_ranks)
         if self._has_begun:
             self._take_over(changes)
         else:
@@ -333,7 +463,6 @@ class ChangedAttributes:
 
     def _load(self, changes: _Changes) -> None:
         """Apply what is possible now, so that the script continues from it. ``training_begins`` does the rest."""
-        self._find_modules()
         for key, (_, now) in self._loaded.changed.items():
             if (before := self._before_load[key]) and self._read(key) == now:
                 self._write(key, before)
@@ -358,6 +487,7 @@ class ChangedAttributes:
             else:
                 self._declined[key] = _ABSENT if now == was else now
         self._at_boundary, self._last_look = {}, None
+        self._flags.seen |= self._received
         self._warn(
             [
                 key
@@ -391,8 +521,7 @@ class ChangedAttributes:
         new = sorted(set(keys) - self._warned_of)
         self._warned_of.update(new)
         if new:
-            named = ", ".join(repr(key.partition(".")[2]) for key in new[:_NAMED])
-            named += f" and {len(new) - _NAMED} more" if len(new) > _NAMED else ""
+            named = listed(new)
             self._unreported.append(f"the changes to {named}")
             logger.warning(
                 "these attributes of the model have changed in training, but are not restored, because %s: %s. If the "
@@ -425,6 +554,11 @@ class ChangedAttributes:
             return _text(value)
         return _ABSENT if _is_scalar(value) else None  # A private attribute travels once it is a float.
 
+    def _read_carried(self, key: str) -> str | None:
+        """Like ``_read``, but a string is too long to travel with every step."""
+        text = self._read(key)
+        return None if text and text.startswith('"') else text
+
     def _write(self, key: str, text: str) -> bool:
         """Set an attribute, and return whether that was possible."""
         own, value = self._read(key), json.loads(text)
@@ -440,6 +574,12 @@ class ChangedAttributes:
         return True
 
 
+def listed(keys: Iterable[str]) -> str:
+    """Return the names of a few attributes or modules, for a message."""
+    names = [repr(name) if (name := key.partition(".")[2]) else "the model" for key in sorted(keys)]
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+
+
 def _is_scalar(value: object) -> bool:
     if type(value) is str:
         return len(value) <= _MAX_CHARACTERS
@@ -450,7 +590,7 @@ def _travels(name: str, value: object) -> bool:
     """Libraries keep their flags and counters under private names, but a float there is a hyperparameter."""
     if name.startswith("_"):
         return isinstance(value, float)
-    return _is_scalar(value) and name.isidentifier() and not name.startswith(_OF_DEEPSPEED)
+    return _is_scalar(value) and name.isidentifier() and not name.startswith(OF_DEEPSPEED)
 
 
 def _text(value: object) -> str:
@@ -481,7 +621,7 @@ def _objects(module: nn.Module) -> Iterator[object]:
         yield from _contents(own["_buffers"].get(name))
     for name, value in _own_attributes(module):
         # Frameworks replace methods, such as forward, on the instance.
-        if not (name.startswith(_OF_DEEPSPEED) or callable(getattr(type(module), name, None))):
+        if not (name.startswith(OF_DEEPSPEED) or callable(getattr(type(module), name, None))):
             for one in _contents(value):
                 if isinstance(one, torch.Tensor) or not name.startswith("_"):
                     yield one
@@ -494,7 +634,7 @@ def _contents(value: object, depth: int = 2) -> Iterator[object]:
             yield value
     elif isinstance(value, dict | list | tuple):
         items = cast("Iterable[object]", value.values() if isinstance(value, dict) else value)
-        for item in itertools.islice(items, _MAX_ITEMS if depth else 0):
+        for item in itertools.islice(items, MAX_ITEMS if depth else 0):
             yield from _contents(item, depth - 1)
     elif not (value is None or isinstance(value, numbers.Number | str | torch.dtype | torch.device)):
         yield value

@@ -12,9 +12,11 @@ _OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 def hooks_of_module(module: nn.Module) -> Iterator[object]:
-    """Yield the hooks of ``module`` itself, and the functions on the instance, such as a replaced ``forward``."""
+    """Yield the hooks of ``module`` itself, and the methods that were replaced on the instance."""
     yield from _hooks(module, _OF_MODULES)
-    yield from filter(callable, list(vars(module).values()))
+    yield from (
+        value for name, value in list(vars(module).items()) if callable(value) and hasattr(type(module), name)
+    )
 
 
 def hooks_of_tensor(tensor: torch.Tensor) -> Iterator[object]:

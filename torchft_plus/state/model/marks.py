@@ -1,0 +1,107 @@
+"""Describes what modules hold beside their registered state, so that two looks show what a forward has changed."""
+
+from __future__ import annotations
+
+import itertools
+import numbers
+from collections import deque
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import torch
+from torch import nn
+
+from torchft_plus.process.code_origin import is_library
+from torchft_plus.state.model.composite import local_of
+
+OF_DEEPSPEED = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn")
+"""ZeRO-3 keeps these on the script's modules."""
+MAX_ITEMS = 32
+"""Only this many items of a container are examined."""
+_OF_TORCH = frozenset(vars(nn.Module()))
+
+
+@dataclass(frozen=True, slots=True)
+class _Tensors:
+    versions: list[tuple[int, int]]
+    alive: list[torch.Tensor] = field(compare=False)
+    """A new tensor may get the id of one that is gone."""
+
+
+def marks_of(
+    modules: Mapping[str, nn.Module], local_buffers: Container[tuple[int, str]]
+) -> dict[str, object]:
+    """Return a mark for each number and tensor in the attributes and unreduced buffers of ``modules``, by its path.
+
+    Args:
+        modules: All submodules, by path.
+        local_buffers: The persistent buffers that are not reduced, each as the id of its module and its name.
+    """
+    marks: dict[str, object] = {}
+    for path, module in modules.items():
+        if keeps_only_statistics(module):
+            continue
+        own = vars(module)
+        is_script = is_of_script(module)
+        held = {name: own[name] for name in own.keys() - _OF_TORCH if is_script or name[:1] != "_"}
+        for name, buffer in own["_buffers"].items():
+            if name in own["_non_persistent_buffers_set"] or (
+                is_script and (id(module), name) in local_buffers
+            ):
+                held[name] = buffer
+        for name, value in held.items():
+            if not name.startswith(OF_DEEPSPEED):
+                marks.update(_marks(f"{path}.{name}", value))
+    return marks
+
+
+def is_of_script(module: nn.Module) -> bool:
+    """Return whether a class of ``module`` is no library's. FSDP2 puts a class of its own in front."""
+    return not all(is_library(kind.__module__) for kind in type(module).__mro__)
+
+
+def keeps_only_statistics(module: nn.Module) -> bool:
+    """Return whether ``module`` is a metric or a layer of TorchTitan, whose counts no later forward reads."""
+    return any(kind.__module__.startswith(("torchmetrics.", "torchtitan.")) for kind in type(module).__mro__)
+
+
+def _marks(key: str, value: Any) -> Iterator[tuple[str, object]]:
+    if isinstance(value, numbers.Number):
+        yield key, repr(value)
+        return
+    items = list(itertools.islice(_items(value), MAX_ITEMS))
+    yield from ((f"{key}[{name!r}]", repr(item)) for name, item in items if isinstance(item, numbers.Number))
+    is_list = isinstance(value, list)  # A list of single numbers collects losses.
+    tensors = [
+        item
+        for item in (value, *(item for _, item in items))
+        # A tensor that belongs to a graph cannot be used after that graph's backward.
+        if isinstance(item, torch.Tensor) and not item.requires_grad and (item.dim() or not is_list)
+    ]
+    if tensors:
+        versions = [(id(one), 0 if one.is_inference() else one._version) for one in tensors]  # pyright: ignore[reportPrivateUsage]
+        yield key, _Tensors(versions, tensors)
+
+
+def _items(value: Any) -> Iterable[tuple[object, Any]]:
+    """Return the entries of a container, or the public attributes of one of the script's objects."""
+    if isinstance(value, dict):
+        return cast("dict[object, Any]", value).items()
+    if isinstance(value, list | tuple | deque):
+        return enumerate(cast("Iterable[Any]", value))
+    if is_library(value.__class__.__module__):
+        return ()
+    return [(name, item) for name, item in list(getattr(value, "__dict__", {}).items()) if name[:1] != "_"]
+
+
+@torch.no_grad()
+def sums_of(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Return the sum of each tensor, without waiting for its device. Unlike a version, it shows a write through ``data``."""
+    sums: list[torch.Tensor] = []
+    for tensor in tensors:
+        with suppress(RuntimeError, ValueError, TypeError):  # Quantized and lazy tensors have no sum.
+            if type(local := local_of(tensor.detach())) is torch.Tensor:
+                sums.append(local.sum())
+    return sums
