@@ -63,6 +63,8 @@ class Accelerator(_Accelerator):
         batch: what happens to the batches of a group that is down. "constant": the other groups compute them, and the loop
             must use ``loader.steps()``. "wait": the other groups wait. "elastic": they are skipped. Default:
             ``fault_tolerance.batch`` of the run file, else "elastic", or "wait" with DeepSpeed.
+        split_turns: whether several groups may each compute some of one rank's accumulated batches. Pass True only if
+            the script treats every batch alike, whatever its place in the accumulation.
         args, kwargs: passed to ``accelerate.Accelerator``.
 
     Raises:
@@ -70,13 +72,19 @@ class Accelerator(_Accelerator):
     """
 
     def __init__(
-        self, *args: Any, manager: Manager | None = None, batch: BatchMode | None = None, **kwargs: Any
+        self,
+        *args: Any,
+        manager: Manager | None = None,
+        batch: BatchMode | None = None,
+        split_turns: bool = False,
+        **kwargs: Any,
     ) -> None:
         check_hooks("accelerate", accelerate.Accelerator, Accelerator, ("is_fsdp2", "parallelism_config"))
         refuse({name: kwargs.get(name) for name in ("megatron_lm_plugin", "parallelism_config")})
         variable = "ACCELERATE_USE_MEGATRON_LM"
         refuse({variable: os.environ.get(variable, "").lower() == "true"})
         self._options = resolve_batch({"batch": batch}, os.environ, "elastic")
+        self._split_turns = split_turns
         self._early_size = 0
         """What ``num_processes`` has returned before the training loader existed, or 0."""
         self._job_wide = False
@@ -254,7 +262,7 @@ class Accelerator(_Accelerator):
             seed=seed,
             random_seed=config.data_seed or 0,
             batch=self._options.batch,
-            splits_turns=lambda: True,
+            splits_turns=lambda: self._split_turns,
         )
         if not self.gradient_state.sync_with_dataloader and loader.accumulate > 1:
             loader._accumulate_across_epochs()  # pyright: ignore[reportPrivateUsage]

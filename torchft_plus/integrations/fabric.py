@@ -48,6 +48,7 @@ class _Replicated(Convertible, Checkpointing):
         manager: Manager | None = None,
         *,
         batch: BatchMode | None = None,
+        split_turns: bool = False,
         accumulate: int = 1,
         **kwargs: Any,
     ) -> None:
@@ -60,6 +61,7 @@ class _Replicated(Convertible, Checkpointing):
             self.cluster_environment = environment
         self._given_manager, self._accumulate = manager, accumulate
         self._options = resolve_batch({"batch": batch}, os.environ, "wait")
+        self._split_turns = split_turns
         self._job: Any = None
         self._loader: TrainingLoader | None = None
         self._writing = False
@@ -279,7 +281,7 @@ class _Replicated(Convertible, Checkpointing):
             random_seed=seed,
             batch=batch,
             sets_dataset_epoch=False,
-            splits_turns=lambda: True,
+            splits_turns=lambda: self._split_turns,
         )
         place = self.batch_to_device if move_to_device else lambda batch: batch
         advice = (
@@ -339,6 +341,8 @@ class FaultTolerantStrategy(_Replicated, _DDPStrategy):
         batch: what happens to the batches of a group that is down. "wait": the other groups wait. "constant": they
             compute them, and the loop must use ``loader.steps()``. "elastic": they are skipped. Default:
             ``fault_tolerance.batch`` of the run file, else "wait".
+        split_turns: whether several groups may each compute some of one rank's accumulated batches. Pass True only if
+            the script treats every batch alike, whatever its place in the accumulation.
         accumulate: batches of each rank in a step. The last step of an epoch takes the remainder.
         kwargs: passed to ``DDPStrategy``.
 

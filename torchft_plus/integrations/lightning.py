@@ -28,10 +28,15 @@ _ModelParallelStrategy: Any = _PACKAGE.pytorch("strategies.ModelParallelStrategy
 
 class _Replicated(Convertible, FaultTolerant):
     def __init__(
-        self, manager: Manager | None = None, *, batch: BatchMode | None = None, **kwargs: Any
+        self,
+        manager: Manager | None = None,
+        *,
+        batch: BatchMode | None = None,
+        split_turns: bool = False,
+        **kwargs: Any,
     ) -> None:
         refuse_ddp_settings(kwargs)
-        super().__init__(manager, batch, **kwargs)
+        super().__init__(manager, batch, split_turns, **kwargs)
 
     @classmethod
     def _class_for(cls, root: str) -> type:
@@ -50,9 +55,14 @@ class _Replicated(Convertible, FaultTolerant):
 
 class _Sharded(Convertible, FaultTolerant):
     def __init__(
-        self, manager: Manager | None = None, *, batch: BatchMode | None = None, **kwargs: Any
+        self,
+        manager: Manager | None = None,
+        *,
+        batch: BatchMode | None = None,
+        split_turns: bool = False,
+        **kwargs: Any,
     ) -> None:
-        super().__init__(manager, batch, **kwargs)
+        super().__init__(manager, batch, split_turns, **kwargs)
 
     @classmethod
     def _class_for(cls, root: str) -> type:
@@ -125,6 +135,8 @@ class FaultTolerantStrategy(_Replicated, _DDPStrategy):
         manager: this rank's Manager. Default: one that is configured by the environment.
         batch: what happens to the batches of a group that is down. Default: ``fault_tolerance.batch`` of the run file,
             else "constant", with which the other groups compute them. Manual optimization needs "wait", its default.
+        split_turns: whether several groups may each compute some of one rank's accumulated batches. Pass True only if
+            the script treats every batch alike, whatever its place in the accumulation.
         kwargs: passed to ``DDPStrategy``.
 
     Raises:
@@ -146,7 +158,7 @@ class FaultTolerantModelParallelStrategy(_Sharded, _ModelParallelStrategy):
 
     Args:
         manager: this rank's Manager. Default: one that is configured by the environment.
-        batch: as in ``FaultTolerantStrategy``.
+        batch, split_turns: as in ``FaultTolerantStrategy``.
         kwargs: passed to ``ModelParallelStrategy``. ``tensor_parallel_size`` must be 1.
 
     Raises:

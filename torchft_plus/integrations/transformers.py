@@ -24,6 +24,7 @@ from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.job import Job, TrainerHooks
+from torchft_plus.integrations.common.known_code import split_rule
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, complete_update, local_path, standing_in
 from torchft_plus.integrations.common.support import check_hooks, refuse
@@ -82,6 +83,9 @@ class FaultTolerantMixin(HubUploads):
         batch: what happens to the batches of a group that is down. "constant": the other groups compute them. "wait": the
             other groups wait. "elastic": they are skipped. Default: ``fault_tolerance.batch`` of the run file, else
             "constant".
+        split_turns: whether several groups may each compute some of one rank's accumulated batches. Pass True only if
+            the script treats every batch alike, whatever its place in the accumulation. Default: only if the trainer,
+            the model, the loss function and each ``on_substep_end`` are those of known libraries.
         args, kwargs: passed to the trainer.
 
     Raises:
@@ -99,11 +103,17 @@ class FaultTolerantMixin(HubUploads):
             )
 
     def __init__(
-        self, *args: Any, manager: Manager | None = None, batch: BatchMode | None = None, **kwargs: Any
+        self,
+        *args: Any,
+        manager: Manager | None = None,
+        batch: BatchMode | None = None,
+        split_turns: bool | None = None,
+        **kwargs: Any,
     ) -> None:
         check_hooks("transformers", transformers.Trainer, FaultTolerantMixin, _REPLACED_ON_INSTANCE)
         check_hooks("accelerate", accelerate.Accelerator, uses=("is_fsdp2", "parallelism_config"))
         self._given_manager, self._given_batch = manager, batch
+        self._split_turns = split_turns
         self._loaders: TrainerLoaders | None = None
         self._turns: TrainerTurns | None = None
         """None unless the batch is constant."""
@@ -226,7 +236,7 @@ class FaultTolerantMixin(HubUploads):
             default_batch="elastic" if self._own_split else "constant",
             obstacle=self._own_split,
             likely_obstacle=one_turn_code.in_trainer(self),
-            splits_turns=lambda: not one_turn_code.follows_accumulation(self),
+            splits_turns=split_rule(self, self._split_turns),
         )
 
     def _shared_with_loaders(self) -> list[object]:
@@ -297,7 +307,6 @@ class FaultTolerantMixin(HubUploads):
                 )
         self._running_loss = RunningLoss(self.manager, self)
         self._schedule = SharedSchedule(self.manager, self.args)
-        # If these functions referred to the trainer, its scheduler would count as registered.
         state = self.state
         self.manager.state.register_values(
             "log_history",

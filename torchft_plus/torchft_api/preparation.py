@@ -46,7 +46,7 @@ def prepare(
         accumulate: batches of each virtual rank in a step.
         rank_local: the modules and tensors that differ between the ranks of a group on purpose, or ``[]`` if there are
             none. See ``Manager.set_rank_local``. By default the layout is detected.
-        options: further arguments of ``StepLoader``, such as ``seed``, ``active_groups`` and ``audit_every``.
+        options: further arguments of ``StepLoader``, such as ``seed``, ``split_turns``, ``active_groups`` and ``audit_every``.
 
     Raises:
         TypeError: an object is none of these, or there are settings for a loader but no loader.

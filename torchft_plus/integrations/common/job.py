@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -315,14 +314,12 @@ class Job:
         """Send what the framework checkpoints of ``owner``, such as a callback, to a restarted group.
 
         Args:
-            owner: an object that the framework keeps alive.
+            owner: the object whose state is sent.
             save, load: take ``owner``, and the second also its state.
         """
         name = type(owner).__name__
-        # If the functions referred to the owner, a scheduler that it leads to would count as registered.
-        weak = weakref.ref(owner)
         try:
-            self.register_object(name, lambda: save(weak()), lambda values: load(weak(), values))
+            self.register_object(name, lambda: save(owner), lambda values: load(owner, values))
         except StateError as error:
             self.services.lost_on_return.append(f"the state of {name}")
             self.storage.warn(

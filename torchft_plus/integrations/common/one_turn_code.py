@@ -1,7 +1,8 @@
 """Finds code that needs its group to compute only its own batches, such as a ``training_step`` that clips the gradients.
 
 The mode is fixed before the first step, and running that code earlier could change the script's state, so this reads its
-bytecode. The result only chooses between two modes that train the same model. What it misses is refused in the first step.
+bytecode. A finding only makes "wait" the default, which trains the same model as "constant". If the search misses code that
+changes the gradients within a batch, or calls the Manager there, the step in which that code runs refuses it.
 """
 
 from __future__ import annotations
@@ -21,10 +22,6 @@ _LIBRARIES = {
     "lightning_fabric",
     "pytorch_lightning",
 }
-_MODULO = "%"
-"""Counts as a name, because ``index % 4`` may be the place in an accumulation of four."""
-_KNOW_PLACE = {_MODULO, "sync_gradients", "gradient_accumulation_steps", "gradient_state"}
-_KNOW_PLACE_IN_LIGHTNING = {_MODULO, "accumulate_grad_batches", "is_last_batch", "total_batch_idx"}
 _USE_GRADIENTS = {"grad", "clip_grad_norm_", "clip_grad_value_"}
 
 
@@ -35,11 +32,6 @@ def in_trainer(trainer: object) -> str:
     return _manager_call(_names(trainer, ["training_step", "compute_loss"]), "allreduce")
 
 
-def follows_accumulation(trainer: object) -> bool:
-    """Return whether a subclass of Hugging Face's Trainer may treat a batch by its place in the accumulation."""
-    return bool(_KNOW_PLACE & _names(trainer, ["training_step", "compute_loss", "_prepare_inputs"]))
-
-
 def in_lightning(module: object, callbacks: Iterable[object]) -> str:
     """Return a description of such code in a ``LightningModule`` or its callbacks, or an empty string."""
     if _USE_GRADIENTS & _names(module, ["backward"], after=("backward",)):
@@ -47,17 +39,6 @@ def in_lightning(module: object, callbacks: Iterable[object]) -> str:
     anywhere = {name for owner in (module, *callbacks) for name in _names_in_methods(owner)}
     in_batch = _names(module, ["training_step", "on_before_backward", "backward"])
     return _manager_call(anywhere, "set_weight") or _manager_call(in_batch, "allreduce")
-
-
-def follows_accumulation_in_lightning(module: object, callbacks: Iterable[object]) -> bool:
-    """Return whether a hook may treat a batch by its place in the accumulation, or read the gradients so far."""
-    read_gradients = _USE_GRADIENTS | {"grad_norm", "clip_gradients"}
-    return any(
-        _KNOW_PLACE_IN_LIGHTNING & _names(owner, ["training_step", "on_train_batch_start"])
-        or read_gradients & _names(owner, ["on_train_batch_end"])
-        or _names(owner, ["on_after_backward"])
-        for owner in (module, *callbacks)
-    )
 
 
 def sets_epoch(owners: Iterable[object], dataset: object) -> bool:
@@ -103,8 +84,6 @@ def _names_in(code: CodeType) -> Iterator[str]:
         value = instruction.argval
         if isinstance(value, CodeType):
             yield from _names_in(value)
-        elif instruction.opname == "BINARY_OP" and instruction.argrepr == _MODULO:
-            yield _MODULO
         elif isinstance(value, str) and instruction.opcode in (*dis.hasname, *dis.hasfree):
             if (previous, value) not in (("autograd", "grad"), ("func", "grad")):
                 yield value

@@ -51,6 +51,7 @@ class TrainerTurns:
         self._watching = ExitStack()
         """In this process's first step, lasts from the end of a backward to the next one, or to the end of ``training_step``."""
         self._gradient_readers: list[str] = []
+        self._has_unknown_code = False
         state = trainer.state
         self._totals = ("total_flos", "num_input_tokens_seen")
         job.manager.state.register_values(
@@ -92,6 +93,8 @@ class TrainerTurns:
         )
         if step.advance(lambda _: self._compute_further(step, model)):
             self.step, sums = None, step.sums
+            if step.has_split_turn:
+                self._check_split()
             if step.outcome is not None and step.outcome.applied:
                 loss = sums["weighted_loss"] / sums["weight"] if sums["weight"] else 0.0
                 # The totals travel with each step, because a group that replays steps has missed their counts.
@@ -110,6 +113,18 @@ class TrainerTurns:
         if self.step is not None and self._job.manager.last_outcome is None:
             parameters = self._trainer.model.parameters()
             self._watching.enter_context(noting_gradient_reads(parameters, self._gradient_readers))
+
+    def _check_split(self) -> None:
+        """The groups have decided to split turns before the first step, but a callback may add code later."""
+        loader = self._job.loader
+        assert loader is not None
+        if not (self._has_unknown_code or loader._is_known_code()):  # pyright: ignore[reportPrivateUsage]
+            self._has_unknown_code = True
+            self._job.storage.warn(
+                "the script has added a hook or replaced a method during training, and several groups have shared one "
+                "rank's batches. Pass split_turns=True if that code treats every batch alike, and otherwise False",
+                "code that was added during training saw only some of a rank's accumulated batches",
+            )
 
     def _begin_turn(self, step: FrameworkStep) -> tuple[list[Any], Any]:
         self._turn = self._collect(iter(step.turn), len(step.turn), self._trainer.args.device)

@@ -63,10 +63,13 @@ class FaultTolerant(Checkpointing):
 
     _package: Package
 
-    def __init__(self, manager: Manager | None, batch: BatchMode | None, **kwargs: Any) -> None:
+    def __init__(
+        self, manager: Manager | None, batch: BatchMode | None, split_turns: bool, **kwargs: Any
+    ) -> None:
         check_version(self._package.name)
         self._batch: BatchMode | None = batch
         self._virtual: VirtualLoaders | None = None
+        self._wants_split = split_turns
         self._splits_turns = False
         """Known once training starts."""
         self._turns: Turns | None = None
@@ -267,7 +270,7 @@ class FaultTolerant(Checkpointing):
     def on_train_start(self) -> None:
         trainer, job, loader = self._trainer, self._job, self._loader
         assert loader is not None
-        self._splits_turns = self._turns is not None and can_split_turns(trainer)
+        self._splits_turns = self._wants_split and self._turns is not None and can_split_turns(trainer)
         batches, accumulate = trainer.num_training_batches, trainer.accumulate_grad_batches
         length = self._package.fabric("utilities.data.sized_len")(loader)
         is_cut = batches < (length or math.inf) and batches % accumulate

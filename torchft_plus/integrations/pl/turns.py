@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only  # pyright: ignore[reportPrivateImportUsage]
 
-from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.turns import FrameworkStep
 from torchft_plus.integrations.pl.frozen_weights import FrozenWeights
 from torchft_plus.integrations.pl.logs import JobLogs
@@ -187,15 +186,9 @@ class Turns:
 
 
 def can_split_turns(trainer: Any) -> bool:
-    """Return whether a batch can be computed without those before it in its turn.
-
-    A ``training_step`` may update a frozen parameter, such as a teacher's, and a hook may keep something from the
-    earlier batches, or read their gradients.
-    """
-    module = trainer.lightning_module
+    """Return False if the module has a frozen parameter, such as a teacher's, which ``training_step`` may update."""
     trained = {id(parameter) for parameter in _optimized(trainer) if parameter.requires_grad}
-    has_frozen = any(id(parameter) not in trained for parameter in module.parameters())
-    return not (has_frozen or one_turn_code.follows_accumulation_in_lightning(module, trainer.callbacks))
+    return all(id(parameter) in trained for parameter in trainer.lightning_module.parameters())
 
 
 def _copy_of(batch: Any) -> Any:
