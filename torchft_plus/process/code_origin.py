@@ -10,7 +10,9 @@ from typing import Any
 _LIBRARIES = frozenset(
     {
         "accelerate",
+        "bitsandbytes",
         "deepspeed",
+        "kernels",
         "lightning",
         "lightning_fabric",
         "peft",
