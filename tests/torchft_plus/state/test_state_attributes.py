@@ -237,3 +237,21 @@ def test_malformed_changes_are_refused(changed):
         Rank().attributes.receive(
             f'{{"changed": {changed}, "withheld": [], "restless": [], "has_modes": true}}'
         )
+
+
+def test_a_value_that_only_another_ranks_forward_has_changed_so_far_stays_this_ranks_own():
+    ranks = [Rank(), Rank()]
+    for step in range(5):
+        rows = {}
+        for number, rank in enumerate(ranks):
+            forwards = rank.attributes.forwards
+            forwards.most_carried = 1
+            forwards.step_begins(step, number, counts=True)
+            forwards.forward_begins()
+            rank.net.stage += step >= 3 * number
+            rows |= forwards.results()
+        for rank in ranks:
+            rank.attributes.forwards.step_ended(rows)
+    assert [rank.net.stage for rank in ranks] == [5, 2]
+    assert ranks[0].attributes.forwards.rows == {"0": {"0.stage": "5"}, "1": {"0.stage": "2"}}
+    assert not any(rank.attributes.forwards.take_named() for rank in ranks)

@@ -135,23 +135,22 @@ class ForwardValues:
         if self._before_forward is not None:
             self._classify(_changed(self._before_forward, self._look()))
             self._before_forward = None
-        if self.carried:
-            self._left = {key: self._read(key) for key in self.carried}
-            if self._counts:
-                self._computed[self._rank] = {key: text for key, text in self._left.items() if text}
+        self._left = {key: self._read(key) for key in self.carried}
+        if self._counts:
+            self._computed[self._rank] = {key: text for key, text in self._left.items() if text}
 
     def results(self) -> Rows:
         """Return what this rank sends with the step. Call before each vote."""
         self.forward_ended()  # Under manual optimization, the step ends within the forward.
         if self._step_has_forward:
             self._follow_script()
-        return self._computed
+        return self._computed if self.carried else {}
 
     def step_ended(self, committed: Rows | None) -> None:
         """Take the results of all contributors, or None if this group has not committed the step."""
         self._rank = None
         self._is_disturbed |= committed is None
-        if committed is None or not (committed or self._computed):
+        if committed is None or not (committed or any(self._computed.values())):
             return
         self.rows |= self._computed | committed
         self._carry_rows()
