@@ -64,7 +64,7 @@ def fit(module, loader, **settings):
     else:
         from torchft_plus.integrations.lightning import FaultTolerantStrategy
 
-        strategy = FaultTolerantStrategy()
+        strategy = FaultTolerantStrategy(split_turns=True)
     place = {"accelerator": "cpu", "strategy": strategy, "devices": int(os.environ["WORLD_SIZE"])}
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     L.Trainer(**place, **quiet, **settings).fit(module, loader)
