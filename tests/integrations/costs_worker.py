@@ -1,5 +1,6 @@
 """Jobs that count their work: ``costs_worker.py JOB OPTIONS``. With the option ``stock`` they do not use this package."""
 
+import functools
 import importlib
 import json
 import os
@@ -46,11 +47,13 @@ def await_file(path):
         time.sleep(0.05)
 
 
-def make_trainer(model, data, callback, held_out=None, **settings):
+def make_trainer(model, data, callback, held_out=None, shares=None, **settings):
     if IS_STOCK:
         kind = transformers.Trainer
     else:
-        from torchft_plus.integrations.transformers import Trainer as kind
+        from torchft_plus.integrations.transformers import Trainer
+
+        kind = functools.partial(Trainer, share_evaluation=shares)
     quiet = {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "report_to": []}
     arguments = transformers.TrainingArguments(str(FOLDER / "output"), **quiet | settings)
     return kind(model, arguments, train_dataset=data, eval_dataset=held_out, callbacks=[callback])
@@ -148,6 +151,7 @@ def failures():
             row(number) | ({"x": [2.0, 0.0]} if 100 <= number < 104 else {})
             for number in range(OPTIONS["held_out"])
         ],
+        shares=None if OPTIONS.get("collects") else True,
         per_device_train_batch_size=2,
         per_device_eval_batch_size=2,
         gradient_accumulation_steps=2,

@@ -143,7 +143,24 @@ def test_an_evaluation_is_shared_only_if_its_loss_picks_the_best_model(tmp_path,
     trainer = transformers.Trainer(torch.nn.Linear(2, 1), arguments)
     services = SimpleNamespace(sharing_groups=2, exchange=lambda value: [value])
     stock_loop = trainer.evaluation_loop
-    with sharing_evaluations(trainer, services, print):
+    with sharing_evaluations(trainer, services, 2, None):
+        assert (trainer.evaluation_loop != stock_loop) == is_shared
+
+
+class OwnLayer(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x)
+
+
+@pytest.mark.parametrize(
+    ("kind", "requested", "is_shared"),
+    [(OwnLayer, None, False), (OwnLayer, True, True), (torch.nn.Linear, False, False)],
+)
+def test_an_evaluation_of_own_code_is_shared_only_on_request(tmp_path, kind, requested, is_shared):
+    trainer = transformers.Trainer(kind(2, 1), transformers.TrainingArguments(tmp_path, use_cpu=True))
+    services = SimpleNamespace(sharing_groups=2, exchange=lambda value: [value])
+    stock_loop = trainer.evaluation_loop
+    with sharing_evaluations(trainer, services, 2, requested):
         assert (trainer.evaluation_loop != stock_loop) == is_shared
 
 

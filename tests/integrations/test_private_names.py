@@ -15,7 +15,7 @@ USED = {
         "_evaluate _finalize_training _finish_current_push _get_output_dir _init_training_state "
         "_inner_training_loop _load_best_model _load_from_checkpoint _load_optimizer_and_scheduler "
         "_load_rng_state _load_scaler _prepare_for_training _push_from_checkpoint _run_epoch _save_checkpoint "
-        "_save_optimizer_and_scheduler _set_sync_gradients _tr_loss _track_num_input_tokens"
+        "_save_optimizer_and_scheduler _set_sync_gradients _tr_loss _track_num_input_tokens _get_num_items_in_batch"
     ),
     "accelerate": ("_prepare_deepspeed _prepare_fsdp2"),
     "deepspeed.runtime.zero.stage3": ("_pre_step"),
@@ -31,7 +31,6 @@ USED = {
     ),
     "lightning.fabric": ("_convert_stateful_objects_in_state _flush_logs_every_n_steps _setup_dataloader"),
     "torch.distributed.rendezvous": ("_create_c10d_store"),
-    "torch.nn.modules.module": ("_forward_pre_hooks"),
     "torch.autograd": ("_input_metadata _unsafe_preserve_version_counter"),
 }
 """For each module or package, the names that it must contain."""
@@ -39,7 +38,6 @@ NATIVE = {
     "_C": torch,
     "_getframe": sys,
     "_make_subclass": torch.Tensor,
-    "_raw_saved_other": (torch.ones(1, requires_grad=True) * torch.ones(1)).grad_fn,
 }
 """The names that appear in no Python source, each with an object that has it."""
 OUR_HOOKS = {

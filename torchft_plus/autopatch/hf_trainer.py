@@ -5,9 +5,11 @@ from __future__ import annotations
 import functools
 import sys
 import types
+from contextlib import AbstractContextManager
 from typing import Any, cast
 
 from torchft_plus.autopatch.training_process import announce, claim_rank, refuse_command
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.manager.job import single_use
 
 _Base: Any = object
@@ -31,6 +33,21 @@ class _AfterTraining(_Base):
 
     def train(self, *args: Any, **kwargs: Any) -> None:
         refuse_command(single_use.SECOND_TRAINING)
+
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        with self._evaluating():
+            return super().evaluate(*args, **kwargs)
+
+    def predict(self, *args: Any, **kwargs: Any) -> Any:
+        with self._evaluating():
+            return super().predict(*args, **kwargs)
+
+    def _evaluating(self) -> AbstractContextManager[None]:
+        from torchft_plus.integrations.hf.evaluation_loss import (
+            evaluating,
+        )  # It imports transformers.trainer.
+
+        return evaluating(self, SIZES.groups)
 
     def is_world_process_zero(self) -> bool:
         return super().is_world_process_zero() and single_use.is_writer_group()

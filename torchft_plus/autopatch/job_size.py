@@ -1,15 +1,14 @@
 """Shows the size of the whole job to the tools whose defaults derive the batch or the number of steps from it.
 
-``WORLD_SIZE`` covers one group. Each tool keeps its own formula.
+They read ``WORLD_SIZE``, which covers one group, and not a framework's size. Each tool keeps its own formula.
 """
 
 from __future__ import annotations
 
 import functools
-import os
 from typing import Any
 
-from torchft_plus.config.batch import resolve_batch
+from torchft_plus.config.stock_size import stock_groups
 
 
 def patch(module: Any) -> None:
@@ -19,16 +18,10 @@ def patch(module: Any) -> None:
         setattr(module, name, functools.wraps(getattr(module, name))(wrap(getattr(module, name))))
 
 
-def _groups() -> int:
-    """Return the number of groups of the stock job that the run equals."""
-    virtual = resolve_batch({}, os.environ, "constant").virtual_groups
-    return virtual or int(os.environ.get("NUM_REPLICA_GROUPS") or 1)
-
-
 def _for_default_accumulation(stock: Any) -> Any:
     def get_dist_setting() -> tuple[int, ...]:
         rank, local_rank, world_size, *rest = stock()
-        return (rank, local_rank, world_size * _groups(), *rest)
+        return (rank, local_rank, world_size * (stock_groups() or 1), *rest)
 
     return get_dist_setting
 
@@ -36,7 +29,7 @@ def _for_default_accumulation(stock: Any) -> Any:
 def _for_total_steps(stock: Any) -> Any:
     def calculate_total_num_steps(cfg: Any, *args: Any, **kwargs: Any) -> Any:
         of_group = cfg.batch_size
-        cfg.batch_size = of_group * _groups()
+        cfg.batch_size = of_group * (stock_groups() or 1)
         try:
             return stock(cfg, *args, **kwargs)
         finally:

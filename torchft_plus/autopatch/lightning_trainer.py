@@ -9,6 +9,7 @@ import os
 from typing import Any
 
 from torchft_plus.autopatch.training_process import announce, claim_rank, refuse_command
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.manager.job import single_use
 
 _OBSTACLE = "_torchft_plus_obstacle"
@@ -48,6 +49,27 @@ def patch(module: Any) -> None:
 
     connector.__init__ = choose_strategy
     module.Trainer.fit = fit_or_refuse
+    _show_job_size(module.Trainer)
+
+
+def _show_job_size(kind: Any) -> None:
+    """Let the groups count as further nodes. ``world_size`` comes from our strategy."""
+    nodes, devices = kind.num_nodes.fget, kind.num_devices.fget
+
+    def shows_job(trainer: Any) -> bool:
+        return getattr(trainer.strategy, "_shows_job", False)
+
+    def num_nodes(trainer: Any) -> int:
+        return SIZES.size(nodes(trainer)) if shows_job(trainer) else nodes(trainer)
+
+    def num_devices(trainer: Any) -> int:
+        if shows_job(trainer):
+            SIZES.note("devices")
+        return devices(trainer)
+
+    SIZES.is_enabled = True
+    kind.num_nodes = property(num_nodes)
+    kind.num_devices = property(num_devices)
 
 
 def _take_over(initialize: Any, bound: inspect.BoundArguments, package: str) -> str:

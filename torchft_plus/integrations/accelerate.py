@@ -23,6 +23,7 @@ from torchft_plus.integrations.common.accelerate_loader import DeviceStep, LoopH
 from torchft_plus.integrations.common.accelerate_loader import TrainingLoader as TrainingLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.late_writer import LateWriter
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, files_in, local_path, move_files, remove
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
@@ -85,6 +86,7 @@ class Accelerator(_Accelerator):
         refuse({variable: os.environ.get(variable, "").lower() == "true"})
         self._options = resolve_batch({"batch": batch}, os.environ, "elastic")
         self._split_turns = split_turns
+        SIZES.is_enabled = False  # A ported script takes the group's size from self.state.
         self._early_size = 0
         """What ``num_processes`` has returned before the training loader existed, or 0."""
         self._job_wide = False
@@ -177,7 +179,7 @@ class Accelerator(_Accelerator):
         if len(self._used_in_steps) == 2 and self._world_size() > self.state.num_processes:
             text = (
                 "the training step uses accelerator.num_processes, which counts all groups, and gather() or reduce(), "
-                "which cover one group. To scale a loss by their result, use accelerator.state.num_processes"
+                "which cover one group. To average their result, use accelerator.state.num_processes"
             )
             self._job.storage.warn(text, OTHER_SCALE)
 

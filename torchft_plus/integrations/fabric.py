@@ -169,7 +169,7 @@ class _Replicated(Convertible, Checkpointing):
         if len(self._used_in_steps) == 2 and self.world_size > super().world_size:
             self._job.storage.warn(
                 "the training step uses fabric.world_size, which counts all groups, and all_reduce() or all_gather(), "
-                "which cover one group. To scale a loss by their result, use torch.distributed.get_world_size()",
+                "which cover one group. To average their result, use torch.distributed.get_world_size()",
                 OTHER_SCALE,
             )
 

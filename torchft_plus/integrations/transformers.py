@@ -9,7 +9,7 @@ import math
 import os
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -25,11 +25,13 @@ from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common import one_turn_code
 from torchft_plus.integrations.common.job import Job, TrainerHooks
 from torchft_plus.integrations.common.known_code import split_rule
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, complete_update, local_path, standing_in
 from torchft_plus.integrations.common.support import check_hooks, refuse
 from torchft_plus.integrations.hf import checkpoint_folder, deepspeed, short_steps
 from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
+from torchft_plus.integrations.hf.evaluation_loss import evaluating
 from torchft_plus.integrations.hf.token_weights import TokenWeights
 from torchft_plus.integrations.hf.trainer_callbacks import Callbacks, WriterRole
 from torchft_plus.integrations.hf.trainer_data import TrainerLoaders
@@ -52,7 +54,13 @@ logger = logging.getLogger(__name__)
 
 _STATE_FILE = "trainer_state.json"
 _PREFIX = "checkpoint-"
-_REPLACED_ON_INSTANCE = ("_track_num_input_tokens", "store_flos", "get_tp_size", "is_world_process_zero")
+_REPLACED_ON_INSTANCE = (
+    "_get_num_items_in_batch",
+    "_track_num_input_tokens",
+    "store_flos",
+    "get_tp_size",
+    "is_world_process_zero",
+)
 _INSTEAD = {
     "model_init": "Create the model yourself, and pass it as model",
     "device_map with several devices": "Load the model without it, and shard it with FSDP2",
@@ -71,7 +79,7 @@ class FaultTolerantMixin(HubUploads):
     A group does not know the others' tokens, so ``num_items_in_batch`` is its own count times the number of groups. The
     first batch shows whether a loss is divided by it, and whether it is multiplied by ``accelerator.num_processes``,
     ``args.world_size`` or ``dist.get_world_size()``. A stored or indirect factor is refused if it shows, and otherwise
-    gives a warning and too small a gradient.
+    gives a warning and too small a gradient. Under ``--patch-trainers`` the first two mean the job, and any form is right.
 
     Example::
 
@@ -86,6 +94,8 @@ class FaultTolerantMixin(HubUploads):
         split_turns: whether several groups may each compute some of one rank's accumulated batches. Pass True only if
             the script treats every batch alike, whatever its place in the accumulation. Default: only if the trainer,
             the model, the loss function and each ``on_substep_end`` are those of known libraries.
+        share_evaluation: whether the groups share an evaluation that computes only the loss. With True, each group's code
+            sees only some of the batches. Default: only if the model and the evaluation consist of library code.
         args, kwargs: passed to the trainer.
 
     Raises:
@@ -108,12 +118,14 @@ class FaultTolerantMixin(HubUploads):
         manager: Manager | None = None,
         batch: BatchMode | None = None,
         split_turns: bool | None = None,
+        share_evaluation: bool | None = None,
         **kwargs: Any,
     ) -> None:
         check_hooks("transformers", transformers.Trainer, FaultTolerantMixin, _REPLACED_ON_INSTANCE)
         check_hooks("accelerate", accelerate.Accelerator, uses=("is_fsdp2", "parallelism_config"))
         self._given_manager, self._given_batch = manager, batch
         self._split_turns = split_turns
+        self._share_evaluation = share_evaluation
         self._loaders: TrainerLoaders | None = None
         self._turns: TrainerTurns | None = None
         """None unless the batch is constant."""
@@ -137,7 +149,6 @@ class FaultTolerantMixin(HubUploads):
             _INSTEAD,
         )
         self.callback_handler = Callbacks(self.callback_handler, self._job, self._role)
-        self._warn_once = cache(self._job.storage.warn)
         self._token_weights = TokenWeights(self, self._job.storage.warn)
         self._backward, self.accelerator.backward = self.accelerator.backward, self._backward_in_step
         self._weight, self._loss = 1.0, 0.0
@@ -185,6 +196,9 @@ class FaultTolerantMixin(HubUploads):
             lambda: self._save_checkpoint(self.model, None), self._get_decisions, self._set_decisions
         )
         job = self._job = Job(self._given_manager, hooks)
+        if self._own_split:  # Such a trainer treats its group as the job, and so must its subclasses.
+            SIZES.disable(type(self).__name__, job.storage.warn)
+            job.loss_collectives.stop()
         job.folders.add(args, "output_dir")
         self._role = WriterRole(job)
         if args.should_save and not self._role.is_returning:
@@ -246,7 +260,8 @@ class FaultTolerantMixin(HubUploads):
     def get_total_train_batch_size(self, args: Any) -> int:
         loader = self._job.loader
         ranks = self.manager.data_world_size() if loader is None else loader.world_size
-        return super().get_total_train_batch_size(args) * ranks // args.world_size
+        with SIZES.of_group():
+            return super().get_total_train_batch_size(args) * ranks // args.world_size
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         prepared = self._prepare_job(*args, **kwargs)
@@ -254,6 +269,7 @@ class FaultTolerantMixin(HubUploads):
             self._job.load_progress(self._progress)
         self._counted_step = self._initial_global_step = self.state.global_step
         self._take_over_batches()
+        self._job.watch_unchanged_script()
         return prepared
 
     def _warn_of_steps_for_one_group(self, steps_per_epoch: int) -> None:
@@ -276,6 +292,8 @@ class FaultTolerantMixin(HubUploads):
         self._replace_methods(floating_point_ops=CountedOnce(self.floating_point_ops))
 
         def train_on(model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
+            if self.args.average_tokens_across_devices:
+                self._job.loss_collectives.accept(num_items_in_batch)
             return weights.run(partial(training_step, model, inputs), num_items_in_batch, groups)
 
         if loader.batch == "constant":
@@ -459,6 +477,8 @@ class FaultTolerantMixin(HubUploads):
                 f"{type(self).__name__} runs a backward outside Trainer's training loop, which torchft_plus extends: use "
                 "the inherited train() and _inner_training_loop(), or port its loop to torchft_plus's Accelerator"
             )
+        # First, because a collective would explain why the loss has asked for the world size.
+        self._job.loss_collectives.forward_ended([loss])
         self._token_weights.observe(loss)
         tokens, factor = self._token_weights.scale()
         loss = loss if factor == 1 else loss * factor
@@ -498,13 +518,24 @@ class FaultTolerantMixin(HubUploads):
             self.state.epoch = self.callback_handler.epochs_done()
         self.state.global_step = step
 
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate as ``Trainer.evaluate`` does. The loss is weighted by tokens as in the stock job."""
+        with evaluating(self, self._job.groups):
+            return super().evaluate(*args, **kwargs)
+
+    def predict(self, *args: Any, **kwargs: Any) -> Any:
+        """Predict as ``Trainer.predict`` does. Each group computes all predictions."""
+        with evaluating(self, self._job.groups):
+            return super().predict(*args, **kwargs)
+
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         self._job.locate()  # for eval_on_start
         if not self._job.holds_state:
             return None
         with (
             self.manager.busy("validating"),
-            sharing_evaluations(self, self._job.services, self._warn_once),
+            evaluating(self, self._job.groups),
+            sharing_evaluations(self, self._job.services, self._job.groups, self._share_evaluation),
         ):
             return super()._evaluate(*args, **kwargs)
 

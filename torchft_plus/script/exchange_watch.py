@@ -1,27 +1,19 @@
-"""Notices when a script sends activations or weights to other ranks, as pipelines and hand-sharded layers do.
-
-Every operation of a ``torch.distributed`` process group passes through an operator of the ``c10d`` namespace. During the
-watch, a kernel in front of the backends looks at each call and passes it on unchanged.
-"""
-
-# The dispatcher's Python interface has private names.
-# pyright: reportPrivateUsage=false
+"""Notices when a script sends activations or weights to other ranks, as pipelines and hand-sharded layers do."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import partial
 from types import FrameType
 from typing import Any
 
 import torch
 from torch.utils._pytree import tree_leaves
 
-from torchft_plus.reduce.backward import current_task, untraced
+from torchft_plus.reduce.backward import current_task
+from torchft_plus.script.collective_calls import COLLECTIVE_CALLS
 
 _MOVES_DATA = ("send", "recv", "alltoall")
-_COLLECTIVES = ("reduce", "gather", "scatter", "broadcast")
 _KNOWN_LAYOUTS = (
     "torch.distributed.fsdp",
     "torch.distributed.optim",
@@ -49,32 +41,22 @@ class ExchangeWatch:
         """The operator of the first exchange, or "" while there was none."""
         self._before = before
         self._ignored = _KNOWN_LAYOUTS if count_dtensors else (*_KNOWN_LAYOUTS, _DTENSOR)
-        torch_c: Any = torch._C
-        self._below = torch_c._dispatch_keyset_full_after(torch_c.DispatchKey.BackendSelect)
-        self._library: Any = torch.library.Library("c10d", "IMPL")
-        for full_name in torch_c._dispatch_get_all_op_names():
-            namespace, _, name = full_name.partition("::")
-            if namespace == "c10d" and any(word in name for word in _MOVES_DATA + _COLLECTIVES):
-                kernel = untraced(partial(self._called, name))
-                self._library.impl(name, kernel, "BackendSelect", with_keyset=True)
+        COLLECTIVE_CALLS.add(self._called)
 
     def stop(self) -> None:
-        """Remove the kernels. Idempotent."""
-        library, self._library = self._library, None
-        if library is not None:
-            library._destroy()
+        """End the watch. Idempotent."""
+        COLLECTIVE_CALLS.remove(self._called)
 
-    def _called(self, name: str, keys: Any, *arguments: Any, **named: Any) -> Any:
+    def _called(self, name: str, arguments: tuple[Any, ...]) -> None:
         if _is_exchange(name, arguments, self._ignored):
             self.first = self.first or name
             self._before()
-        return getattr(torch.ops.c10d, name).default.redispatch(keys & self._below, *arguments, **named)
 
 
 def _is_exchange(name: str, arguments: tuple[Any, ...], ignored: tuple[str, ...]) -> bool:
     if current_task() != -1:
         return False  # Scripts average gradients in the backward. A split model has already exchanged in the forward.
-    frame: FrameType | None = sys._getframe()
+    frame: FrameType | None = sys._getframe()  # pyright: ignore[reportPrivateUsage]
     # Stop at the script's innermost frame: the forward of torch's DDP is further out while the script's layers run.
     while frame is not None and _calls_through(frame, ("torch.", "torchft_plus.")):
         if _calls_through(frame, ignored):

@@ -67,6 +67,12 @@ class LayoutDetection:
             ]
         self._references = {member.name: _references(member.parameter) for member in self._holdings.plain}
 
+    def suggests_parts(self) -> bool:
+        """Return whether the ranks hold parts of one model, by the decision or by the evidence so far."""
+        if self.replicated is not None:
+            return not self.replicated
+        return self._watch is not None and bool(self._watch.first)
+
     def notes(self) -> dict[str, float]:
         """Return this rank's evidence, or its decision."""
         if self.replicated is not None:

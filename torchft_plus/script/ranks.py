@@ -45,6 +45,12 @@ class ScriptRanks(StepObserver):
         held = (parameter for part in self._manager.attached for _, parameter in part.held_parameters())
         return all(id(parameter) in averaged for parameter in held if parameter.requires_grad)
 
+    def holds_parts(self) -> bool:
+        """Whether the ranks were declared or found to hold different parts of the model."""
+        return bool(self._declared.local) or (
+            self._detection is not None and self._detection.suggests_parts()
+        )
+
     def attached(self, reduction: AttachedReduction) -> None:
         if isinstance(reduction, GradientReducer) and reduction.module is not None:
             self._declared.add_model(reduction.module, "averaged")

@@ -28,6 +28,7 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.codec import Int8Codec
 from torchft_plus.script.forward_changes import ForwardChanges
 from torchft_plus.script.loop_checks import OutsideReductions, SameData
+from torchft_plus.script.loss_collectives import LossCollectives
 from torchft_plus.script.objects import LoadState, SaveState, ScriptState
 from torchft_plus.script.ranks import ScriptRanks
 from torchft_plus.script.training_loop import TrainingLoop
@@ -176,6 +177,7 @@ class Manager(NativeManager):
         self.script_state = ScriptState(self, self.training_loop.models)
         self._outside = OutsideReductions(self, settings.group_rank)
         ranks = ScriptRanks(self, self.script_state.declared)
+        self._loss_collectives = LossCollectives(self, self.script_state.declared, ranks.holds_parts)
         self._checkpoints = ScriptCheckpoints(self._job, self._runtime, lambda: self.last_outcome)
         self._observe(
             chosen,
@@ -187,6 +189,7 @@ class Manager(NativeManager):
             ForwardChanges(self),
             TransientBuffers(self, self.script_state.declared.transient),
             SameData(self, ranks.averages_everything),
+            self._loss_collectives,
         )
         if world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
             # Such a script computes one batch in a step, so no group can take over a second one.

@@ -15,7 +15,7 @@ from typing import Any
 _PATCHES = {
     "transformers.trainer": "hf_trainer",
     "transformers.training_args": "going_first",
-    "accelerate.state": "going_first",
+    "accelerate.state": "accelerate_state",
     "lightning.pytorch.trainer.trainer": "lightning_trainer",
     "pytorch_lightning.trainer.trainer": "lightning_trainer",
     "swift.trainers.arguments": "job_size",

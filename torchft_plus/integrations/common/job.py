@@ -17,12 +17,14 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import BatchMode, LoaderOptions, resolve_batch
 from torchft_plus.config.options import variable_of
+from torchft_plus.config.stock_size import stock_groups
 from torchft_plus.data.entry import Entry
 from torchft_plus.data.epoch_loader import EpochDataLoader
 from torchft_plus.data.epoch_source import Split, split_of
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common.plateau import Plateaus
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.sharding import ShardedModel, refuse_offloaded_with_buffers
 from torchft_plus.integrations.common.shared_folders import SharedFolders
 from torchft_plus.integrations.common.storage import Storage
@@ -34,6 +36,7 @@ from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER
 from torchft_plus.process.scaling import starting_groups
+from torchft_plus.script.loss_collectives import is_whole_job
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.boundary_source import BoundarySource
@@ -111,6 +114,7 @@ class Job:
             vars(self).update,
             shared=False,
         )
+        self.loss_collectives = self.manager._loss_collectives  # pyright: ignore[reportPrivateUsage]
         self.autosave = autosave_of(self.manager)
         if self.autosave is not None:
             self.autosave.save_within(self._own_decisions)
@@ -124,7 +128,7 @@ class Job:
         refuse(
             {
                 "a model that was sharded without the framework's FSDP2 setting": shards and not sharded,
-                "SyncBatchNorm": any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()),
+                "SyncBatchNorm": self.splits_batch_norm(model),
             }
         )
         refuse_offloaded_with_buffers(model, shards)
@@ -132,6 +136,25 @@ class Job:
         kind = ShardedModel if sharded else DistributedDataParallel
         self.models.append(kind(self.manager, model, **options))
         return self.models[-1]
+
+    def splits_batch_norm(self, model: nn.Module) -> bool:
+        """Return whether ``model`` has a ``SyncBatchNorm`` that would see only some of the stock job's ranks."""
+        has_layer = any(isinstance(module, nn.SyncBatchNorm) for module in model.modules())
+        return has_layer and not is_whole_job(self.manager)
+
+    def watch_unchanged_script(self) -> None:
+        """Under ``--patch-trainers``, check how the script uses sizes and collectives. Call once there is a loader."""
+        if SIZES.is_enabled:
+            SIZES.training_begins(self.groups, self.storage.warn)
+            self.loss_collectives.refuses = True
+            self.loss_collectives.on_collective = SIZES.note_collective
+
+    @property
+    def groups(self) -> int:
+        """The number of groups of the stock job."""
+        if self.loader is None:
+            return stock_groups() or 1
+        return self.loader.world_size // self.services.settings.group_world_size
 
     def wrap_optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
         """Return ``optimizer`` in an ``Optimizer``."""

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from types import CodeType
 
+from torchft_plus.config.stock_size import ONE_GROUP
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.titan.versions import numbers
 
@@ -34,7 +35,7 @@ _INSTEAD = {
     ),
     "parallelism_config": "Use DDP or FSDP2, or train with TorchTitan for tensor and context parallelism",
     "split_batches": "Turn it off, and divide the batch size by the number of ranks in all groups",
-    "SyncBatchNorm": "Use BatchNorm or GroupNorm",
+    "SyncBatchNorm": f"It would cover only one group. Use BatchNorm or GroupNorm, or {ONE_GROUP}",
 }
 """The way forward for settings that several frameworks have."""
 

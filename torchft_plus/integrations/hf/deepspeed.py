@@ -209,13 +209,12 @@ class _Replica(StepObserver):
 
 
 def _refuse_features(job: Job, engine: Any) -> None:
-    layers = list(engine.module.modules())
     refuse(
         {
             "DeepSpeed together with a second trained model": job.models,
             "DeepSpeed's PipelineModule": engine.pipeline_parallelism,
             "DeepSpeed's MoE layers": engine.has_moe_layers,
-            "SyncBatchNorm": any(isinstance(layer, nn.SyncBatchNorm) for layer in layers),
+            "SyncBatchNorm": job.splits_batch_norm(engine.module),
         }
     )
     refuse(

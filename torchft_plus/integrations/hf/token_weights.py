@@ -9,10 +9,11 @@ Neither shows in a signature, so the first batch is observed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.hf.world_size_factor import WorldSizeFactor
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.reduce.backward import untraced
@@ -44,6 +45,25 @@ class _Watched(torch.Tensor):
             return result
 
 
+class LossForm(NamedTuple):
+    """How a loss depends on the other ranks."""
+
+    by_tokens: bool
+    """It is divided by ``num_items_in_batch``."""
+    by_world_size: bool
+    """It is multiplied by the number of the group's ranks."""
+
+
+def observe_evaluation(trainer: Any, step: Callable[[Callable[[Any], Any]], Any]) -> tuple[Any, LossForm]:
+    """Return the result of ``step`` and the form of its loss. ``step`` passes its number of tokens through its argument."""
+    factor = WorldSizeFactor(trainer)
+    _Watched.was_used = False
+    with factor.observing():
+        result = step(lambda items: _Watched.of(torch.as_tensor(items)))
+    by_tokens = _Watched.was_used
+    return result, LossForm(by_tokens, factor.is_trainers() or (by_tokens and factor.is_read()))
+
+
 class TokenWeights:
     """Runs ``training_step``, and says how its loss must be scaled and weighted.
 
@@ -58,8 +78,7 @@ class TokenWeights:
         """The group's tokens in the running turn, or None if Trainer does not count them over the ranks."""
         self._groups = 1
         self._factor = WorldSizeFactor(trainer)
-        self._form: tuple[bool, bool] | None = None
-        """Whether the loss is divided by the tokens, and whether it is multiplied by the world size. None: unknown."""
+        self._form: LossForm | None = None
 
     def run(self, training_step: Callable[[Any], Any], items: Any, groups: int) -> Any:
         """Return ``training_step(num_items_in_batch)``, where ``items`` is the count of one of ``groups`` groups.
@@ -95,12 +114,12 @@ class TokenWeights:
         # Losses that ignore the tokens use the world size to average what they have gathered from this group.
         if by_tokens and not by_world_size and self._groups > 1:
             by_world_size = self._factor.is_in(loss)
-            if not by_world_size:
+            if not (by_world_size or SIZES.reads):
                 self._warn(
                     "the loss is divided by num_items_in_batch, but not multiplied by accelerator.num_processes. As "
                     "under DDP, it is then smaller than the mean over the tokens, by the number of ranks"
                 )
-        self._form = by_tokens, by_world_size
+        self._form = LossForm(by_tokens, by_world_size)
 
     def scale(self) -> tuple[float | None, int]:
         """Return the turn's weight, or None if all weigh the same, and the factor for the loss. Call after ``observe``."""

@@ -2,40 +2,44 @@
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
-import transformers
-from torch.utils.data import DataLoader, SequentialSampler, Subset
+from torch.utils.data import DataLoader, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
 from torchft_plus.data.by_index import options_of
-from torchft_plus.integrations.hf import collected
+from torchft_plus.integrations.common.known_code import is_library_model
+from torchft_plus.integrations.hf.evaluation_loss import reads_in_order
 from torchft_plus.manager.job.services import JobServices
+from torchft_plus.process.code_origin import is_library_code
 from torchft_plus.process.patching import replaced
 
 _SEE_BATCHES = ("evaluation_loop", "prediction_step", "compute_loss", "get_eval_dataloader")
 """A subclass that overrides one of these may collect metrics of its own, as TRL's trainers do."""
-_COLLECTS = -math.inf
-"""Stands for the loss of a part in which the model has collected a metric. Each group's model must then see every part."""
-_COLLECTS_TWICE = (
-    "an evaluation that the groups shared was repeated, because a loss was not finite, so a metric that the model collects "
-    "has seen each batch twice. Pass compute_metrics, so that each group evaluates the whole set once"
-)
 
 
 def sharing_evaluations(
-    trainer: Any, services: JobServices, warn_once: Callable[[str], None]
+    trainer: Any, services: JobServices, groups: int, requested: bool | None
 ) -> AbstractContextManager[None]:
-    """Return a block in which ``trainer`` shares its evaluations. All groups that hold the state must enter it."""
-    if services.sharing_groups < 2 or not all(services.exchange(_computes_only_the_loss(trainer))):
+    """Return a block in which ``trainer`` shares its evaluations. All groups that hold the state must enter it.
+
+    Args:
+        trainer: a ``transformers.Trainer``.
+        services: those of its job.
+        groups: the number of groups of the stock job.
+        requested: the script's ``share_evaluation``.
+    """
+    if services.sharing_groups < 2:
         return nullcontext()
-    evaluate = partial(_evaluate, trainer, trainer.evaluation_loop, services, warn_once)
+    is_safe = _runs_known_code(trainer) if requested is None else requested
+    if not all(services.exchange(is_safe and _needs_only_the_loss(trainer))):
+        return nullcontext()
+    evaluate = partial(_evaluate, trainer, trainer.evaluation_loop, services, groups)
     return replaced(trainer, evaluation_loop=evaluate)
 
 
@@ -46,7 +50,7 @@ def split_samples(samples: int, round_size: int, parts: int) -> list[list[range]
 
     Args:
         samples: the number of samples.
-        round_size: the samples of one batch of each rank in a group.
+        round_size: the samples of one batch of each rank of the stock job.
         parts: the number of parts that is wanted.
     """
     rounds = samples // round_size
@@ -56,36 +60,42 @@ def split_samples(samples: int, round_size: int, parts: int) -> list[list[range]
     return [[*ranges[0], range(cuts[-1], samples)], *ranges[1:]] if ranges else []
 
 
-def _computes_only_the_loss(trainer: Any) -> bool:
-    methods = (inspect.unwrap(getattr(trainer, name)) for name in _SEE_BATCHES)
-    callbacks = (callback.on_prediction_step for callback in trainer.callback_handler.callbacks)
-    return (
-        trainer.compute_metrics is None
-        and trainer.compute_loss_func is None
-        and trainer.args.metric_for_best_model in (None, "loss", "eval_loss")
-        and all(getattr(method, "__module__", "") == transformers.Trainer.__module__ for method in methods)
-        and all(getattr(method, "__module__", "").startswith("transformers.") for method in callbacks)
+def _needs_only_the_loss(trainer: Any) -> bool:
+    return trainer.compute_metrics is None and trainer.args.metric_for_best_model in (
+        None,
+        "loss",
+        "eval_loss",
     )
+
+
+def _runs_known_code(trainer: Any) -> bool:
+    """Any other code may collect a metric from the batches that it sees."""
+    code = [trainer.compute_loss_func, *(getattr(trainer, name) for name in _SEE_BATCHES)]
+    code += [callback.on_prediction_step for callback in trainer.callback_handler.callbacks]
+    return all(map(is_library_code, code)) and is_library_model(trainer.model)
 
 
 def _evaluate(
     trainer: Any,
     loop: Callable[..., Any],
     services: JobServices,
-    warn_once: Callable[[str], None],
+    groups: int,
     loader: Any,
     *args: Any,
     **options: Any,
 ) -> Any:
     """Return what ``loop``, which is the trainer's ``evaluation_loop``, returns for ``loader``."""
-    parts = _parts_of(trainer, loader, services.sharing_groups) if options.get("prediction_loss_only") else []
+    parts: list[list[range]] = []
+    if options.get("prediction_loss_only") and reads_in_order(loader):
+        round_size = trainer.args.eval_batch_size * trainer.args.world_size * groups
+        dropped = len(loader.dataset) % round_size if trainer.args.dataloader_drop_last else 0
+        parts = split_samples(len(loader.dataset) - dropped, round_size, services.sharing_groups)
     if len(parts) < 2:
         return loop(loader, *args, **options)
     name, metrics = f"{options.get('metric_key_prefix', 'eval')}_loss", dict[str, float]()
     named: dict[str, Any] = options_of(loader.base_dataloader) | {"persistent_workers": False}
     drop_last, size = trainer.args.dataloader_drop_last, trainer.args.eval_batch_size
 
-    @cache
     def loss_of(part: int) -> float:
         subset = Subset(loader.dataset, [index for indices in parts[part] for index in indices])
         own = trainer.accelerator.prepare(DataLoader(subset, size, drop_last=drop_last, **named))
@@ -94,33 +104,10 @@ def _evaluate(
             metrics.update(loop(own, *args, **options).metrics)
         return metrics.get(name, math.nan)
 
-    before = collected.snapshot(trainer.model)
-
-    def has_collected() -> bool:
-        return any(services.exchange(not before.is_complete or before != collected.snapshot(trainer.model)))
-
-    def result_of(part: int) -> float:
-        loss = loss_of(part)
-        return _COLLECTS if has_collected() else loss
-
-    losses = services.share_work(f"{name} of {len(loader.dataset)}", len(parts), result_of)
-    collects = has_collected() or _COLLECTS in losses
-    if collects:
-        losses = [loss_of(part) for part in range(len(parts))]
+    losses = services.share_work(f"{name} of {len(loader.dataset)}", len(parts), loss_of)
     if not all(map(math.isfinite, losses)):
-        if collects:
-            warn_once(_COLLECTS_TWICE)
         return loop(loader, *args, **options)
-    counts = [sum(map(len, part[:1] if drop_last else part)) for part in parts]
+    counts = [sum(map(len, part)) for part in parts]
     metrics[name] = sum(loss * count for loss, count in zip(losses, counts, strict=True)) / sum(counts)
     trainer.callback_handler.eval_dataloader = loader
     return EvalLoopOutput(None, None, metrics, len(loader.dataset))  # pyright: ignore[reportArgumentType]
-
-
-def _parts_of(trainer: Any, loader: Any, groups: int) -> list[list[range]]:
-    """Return the parts of a loader that reads a map-style dataset in order. Any other has none."""
-    batches = getattr(loader, "batch_sampler", None)
-    sampler = getattr(getattr(batches, "batch_sampler", batches), "sampler", None)
-    if type(sampler) is not SequentialSampler or not hasattr(loader, "base_dataloader"):
-        return []
-    return split_samples(len(loader.dataset), trainer.args.eval_batch_size * trainer.args.world_size, groups)

@@ -1,11 +1,11 @@
-"""Finds out whether a Trainer's loss is multiplied by the world size, which here counts only the ranks of one group.
+"""Finds out whether a Trainer's loss is multiplied by a world size that counts only the ranks of one group.
 
 Two observations of the first batch must agree: the script has read the world size, and the loss's graph has it as a factor.
+A script that gets the job's size, as from the frameworks under ``--patch-trainers``, needs no correction in any form.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -13,8 +13,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from torchft_plus.config.stock_size import ONE_GROUP
+from torchft_plus.integrations.common.public_sizes import SIZES, reader
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
+from torchft_plus.script.value_flow import constant_of
 
 _LIBRARIES = ("torch", "torchft_plus", "accelerate", "transformers")
 _TRAINERS_LOSS = "transformers.trainer.compute_loss"
@@ -28,6 +31,8 @@ class WorldSizeFactor:
         self._readers: set[str] = set()
         """The functions that have asked for the world size, without the libraries' own uses of it."""
         self._reads_tp_size = False
+        self._reads_job_size = False
+        self._ranks: int = trainer.args.world_size
 
     @contextmanager
     def observing(self) -> Generator[None]:
@@ -55,7 +60,12 @@ class WorldSizeFactor:
 
     def is_trainers(self) -> bool:
         """Return whether the loss has the factor of ``Trainer.compute_loss``, or of a copy of that code."""
-        return _TRAINERS_LOSS in self._readers or (bool(self._readers) and self._reads_tp_size)
+        is_copy = self.is_read() and self._reads_tp_size and not self._reads_job_size
+        return _TRAINERS_LOSS in self._readers or is_copy
+
+    def is_read(self) -> bool:
+        """Return whether the script has asked for a world size, and got the group's."""
+        return bool(self._readers)
 
     def is_in(self, loss: torch.Tensor) -> bool:
         """Return whether the script has multiplied ``loss`` by the world size.
@@ -63,7 +73,9 @@ class WorldSizeFactor:
         Raises:
             SettingsError: the observations disagree.
         """
-        ranks = self._trainer.args.world_size
+        ranks = self._ranks
+        if self._reads_job_size and ranks * SIZES.groups in _constant_factors(loss):
+            return False
         factors = [factor for factor in _constant_factors(loss) if factor == ranks]
         if self._readers and factors:
             return True
@@ -77,16 +89,20 @@ class WorldSizeFactor:
             return False
         raise SettingsError(
             f"{found}, so its scale under DDP is unknown. If it should grow with the number of ranks, end compute_loss() "
-            f"with `loss * self.accelerator.num_processes`. Otherwise {otherwise}"
+            f"with `loss * self.accelerator.num_processes`. Otherwise {otherwise}, or {ONE_GROUP}"
         )
 
     def _noting(self, read: Callable[..., Any]) -> Callable[..., Any]:
         def noted(*args: Any, **kwargs: Any) -> Any:
-            caller = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+            reads = SIZES.reads
+            size = read(*args, **kwargs)
+            caller = reader()
             name = f"{caller.f_globals.get('__name__')}.{caller.f_code.co_name}"
-            if name == _TRAINERS_LOSS or name.partition(".")[0] not in _LIBRARIES:
+            if SIZES.reads != reads:
+                self._reads_job_size = True
+            elif name == _TRAINERS_LOSS or name.partition(".")[0] not in _LIBRARIES:
                 self._readers.add(name)
-            return read(*args, **kwargs)
+            return size
 
         return noted
 
@@ -94,16 +110,9 @@ class WorldSizeFactor:
 def _constant_factors(loss: torch.Tensor) -> Iterator[float]:
     """Yield the Python numbers by which the scalar terms of ``loss`` were multiplied."""
     nodes: list[Any] = [loss.grad_fn]
-    narrow = torch.zeros((), dtype=torch.int8), torch.zeros((), dtype=torch.float16)
     for node in nodes:
         if node is None or any(size != 1 for output in node._input_metadata for size in output.shape):
             continue
         nodes += [successor for successor, _ in node.next_functions if successor not in nodes]
-        # Unpacking a saved tensor would run the hooks of checkpointing or offloading.
-        factor = node._raw_saved_other.data if node.name() == "MulBackward0" else None
-        if isinstance(factor, torch.Tensor):
-            other = narrow[factor.is_floating_point()]
-            if (
-                torch.result_type(factor, other) == other.dtype != factor.dtype
-            ):  # Only a Python number yields.
-                yield factor.item()
+        if node.name() == "MulBackward0" and (factor := constant_of(node)) is not None:
+            yield factor

@@ -14,10 +14,10 @@ from typing import Any
 import torch
 
 from torchft_plus.config.batch import BatchMode
-from torchft_plus.data.function_source import LoaderFunction
-from torchft_plus.data.seeding import generators_kept
+from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
 from torchft_plus.integrations.common import one_turn_code
-from torchft_plus.integrations.common.job import Job, TrainerHooks, can_be_split
+from torchft_plus.integrations.common.job import Job, TrainerHooks
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl.checkpoints import Checkpointing, refuse_unsafe_path
@@ -28,7 +28,6 @@ from torchft_plus.integrations.pl.package import Launcher, Package, environment_
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.integrations.pl.progress import TrainingLoader
 from torchft_plus.integrations.pl.turns import Turns, can_split_turns, obstacle_in, takes_iterator
-from torchft_plus.manager.training.step_data import OTHER_ORDER
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
@@ -47,7 +46,7 @@ _UNSUPPORTED_CALLBACKS = {
 _INSTEAD = {
     "a second call of fit()": "Start each training as a run of its own",
     "manual optimization with dataloader_iter": "Let training_step take a batch",
-    "sync_batchnorm": "Turn it off, or use GroupNorm",
+    "sync_batchnorm": f"It would cover only one group. Turn it off, or {ONE_GROUP}",
     "overfit_batches": "Train on a Subset of the data",
     "reload_dataloaders_every_n_epochs": "Change the dataset in on_train_epoch_start",
     "a time as val_check_interval": "Pass a number of batches",
@@ -75,6 +74,8 @@ class FaultTolerant(Checkpointing):
         self._turns: Turns | None = None
         """None unless the batch is constant."""
         self._manual: ManualLoop | None = None
+        self._is_set_up = False
+        """The ``setup`` hooks of the trainer's running call are over."""
         super().__init__(**kwargs)
         if environment := environment_of_group(self._package, manager, kwargs):
             self.cluster_environment = environment
@@ -99,13 +100,26 @@ class FaultTolerant(Checkpointing):
     def global_rank(self) -> int:
         """The rank within this group. In ``train_dataloader()`` it is the virtual rank whose loader is built."""
         place = self._virtual and self._virtual.place
-        return place.rank() if place else super().global_rank
+        if place:
+            return place.rank()
+        if self._shows_job:
+            SIZES.note("rank")
+        return super().global_rank
 
     @property
     def world_size(self) -> int:
-        """The size of this group. In ``train_dataloader()`` it is the number of virtual ranks."""
+        """The size of this group. In ``train_dataloader()``, and under ``--patch-trainers``, that of the job."""
         place = self._virtual and self._virtual.place
-        return place.world_size() if place else super().world_size
+        if place:
+            return place.world_size()
+        return SIZES.size(super().world_size) if self._shows_job else super().world_size
+
+    @property
+    def _shows_job(self) -> bool:
+        """Whether sizes mean the job to the script. They do not in an evaluation, which each group runs whole."""
+        if not SIZES.is_enabled:
+            return False
+        return not self._is_set_up or self._trainer.state.stage in (None, "train")
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
@@ -142,6 +156,7 @@ class FaultTolerant(Checkpointing):
     def _launch(self, run: Callable[[], Any], function: Any, trainer: Any) -> Any:
         """Take over the choice of the checkpoint and the requests for data, which strategies have no hooks for."""
         self._virtual = VirtualLoaders(trainer, lambda: self._job.storage.within_group())
+        self._is_set_up = False
         checkpoints, data = trainer._checkpoint_connector, trainer._data_connector
         checkpoints._select_ckpt_path = partial(
             self._select, type(checkpoints)._select_ckpt_path, checkpoints
@@ -193,6 +208,10 @@ class FaultTolerant(Checkpointing):
         # Before the first step, a restarted group cannot know whether another one is writing.
         self._set_writing(not self._fitting and self.is_global_zero)
 
+    def setup(self, trainer: Any) -> None:
+        super().setup(trainer)
+        self._is_set_up = True
+
     def _check_settings(self) -> None:
         trainer, module, limit = self._trainer, self.lightning_module, self._trainer.limit_train_batches
         kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
@@ -201,7 +220,7 @@ class FaultTolerant(Checkpointing):
                 "a second call of fit()": self._job and self._job.models,
                 "manual optimization with dataloader_iter": not module.automatic_optimization
                 and takes_iterator(module),
-                "sync_batchnorm": self._layer_sync,
+                "sync_batchnorm": self._layer_sync and stock_groups() > 1,
                 "overfit_batches": trainer.overfit_batches,
                 "reload_dataloaders_every_n_epochs": trainer.reload_dataloaders_every_n_epochs,
                 "a time as val_check_interval": trainer._val_check_time_interval,
@@ -225,9 +244,18 @@ class FaultTolerant(Checkpointing):
         refuse({"several training DataLoaders": self._loader is not None}, _INSTEAD)
         self._has_workers = bool(getattr(dataloader, "num_workers", 0))
         is_automatic = self.lightning_module.automatic_optimization
+        assert self._virtual is not None
+        build = self._virtual.function(dataloader, self._job)
+        refuse(
+            {
+                "training data that is split by rank outside train_dataloader()": build is None
+                and SIZES.may_have_split
+            },
+            f"Split it there by trainer.global_rank and trainer.world_size, or {ONE_GROUP}",
+        )
         loader = self._job.wrap_loader(
             dataloader,
-            self._loader_function(dataloader),
+            build,
             accumulate=trainer.accumulate_grad_batches,
             random_seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
             batch=self._batch,
@@ -251,22 +279,6 @@ class FaultTolerant(Checkpointing):
         self._loader = TrainingLoader(trainer, self._job, loader, self._turns)
         return self._loader
 
-    def _loader_function(self, dataloader: Any) -> LoaderFunction | None:
-        """Return None for a map-style loader that cannot be built for each rank. Its whole dataset is split instead."""
-        assert self._virtual is not None
-        try:
-            with generators_kept():
-                self._virtual.build(0, self.manager.data_world_size())
-        except Exception as error:
-            if not can_be_split(dataloader):
-                raise
-            self._job.storage.warn(
-                f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {error}",
-                OTHER_ORDER,
-            )
-            return None
-        return self._virtual.build
-
     def on_train_start(self) -> None:
         trainer, job, loader = self._trainer, self._job, self._loader
         assert loader is not None
@@ -283,6 +295,7 @@ class FaultTolerant(Checkpointing):
         )
         if self._on_sigterm is not None:
             signal.signal(signal.SIGTERM, self._on_sigterm)  # Lightning's handler would not leave gracefully.
+        job.watch_unchanged_script()
         job.announce(trainer.estimated_stepping_batches, job.loader.batch_size)
         for saver in self._savers:
             job.folders.add(saver, "dirpath")

@@ -1,0 +1,69 @@
+"""A script that uses the world size or a collective gets the stock job's result, or is told that it does not."""
+
+import pytest
+from framework_runs import HERE, run
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+
+
+def long(*values):
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+def results(folder, job, habit, groups, ranks, **options):
+    return run(folder, job, groups, ranks, HERE / "sizes_worker.py", habit=habit, **options).rows("results")
+
+
+@pytest.mark.parametrize(
+    ("job", "habit", "groups", "ranks", "patched"),
+    [
+        ("lightning", "divided batch", 2, 1, True),
+        ("trainer", "tokens per rank", 2, 1, True),
+        ("trainer", "evaluation", 2, 1, False),
+        long("lightning", "divided batch", 2, 2, True),
+        long("lightning", "negatives", 1, 2, True),
+        long("lightning", "sync_batchnorm", 1, 2, True),
+        long("trainer", "stored", 2, 1, True),
+        long("trainer", "tokens per rank", 2, 2, True),
+        long("trainer", "evaluation", 2, 2, True),
+        long("trainer", "drop_last", 3, 1, False),
+    ],
+)
+def test_the_result_is_the_stock_jobs(tmp_path, job, habit, groups, ranks, patched):
+    [stock] = results(tmp_path / "stock", job, habit, 1, groups * ranks, stock=True)
+    for ours in results(tmp_path / "ours", job, habit, groups, ranks, patched=patched):
+        assert (ours.get("refusal"), ours["reservations"]) == (None, [])
+        assert ours["weights"] == pytest.approx(stock["weights"], abs=1e-4)
+        assert ours["metrics"] == pytest.approx(stock["metrics"], abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("job", "habit", "ranks", "message"),
+    [
+        ("lightning", "negatives", 1, "the loss depends on the gather in training_step()"),
+        long("trainer", "negatives", 1, "the loss depends on the gather in gathered()"),
+        long("trainer", "negatives", 2, "the loss depends on the gather in gathered()"),
+        long("lightning", "sized list", 1, "expects a tensor from every rank of the job"),
+        long("lightning", "only shard", 1, "split by rank outside train_dataloader()"),
+        long("lightning", "sync_batchnorm", 1, "sync_batchnorm"),
+    ],
+)
+def test_an_unchanged_script_is_refused(tmp_path, job, habit, ranks, message):
+    for ours in results(tmp_path, job, habit, 2, ranks, patched=True):
+        assert message in ours["refusal"] and "--replicas 1" in ours["refusal"]
+
+
+@pytest.mark.parametrize(
+    ("job", "ranks"), [long("accelerator", 1), long("fabric", 2), long("lightning", 1), long("plain", 2)]
+)
+def test_gathered_negatives_are_a_reservation_in_a_ported_script(tmp_path, job, ranks):
+    for ours in results(tmp_path, job, "negatives", 2, ranks):
+        [text] = ours["reservations"]
+        assert "the loss depends on the gather" in text and ours["weights"]
+
+
+@pytest.mark.long
+def test_data_that_setup_splits_by_rank_is_a_reservation(tmp_path):
+    for ours in results(tmp_path, "lightning", "shard", 2, 1, patched=True):
+        [text] = ours["reservations"]
+        assert "setup() in sizes_worker.py uses the rank within its group" in text

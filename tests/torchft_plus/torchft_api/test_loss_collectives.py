@@ -1,0 +1,157 @@
+"""A collective of the script's gives a reservation if the loss depends on it, and only then."""
+
+import io
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
+import torch.distributed.nn.functional as differentiable
+from torch import nn
+from torch.distributed import get_world_size
+from torch.utils.checkpoint import checkpoint
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import DistributedDataParallel, Manager, Optimizer
+from torchft_plus.manager.job.services import job_of
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
+
+
+def gathered(tensor):
+    parts = [torch.empty_like(tensor)]
+    dist.all_gather(parts, tensor)
+    return parts
+
+
+def reduced(number=7.0, **options):
+    dist.all_reduce(total := torch.tensor(number), **options)
+    return total
+
+
+def negatives(model, y, manager):
+    return (y @ torch.cat(gathered(y.detach())).T).sum()
+
+
+def own_part_put_back(model, y, manager):
+    parts = gathered(y)
+    parts[dist.get_rank()] = y
+    return (y @ torch.cat(parts).T).sum()
+
+
+def with_gradients(model, y, manager):
+    return torch.cat(differentiable.all_gather(y)).sum()
+
+
+def by_functional(model, y, manager):
+    return y.sum() / functional.all_reduce(torch.tensor(7.0), "sum", dist.group.WORLD)
+
+
+def into_views(model, y, manager):
+    whole = torch.empty_like(y)
+    dist.all_gather(list(whole.chunk(1)), y.detach())
+    return (y * whole).sum()
+
+
+def recomputed(model, y, manager):
+    return checkpoint(lambda y: negatives(model, y, manager), y, use_reentrant=True)
+
+
+def queue(model, y, manager):
+    loss = (y * model.queue.clone()).sum()
+    model.queue[:] = gathered(y.detach())[0]
+    return loss
+
+
+def normalizer(model, y, manager):
+    return y.sum() / reduced().clamp(min=1)
+
+
+def number(model, y, manager):
+    return y.sum() / max(reduced().item(), 1)
+
+
+def guarded(model, y, manager):
+    if get_world_size() > 1:
+        y = torch.cat(differentiable.all_gather(y))
+    return y.sum()
+
+
+def logged(model, y, manager):
+    count = torch.tensor(7.0)
+    loss = y.sum() / count
+    dist.all_reduce(loss.detach())
+    dist.all_reduce(loss)
+    print(reduced().item(), torch.cat(differentiable.all_gather(y)).mean(), gathered(y)[0].mean())
+    return loss / 2 + torch.zeros_like(reduced())
+
+
+def saved(model, y, manager):
+    torch.save(reduced(), file := io.BytesIO())
+    assert type(torch.load(io.BytesIO(file.getvalue()), weights_only=True)) is torch.Tensor
+    return y.sum()
+
+
+def weighted(model, y, manager):
+    tokens = reduced() / dist.get_world_size()
+    manager.set_weight(tokens)
+    return y.sum() / tokens + y.sum() / tokens.item()
+
+
+def own_group(model, y, manager):
+    return y.sum() / reduced(group=dist.new_group())
+
+
+@pytest.fixture
+def train(monkeypatch):
+    """``train(loss_of)`` runs three steps as one of two groups, and returns the warnings with their reservations."""
+
+    def train(loss_of, groups=2, is_local=False):
+        monkeypatch.setenv("NUM_REPLICA_GROUPS", str(groups))
+        model, found = nn.Linear(2, 2), []
+        model.register_buffer("queue", torch.ones(3, 2))
+        job_of(manager).warn = lambda text, reservation="": found.append((text, reservation))
+        if is_local:
+            manager.set_rank_local([model])
+        wrapped = DistributedDataParallel(manager, model)
+        optimizer = Optimizer(manager, torch.optim.SGD(model.parameters(), 0.01))
+        for _ in range(3):
+            optimizer.zero_grad()
+            loss_of(model, wrapped(torch.randn(3, 2)), manager).backward()
+            assert type(model.queue) is type(model.weight.grad) is torch.Tensor
+            optimizer.step()
+        assert manager.current_step() == 3
+        return found
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
+        yield train
+        manager.shutdown()
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize(
+    "loss_of",
+    [negatives, own_part_put_back, with_gradients, by_functional, into_views, recomputed, queue, normalizer],
+)
+def test_a_loss_that_depends_on_a_collective_is_a_reservation(train, loss_of):
+    [(text, reservation)] = train(loss_of)
+    assert "test_loss_collectives.py" in text and "--replicas 1" in text
+    assert reservation.startswith("the loss depends on")
+
+
+@pytest.mark.parametrize("loss_of", [number, guarded])
+def test_a_likely_dependence_is_a_reservation(train, loss_of):
+    [(_, reservation)] = train(loss_of)
+    assert reservation.startswith("the loss may depend on")
+
+
+@pytest.mark.parametrize("loss_of", [logged, saved, weighted, own_group])
+def test_other_collectives_are_not_reported(train, loss_of):
+    assert train(loss_of) == []
+
+
+@pytest.mark.parametrize("options", [{"groups": 1}, {"is_local": True}], ids=["one group", "split model"])
+def test_a_collective_that_covers_what_it_should_is_not_reported(train, options):
+    assert train(negatives, **options) == []

@@ -1,0 +1,161 @@
+"""Follows values from the tensors that hold them into a loss, without changing any result.
+
+A followed tensor has another class for a while, which passes its sources on to whatever is computed from it, and notes them
+in the autograd graph. Other tensors are not affected. A Python number cannot be followed, so it is recognized by its value.
+"""
+
+# Autograd's nodes and the switch for tensor subclasses have private names.
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any, ClassVar
+
+import torch
+from torch.utils._pytree import tree_leaves
+from torch.utils.weak import WeakIdKeyDictionary
+
+from torchft_plus.reduce.backward import untraced
+
+_KEY = "torchft_plus sources"
+_TO_NUMBERS = ("item", "tolist", "__int__", "__float__")
+_READS_ONLY_FIRST = ("to", "type_as", "view_as", "expand_as", "reshape_as")
+_MOST_NUMBERS = 64
+
+
+class ValueFlow:
+    """Knows from which named sources tensors were computed. One flow in a process is active at a time."""
+
+    def __init__(self) -> None:
+        self._sources: Any = WeakIdKeyDictionary()
+        self._when_joined: Any = WeakIdKeyDictionary()
+        self.numbers: list[tuple[float, set[str]]] = []
+        """The Python numbers that were taken from followed tensors since ``resume``, each with its sources."""
+
+    def resume(self) -> None:
+        """Follow the known tensors again."""
+        _Followed.flow = self
+        self.numbers = []
+        _set_class(list(self._sources), _Followed)
+
+    def pause(self) -> None:
+        """Give all tensors their own class back."""
+        _set_class(list(self._sources), torch.Tensor)
+
+    def follow(self, tensor: torch.Tensor, sources: set[str]) -> None:
+        """Note that ``tensor`` depends on ``sources``. A subclass is followed only through its autograd graph."""
+        with torch._C.DisableTorchFunctionSubclass():
+            node: Any = tensor.grad_fn
+            is_trained = tensor.requires_grad and node is None
+        if node is not None:
+            node.metadata.setdefault(_KEY, set()).update(sources)
+        if type(tensor) in (torch.Tensor, _Followed) and not is_trained:
+            self._sources[tensor] = self.sources_of([tensor]) | sources
+            _set_class([tensor], _Followed)
+
+    def follow_into_lists(self, tensors: list[torch.Tensor], source: str) -> None:
+        """Let a concatenation of just one of ``tensors`` depend on ``source``.
+
+        To keep its gradient, a script puts its own tensor back into a gathered list. With one rank, nothing else is left.
+        """
+        for tensor in tensors:
+            self._when_joined[tensor] = source
+            self.follow(tensor, set())
+
+    def sources_of(self, values: Iterable[object]) -> set[str]:
+        """Return the sources of the followed tensors among ``values``."""
+        tensors = (value for value in values if isinstance(value, torch.Tensor))
+        return {source for tensor in tensors for source in self._sources.get(tensor, ())}
+
+    def computed(self, name: str, inputs: list[Any], result: object) -> None:
+        """Pass the sources of ``inputs`` on to the result of torch's function ``name``."""
+        if name.endswith("_like") or name.startswith("new_"):
+            return
+        sources = self.sources_of(inputs[:1] if name in _READS_ONLY_FIRST else inputs)
+        if name in ("cat", "concat", "stack"):
+            first, *others = (value for value in inputs if isinstance(value, torch.Tensor))
+            if not others and first in self._when_joined:
+                sources.add(self._when_joined[first])
+        if not sources:
+            return
+        outputs = inputs[:1] if name == "__setitem__" else tree_leaves(result)
+        if name in _TO_NUMBERS and len(outputs) <= _MOST_NUMBERS:
+            numbers = [abs(number) for number in outputs]
+            self.numbers += [(number, sources) for number in {*numbers, sum(numbers)}]
+        for output in outputs:
+            if isinstance(output, torch.Tensor):
+                self.follow(output, sources)
+
+
+class _Followed(torch.Tensor):
+    flow: ClassVar[ValueFlow]
+
+    @classmethod
+    @untraced
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        named: dict[str, Any] = kwargs or {}
+        inputs = tree_leaves((args, named))
+        followed = [value for value in inputs if type(value) is cls]
+        if not followed:  # It is within a slice, or in a container of the script's.
+            with torch._C.DisableTorchFunctionSubclass():
+                return func(*args, **named)
+        name = getattr(func, "__name__", "")
+        _set_class(followed, torch.Tensor)  # So the class reaches no copy, file or message.
+        try:
+            result = func(*args, **named)
+        finally:
+            if name != "backward":  # The flow has been paused there.
+                _set_class(followed, cls)
+        if name in _TO_NUMBERS or not _is_our_call():
+            cls.flow.computed(name, inputs, result)
+        return result
+
+
+def _set_class(tensors: Iterable[Any], kind: type) -> None:
+    for tensor in tensors:
+        tensor.__class__ = kind
+
+
+def _is_our_call() -> bool:
+    """Our copies of a followed buffer never reach a loss, and must stay plain tensors."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("torch."):
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__")).startswith("torchft_plus.")
+
+
+def graph_of(losses: Iterable[object]) -> set[Any]:
+    """Return the autograd nodes that a backward from ``losses`` reaches."""
+    nodes: set[Any] = set()
+    waiting: list[Any] = [getattr(loss, "grad_fn", None) for loss in losses]
+    while waiting:
+        node = waiting.pop()
+        if node is not None and node not in nodes:
+            nodes.add(node)
+            waiting += [successor for successor, _ in node.next_functions]
+    return nodes
+
+
+def sources_in(nodes: Iterable[Any]) -> set[str]:
+    """Return the sources of the tensors from which ``nodes`` were computed."""
+    return {source for node in nodes for source in node.metadata.get(_KEY, ())}
+
+
+def divisors_in(nodes: Iterable[Any]) -> Iterator[float]:
+    """Yield the Python numbers by which ``nodes`` divide, and the reciprocals of those by which they multiply."""
+    for node in nodes:
+        if node.name() in ("DivBackward0", "MulBackward0") and (number := constant_of(node)):
+            yield abs(number if node.name() == "DivBackward0" else 1 / number)
+
+
+def constant_of(node: Any) -> float | None:
+    """Return the second operand of a multiplication or division, if it was a Python number."""
+    # Unpacking a saved tensor would run the hooks of checkpointing or offloading.
+    operand = node._raw_saved_other.data
+    if not isinstance(operand, torch.Tensor) or operand.dim():
+        return None
+    narrow = torch.zeros((), dtype=torch.float16 if operand.is_floating_point() else torch.int8)
+    keeps_narrow_type = torch.result_type(operand, narrow) == narrow.dtype != operand.dtype
+    return operand.item() if keeps_narrow_type else None
