@@ -126,9 +126,8 @@ class Run:
         One worker reads a dealt stream for all virtual ranks, so there is never a second.
         """
         counts = [row["workers"] for row in self.steps if row["group"] == 0]
-        # If the groups start with different seeds, group 0 also stands in while group 1 fetches the state.
-        expected = ([1],) if is_dealt else ([1, 2, 1], [2, 1, 2, 1])
-        assert [count for count, _ in itertools.groupby(counts)] in expected, counts
+        expected = [1] if is_dealt else [1, 2, 1]
+        assert [count for count, _ in itertools.groupby(counts)] == expected, counts
         assert [row["workers"] for row in self.steps if row["group"] == 1][-1] == 1, self
         assert [file.read_text() for file in self.folder.glob("workers-*")] == ["0", "0"], self
 

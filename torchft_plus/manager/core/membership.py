@@ -129,7 +129,8 @@ class Membership:
         self._replica.exact_recovery |= self.group.batch.wait
         self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
         holders = [rank for rank, member in enumerate(quorum.members) if member.contributor]
-        working = [rank for rank in holders if rank not in self.succession.successors]
+        computing = range(len(quorum.members)) if self.starts_together(quorum.base) else holders
+        working = [rank for rank in computing if rank not in self.succession.successors]
         configure = pb.ConfigureCommand(
             quorum_id=quorum.id,
             replica_rank=self.rank,
@@ -148,6 +149,14 @@ class Membership:
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:
             self.name_donors(self._replica.base)
+
+    def starts_together(self, head: Head) -> bool:
+        """Return whether the step after ``head`` waits for the joiners, which compute their own shards in it.
+
+        Groups with different seeds take the state of the first, as DDP's ranks do. Nothing has failed, so no group
+        should stand in for another (rule M13).
+        """
+        return head.step == 0 and self.group.batch.shards > 0
 
     def _refuse_layout(self, rank: int, hello: pb.PeerHello) -> None:
         """Handle a layout mismatch. A joiner ends rather than a holder; between equals, the higher rank ends."""

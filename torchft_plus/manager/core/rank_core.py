@@ -225,6 +225,8 @@ class RankCore:
         elif body == "boundary":
             self.catching_up, self._reported_fetch = not command.boundary.replay, None
             self.unverified = command.boundary.unverified
+            if self.catching_up:
+                self.shards = ()  # It has failed to fetch the initial state, so the others compute them.
             if self.unverified:
                 # A logged digest of a state that is then rejected would look like a divergence.
                 self.digest_slices = 0

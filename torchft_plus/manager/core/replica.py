@@ -135,14 +135,16 @@ class Replica:
         """True if all ranks at the boundary have fetched the state."""
         return self.sync is Sync.FETCHING and all(report.fetched for report in self.at_boundary.values())
 
-    def waits_for_state(self, awaited: bool) -> bool:
+    def waits_for_state(self, awaited: bool, starts_together: bool) -> bool:
         """Return True if the ranks must not take a step before they have the state.
 
         A patient rank waits until other groups wait for it (``awaited``). A rank that cannot replay steps waits even
-        then, because each step would restart its fetch. So do all ranks once a replay has failed in this run.
+        then, because each step would restart its fetch. So do all ranks once a replay has failed in this run, and
+        before a first step that all groups take together.
         """
+        all_wait = self.exact_recovery or self._rejected or starts_together
         return self.sync is not Sync.NEEDS_BASE and any(
-            self.exact_recovery or self._rejected or report.whole or (report.patient and not awaited)
+            all_wait or report.whole or (report.patient and not awaited)
             for report in self.at_boundary.values()
         )
 

@@ -409,7 +409,8 @@ class StepCore:
         if len(replica.at_boundary) < self.group.group_world_size:
             return
         replay = replica.may_replay()
-        if replay or not replica.waits_for_state(awaited=bool(self._voting.attempt.heard.posted)):
+        awaited = bool(self._voting.attempt.heard.posted)
+        if replay or not replica.waits_for_state(awaited, self._member.starts_together(replica.head)):
             replica.leave_boundary(replay)
             if self.in_sync:
                 self._member.update_request()
