@@ -30,6 +30,8 @@ USED = {
         "_should_accumulate _should_check_val_fx _tensor_parallel_size _val_check_time_interval"
     ),
     "lightning.fabric": ("_convert_stateful_objects_in_state _flush_logs_every_n_steps _setup_dataloader"),
+    "torch._compile": ("_disable_dynamo"),
+    "torch.utils.data._utils.fetch": ("_IterableDatasetFetcher _MapDatasetFetcher"),
     "torch.distributed.rendezvous": ("_create_c10d_store"),
     "torch.autograd": ("_input_metadata _unsafe_preserve_version_counter"),
 }

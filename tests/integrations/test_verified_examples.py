@@ -43,3 +43,48 @@ def test_the_example_is_safe(example, tmp_path):
     )
     print(done.stdout, done.stderr[-3000:])
     assert done.returncode == 0
+
+
+UNPORTING = {
+    "hf_trainer": {
+        "torchft_plus.integrations.transformers": "transformers",
+        "resume_from_checkpoint=True": "",
+    },
+    "lightning_module": {"from torchft_plus": "# ", "FaultTolerantStrategy()": '"ddp"'},
+    "accelerate_loop": {
+        "torchft_plus.integrations.accelerate": "accelerate",
+        'batch="constant",': "",
+        "accelerator.load_state()": """
+for inputs, targets in loader:
+    with accelerator.accumulate(model):
+        accelerator.backward(nn.functional.mse_loss(model(inputs), targets))
+        optimizer.step()
+        optimizer.zero_grad()
+raise SystemExit""",
+    },
+}
+"""The replacements that turn an example into its stock job."""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("example", UNPORTING)
+def test_a_rehearsal_finds_no_difference_from_the_stock_job(example, tmp_path):
+    path = ROOT / f"docs/examples/{example}.py"
+    text = path.read_text()
+    for ours, stock in UNPORTING[example].items():
+        text = text.replace(ours, stock)
+    (tmp_path / "original.py").write_text(text)
+    preload = json.dumps(["torchft_plus.preload", f"torchft_plus.{EXAMPLES[example][2]}"])
+    options = ["--rehearse", "--replicas=2", "--autosave=saves", "--stock=original.py"]
+    done = subprocess.run(
+        [sys.executable, "-m", "torchft_plus", "verify", *options, f"--launch.preload={preload}", path],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        timeout=1700,
+    )
+    print(done.stdout, done.stderr[-3000:])
+    assert done.returncode in (0, 5)  # The example may end before the last stage.
+    assert done.stdout.count("steps 1 to 10") == 4 and "The stock job has the same" in done.stdout

@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 from torch.distributed import TCPStore
 
-from torchft_plus.process.verify_orders import STOCK_STEPS
+from torchft_plus.launch.host.rank_environment import patching_path
+from torchft_plus.process.witness_notes import NOTES, VARIABLE, Brief
 from torchft_plus.verify.rehearsal import one_job
 
+STEPS = "batches, losses, gradient norms, learning rates"
 SCRIPT = """
 import os, sys, torch
 torch.manual_seed(0)
-net, rows = torch.nn.Linear(4, 1), torch.randn(800, 4)
+net, rows = torch.nn.Sequential(torch.nn.Dropout(0.2), torch.nn.Linear(4, 1)), torch.randn(800, 4)
 data = [{"x": row, "labels": row.sum(0, keepdim=True)} for row in rows]
 accumulate = 4 // (int(os.environ["WORLD_SIZE"]) if sys.argv[2] == "derived" else 2)
 if sys.argv[1] == "transformers":
@@ -55,8 +57,18 @@ else:
     ("package", "accumulation", "status", "text"),
     [
         ("transformers", "derived", 7, "Set gradient_accumulation_steps to 2."),
-        ("transformers", "fixed", 0, "Safe: the stock job has the same settings, batches and files"),
-        ("lightning", "fixed", 0, "Safe: the stock job has the same settings, batches and files"),
+        (
+            "transformers",
+            "fixed",
+            0,
+            f"Safe: the stock job has the same settings, {STEPS}, file names, and weights",
+        ),
+        (
+            "lightning",
+            "fixed",
+            0,
+            f"Safe: the stock job has the same settings, {STEPS}, file names, and weights",
+        ),
     ],
 )
 def test_only_a_script_that_trains_as_under_torchrun_is_safe(package, accumulation, status, text, tmp_path):
@@ -112,6 +124,8 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
         "RANK": "0",
         "LOCAL_RANK": "0",
         "REPLICA_ID": "replica_0",
+        VARIABLE: Brief(0, port=store.port).text(),
+        **patching_path(os.environ),
     }
     subprocess.run(
         [
@@ -130,7 +144,7 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
         check=True,
         timeout=560,
     )
-    assert store.check([STOCK_STEPS]) and len(store.get(STOCK_STEPS).split()) == 4
+    assert store.check([NOTES]) and store.get(NOTES).count(b"began_s") == 4
     assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["train.py"]
 
 
@@ -149,4 +163,5 @@ def test_the_rehearsal_of_lightning_passes_with_two_ranks_in_a_group(tmp_path):
         timeout=1700,
     )
     assert done.returncode == 0 and "Passed:" in done.stdout, done.stdout + done.stderr[-3000:]
+    assert f"The stock job has the same planned steps, {STEPS}." in done.stdout, done.stdout
     assert re.search(r"usual step +\S+ s \(\S+ x\) +\S+ s", done.stdout), done.stdout

@@ -9,6 +9,7 @@ import argparse
 import json
 import os
 import re
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
@@ -68,6 +69,12 @@ def add_run_flags(parser: Parser) -> None:
         const="true",
         help="take the real job through a kill, a return, a stop and a resume on its hosts, and print a report",
     )
+    own.add_argument(
+        "--stock",
+        type=_stock_command,
+        metavar='"COMMAND"',
+        help="for verify and --rehearse: a ported script's original command, with which the job is compared",
+    )
     torchrun = parser.add_argument_group("torchrun's flags, which describe one group")
     torchrun.add_argument("--nproc-per-node", type=_processes, metavar="N", help="processes per host")
     torchrun.add_argument("--nnodes", type=_nodes, metavar="N", help="hosts per group (default: 1)")
@@ -78,6 +85,16 @@ def add_run_flags(parser: Parser) -> None:
     kind = torchrun.add_mutually_exclusive_group()
     kind.add_argument("-m", "--module", action="store_true", help="run COMMAND with python -m")
     kind.add_argument("--no-python", action="store_true", help="run COMMAND itself, even if it ends in .py")
+
+
+def _stock_command(text: str) -> list[str]:
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a command: {error}") from None
+    if not words:
+        raise argparse.ArgumentTypeError('give the original command, as in "python original.py"')
+    return ["python", *words] if words[0].endswith(".py") else words
 
 
 def _processes(text: str) -> int:
@@ -221,10 +238,16 @@ def _settings(options: argparse.Namespace, command: list[str] | None) -> dict[st
     """Return the keys of ``[launch]`` that the flags and the command set, as an override spells them."""
     settings = {key: getattr(options, key) for key in _PLAIN_KEYS} | _layout(options)
     if command is not None or options.module or options.no_python:
-        # TOML's strings are JSON's, except that they may not contain DEL.
-        text = json.dumps(_program(options, command or []), ensure_ascii=False).replace("\x7f", r"\u007f")
+        text = _as_toml(_program(options, command or []))
         settings |= {"command": text, "expand_command": "false"}  # The shell has done that.
+    if options.stock:
+        settings["stock_command"] = _as_toml(options.stock)
     return {key: value for key, value in settings.items() if value is not None}
+
+
+def _as_toml(words: list[str]) -> str:
+    """TOML's strings are JSON's, except that they may not contain DEL."""
+    return json.dumps(words, ensure_ascii=False).replace("\x7f", r"\u007f")
 
 
 def _layout(options: argparse.Namespace) -> dict[str, int | None]:

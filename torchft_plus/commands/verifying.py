@@ -14,8 +14,9 @@ _VERIFY = """\
 Run the command twice on this machine: undisturbed, and with each group killed in turn. With an autosave, all groups
 are also killed at once. Compare the files that the two runs write, and say whether the command is safe. The runs
 read your files, but cannot change them. TorchTitan, and a command with --patch-trainers, are also compared with the
-stock job, which is the same program under plain torchrun.
-With --rehearse, run the real job once on its own hosts instead, and report each time beside its limit.
+stock job, which is the same program under plain torchrun. For a ported script, name the original with --stock.
+With --rehearse, run the real job once on its own hosts instead, compare its first steps with the stock job's, and
+report each time beside its limit.
 The file's [[chaos]] entries are ignored."""
 _STATUSES = """\
 exit status:

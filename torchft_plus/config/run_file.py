@@ -161,6 +161,8 @@ class Launch(OldLaunch):
     """The modules that the zygote imports. Defaults to torch, this package and, for a torchtitan run, torchtitan."""
     rehearse: bool = False
     """Take the job through a kill, a return, a stop and a resume, then end it and print a report."""
+    stock_command: tuple[str, ...] = ()
+    """The command from before the port, with which ``verify`` and a rehearsal compare the job."""
 
     @property
     def runs_titan(self) -> bool:
@@ -454,7 +456,7 @@ def read_document(path: Path) -> dict[str, Any]:
     return document
 
 
-_COMMANDS = ("command", "ssh_command", "host_check", "notice_command")
+_COMMANDS = ("command", "stock_command", "ssh_command", "host_check", "notice_command")
 _NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job", "workers"), "fault_tolerance": ("job_id",)}
 
 

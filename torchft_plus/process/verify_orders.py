@@ -16,12 +16,6 @@ AUTOSAVE = "autosave"
 """The name of an autosave in events, and the folder among the ``Marks`` that replaces the user's."""
 STOCK_VARIABLE = "TORCHFT_PLUS_STOCK_JOB"
 """Set in the ranks of the stock job, to the number of ranks that a group would have."""
-SETTINGS, SAMPLES = "trainer", "samples-"
-"""The mark with a trainer's settings, and the prefix of the files with each process's batches."""
-STOCK_STEPS, STOCK_MEMORY = "rehearsal/steps", "rehearsal/memory"
-"""The keys in the stock job's store under which its first rank reports to a rehearsal."""
-TOTAL_STEPS = "the number of steps"
-"""Among those settings."""
 
 
 def stock_group_size() -> int:

@@ -106,7 +106,9 @@ def _compare_files(
     is_late = _modified_s(theirs.files[name][-1]) > theirs.record.all_restarted_s
     for own, other in zip(reversed(expected), reversed(found), strict=False):
         result.differences += compare_contents(name, own, other, last_kill)
-        tensors = sum(isinstance(value, torch.Tensor) for value in own.values.values())
+        tensors = sum(
+            isinstance(value, torch.Tensor) and key in other.values for key, value in own.values.items()
+        )
         result.files += 1
         result.tensors += tensors
         result.has_late_tensors |= is_late and tensors > 0

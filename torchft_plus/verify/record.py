@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from lighthouse.history.event import Event
 from torchft_plus.process.verify_orders import Kill
-from torchft_plus.verify.stock import Testimony
+from torchft_plus.verify.testimony import Testimony
 
 _CLOCK_SLACK_S = 0.02
 """File times come from a coarser clock than those of events."""
@@ -73,7 +73,7 @@ class Record:
     last_weights: list[float] = field(default_factory=list[float])
     """Samples of the trained weights."""
     testimony: Testimony = field(default_factory=Testimony)
-    """Empty unless the command has a stock job."""
+    """Empty except in the stock job, and in the run that is compared with it."""
 
     @property
     def first_step(self) -> int:

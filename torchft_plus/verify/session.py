@@ -16,9 +16,11 @@ from torchft_plus.config.run_file import LighthouseTable
 from torchft_plus.launch.check import check
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.process.verify_orders import Orders
+from torchft_plus.process.witness_notes import Brief
 from torchft_plus.verify.outputs import Output, compare_outputs
 from torchft_plus.verify.plan import plan_kills, steps_wanted
 from torchft_plus.verify.stock import compare_with_stock
+from torchft_plus.verify.stock_job import NO_STOCK_JOB, has_stock_job
 from torchft_plus.verify.trial import Trials
 from torchft_plus.verify.verdict import (
     Evidence,
@@ -29,6 +31,7 @@ from torchft_plus.verify.verdict import (
     needs_control,
     suspect_weights,
     with_stock,
+    without_stock,
 )
 
 TRAINING_S = 60.0
@@ -51,7 +54,7 @@ class Options:
 
 
 def verify(run: RunFile, options: Options) -> Outcome:
-    """Run the command two to four times, and print the verdict. Raises ConfigError if it cannot start."""
+    """Run the command two to five times, and print the verdict. Raises ConfigError if it cannot start."""
     named = for_launcher(run, os.environ).launch.folder
     run = _on_this_machine(run)
     check(for_launcher(run, os.environ), thorough=False)
@@ -72,7 +75,7 @@ def verify(run: RunFile, options: Options) -> Outcome:
 
 
 def _run_and_judge(trials: Trials, options: Options) -> Verdict:
-    def start(name: str, title: str, orders: Orders) -> Output:
+    def start(name: str, title: str, orders: Orders, trials: Trials = trials) -> Output:
         _say(title)
         record, files = trials.start(name, orders)
         output = Output.of(record, files, options.ignored)
@@ -107,19 +110,32 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
     if needs_control(evidence):
         evidence = with_control()
     verdict = judge(evidence)
-    has_stock_job = trials.run.launch.patch_trainers or trials.run.launch.runs_titan
-    if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER) or not has_stock_job:
+    if verdict.outcome not in (Outcome.SAFE, Outcome.LOGS_DIFFER):
         return verdict
     if _STOCK in options.ignored:
         return replace(verdict, not_covered=[*verdict.not_covered, "the stock job"])
+    if not has_stock_job(trials.run):
+        return replace(verdict, not_covered=[*verdict.not_covered, f"the stock job: {NO_STOCK_JOB}"])
 
+    # The runs above must not be seeded like these, which would hide a generator that a restart resets.
+    launch = trials.run.launch
+    is_ported = bool(launch.stock_command)
+    witnessed = trials.witnessed(Brief(0, len(groups), int(launch.patch_trainers), orders.last_step))
     _say("The stock job, under plain torchrun:")
-    stock = Output.of(*trials.start_stock(orders, limit_s), options.ignored)
-    _say(f"  steps: {len(stock.record.testimony.batches)}, files: {len(stock.files)}")
-    if failure := stock.record.failure:
-        return replace(verdict, not_covered=[*verdict.not_covered, f"the stock job: {failure}"])
-    findings = compare_with_stock(stock.record.testimony, record.testimony, stock.files, undisturbed.files)
-    against_stock = compare_outputs(stock, undisturbed, options.ignored)
+    stock = Output.of(*witnessed.start_stock(orders, limit_s), options.ignored)
+    testimony = stock.record.testimony
+    _say(f"  steps: {len(testimony.steps)}, files: {len(stock.files)}")
+    if stock.record.failure and not testimony.is_stopped:
+        return without_stock(verdict, [f"the stock job: {stock.record.failure}"], is_ported)
+    twin = start("seeded", "This job, seeded like the stock job:", orders, witnessed)
+    if twin.record.failure:
+        return without_stock(
+            verdict, [f"the run with the stock job's seeds: {twin.record.failure}"], is_ported
+        )
+    findings = compare_with_stock(
+        testimony, twin.record.testimony, stock.files, twin.files, options.tolerance, is_ported
+    )
+    against_stock = compare_outputs(stock, twin, options.ignored)
     needs_noise = findings.weights_are_comparable and suspect_weights(against_stock, options.tolerance)
     if needs_noise and evidence.control is None:
         evidence = with_control()

@@ -1,14 +1,14 @@
-"""Runs the user's command under plain torchrun for ``verify``, and reads what the trainers have noted."""
+"""Runs the user's command under plain torchrun for ``verify``, and reads what the witnesses have noted."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -16,8 +16,32 @@ from torchft_plus.config import RunFile
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.rank_environment import patching_path, rank_command
 from torchft_plus.launch.run_paths import for_host
-from torchft_plus.process.verify_orders import SAMPLES, SETTINGS, STOCK_VARIABLE, Marks
-from torchft_plus.verify.stock import Testimony
+from torchft_plus.process.verify_orders import STOCK_VARIABLE, Marks
+from torchft_plus.process.witness_notes import NOTES
+from torchft_plus.verify.testimony import Testimony, read_notes, testimony_of
+
+NO_STOCK_JOB = 'name a ported script\'s original command with --stock "COMMAND"'
+
+
+def has_stock_job(run: RunFile) -> bool:
+    """Return whether the program is known that ``run`` should equal."""
+    return bool(run.launch.stock_command) or run.launch.patch_trainers or run.launch.runs_titan
+
+
+def stock_groups(run: RunFile) -> int:
+    """Return the size of the stock job, in groups."""
+    batching = run.fault_tolerance.batching
+    active = batching.active_groups if run.launch.runs_titan else 0  # Only TorchTitan's spares have no share.
+    return batching.virtual_groups or active or run.launch.most_replicas
+
+
+def with_stock_command(run: RunFile) -> RunFile:
+    """Return ``run`` with the stock job's command."""
+    if not (command := run.launch.stock_command):
+        return run
+    if command[0] == "torchrun":  # Like "python", it means the launcher's own.
+        command = ("python", "-m", "torch.distributed.run", *command[1:])
+    return replace(run, launch=replace(run.launch, command=command, expand_command=True))
 
 
 def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s: float) -> None:
@@ -26,10 +50,10 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
     Raises:
         OSError: the job has failed, or has not ended in time.
     """
-    run = for_host(run, os.environ)
+    run = for_host(with_stock_command(run), os.environ)
     launch = run.launch
     environment = {**os.environ, **launch.env, **variables}
-    groups = run.fault_tolerance.batching.virtual_groups or launch.most_replicas
+    groups = stock_groups(run)
     # torchrun itself must not be patched.
     of_ranks = patching_path(environment) | {STOCK_VARIABLE: str(launch.ranks_per_replica)}
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
@@ -55,14 +79,7 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
         raise OSError(f"it has failed: see {log}")
 
 
-def testimony_of(marks: Marks) -> Testimony:
+def testimony_in(marks: Marks) -> Testimony:
     """Return what ``autopatch.witness`` has noted in one run."""
-    batches: dict[int, set[str]] = {}
-    draws_numbers = False
-    for name in marks.names(SAMPLES):
-        for line in (marks.folder / name).read_text().split("\n")[:-1]:
-            step, digest, has_drawn = json.loads(line)
-            batches.setdefault(step, set()).add(digest)
-            draws_numbers |= has_drawn
-    by_step = {step: frozenset(digests) for step, digests in batches.items()}
-    return Testimony(marks.get(SETTINGS) or {}, by_step, draws_numbers)
+    texts = [(marks.folder / name).read_text() for name in sorted(marks.names(NOTES))]
+    return testimony_of([note for text in texts for note in read_notes(text)])

@@ -20,12 +20,12 @@ from lighthouse.history.summary import ExitCode
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.host import prctl
-from torchft_plus.launch.host.rank_environment import patching_path
 from torchft_plus.launch.run import supervise
+from torchft_plus.process import witness_notes
 from torchft_plus.process.verify_orders import AUTOSAVE, VARIABLE, Marks, Orders
 from torchft_plus.verify import isolation
 from torchft_plus.verify.record import Landed, Record, record_of
-from torchft_plus.verify.stock_job import run_torchrun, testimony_of
+from torchft_plus.verify.stock_job import run_torchrun, testimony_in
 from torchft_plus.verify.watch import Watch
 
 _CACHES = {
@@ -64,6 +64,11 @@ class Trials:
             isolation.remove(place / "layers")
             shutil.rmtree(place, ignore_errors=True)
 
+    def witnessed(self, brief: witness_notes.Brief) -> Trials:
+        """Return trials whose ranks note their steps, and are seeded for that."""
+        launch = replace(self.run.launch, env=self.run.launch.env | {witness_notes.VARIABLE: brief.text()})
+        return replace(self, run=replace(self.run, launch=launch))
+
     def start(self, name: str, orders: Orders) -> tuple[Record, dict[str, Path]]:
         """Run the command. Return its facts, and where each file that it wrote is kept, by the name that the user knows.
 
@@ -87,7 +92,7 @@ class Trials:
             failure = _in_child(lambda: run_torchrun(self.run, self._enter(place, marks), log, limit_s))
         finally:
             files = self._collect(place)
-        return Record(failure, testimony=testimony_of(marks)), files
+        return Record(failure, testimony=testimony_in(marks)), files
 
     def _prepare(self, name: str, orders: Orders) -> tuple[Path, Marks]:
         place = self.folder / name
@@ -101,6 +106,7 @@ class Trials:
         launch = self.run.launch
         words = (
             *launch.command,
+            *launch.stock_command,
             *launch.env.values(),
             *self.run.trainer_arguments,
             "~",
@@ -126,8 +132,6 @@ class Trials:
     def _supervise(self, place: Path, marks: Marks) -> None:
         variables = self._enter(place, marks)
         launch = replace(self.run.launch, folder=escape(str(place / "run")))
-        if launch.runs_titan:  # Its ranks need the witness too.
-            launch = replace(launch, env=launch.env | patching_path({**os.environ, **launch.env}))
         run = replace(self.run, launch=launch)
         watch = Watch(marks, run.replica_ids, lambda text: print(f"  {text}", flush=True))
         with (place / "run" / "console.log").open("w", errors="replace") as log:
@@ -210,7 +214,7 @@ def _record(folder: Path, marks: Marks, orders: Orders) -> Record:
     record = record_of(sorted(events, key=lambda event: event.time))
     record.autosaves = autosaves
     record.planned = orders.kills
-    record.testimony = testimony_of(marks)
+    record.testimony = testimony_in(marks)
     for number, kill in enumerate(orders.kills):
         if mark := marks.get(f"killed-{number}"):
             returned = marks.has(f"returned-{number}")

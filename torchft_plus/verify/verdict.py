@@ -204,6 +204,16 @@ def suspect_weights(against_stock: Comparison, tolerance: float) -> list[Differe
     return [one for one in differing_weights(against_stock.differences) if one.size > max(_CLEAR, tolerance)]
 
 
+def without_stock(verdict: Verdict, notes: Sequence[str], was_named: bool) -> Verdict:
+    """Add that the comparison with the stock job has failed. If the user has named that job, the question is open."""
+    return replace(
+        verdict,
+        outcome=Outcome.INCONCLUSIVE if was_named else verdict.outcome,
+        headline=f"the stock job was not fully compared; {verdict.headline}",
+        not_covered=[*verdict.not_covered, *notes],
+    )
+
+
 def with_stock(
     verdict: Verdict, findings: Findings, against_stock: Comparison, evidence: Evidence
 ) -> Verdict:
@@ -213,14 +223,25 @@ def with_stock(
         differences += _unexplained(suspect_weights(against_stock, evidence.tolerance), evidence)[0]
     if differences:
         headline = (
-            f"the run differs from the same command under plain torchrun. As for failures, {verdict.headline}"
+            f"the run differs from the stock job under plain torchrun. As for failures, {verdict.headline}"
         )
         return Verdict(Outcome.NOT_STOCK, headline, differences, findings.advice, notes)
-    if not (findings.weights_are_comparable and against_stock.tensors):
-        return replace(verdict, not_covered=notes)
-    largest = max((one.size for one in differing_weights(against_stock.differences)), default=0.0)
-    same = f"the stock job has the same settings, batches and files, and weights within {largest:.1e}"
-    return replace(verdict, headline=f"{same}; {verdict.headline}", not_covered=notes)
+    same = list(findings.equal)
+    if findings.weights_are_comparable:
+        unmatched = [one for one in against_stock.differences if one.key and one.size == math.inf]
+        if findings.is_ported and (names := [_name(one) for one in unmatched if one.text != "is new"]):
+            notes.append(f"the stock job's {_some(names)}: this job saves them in another form")
+        if against_stock.tensors:
+            largest = max((one.size for one in differing_weights(against_stock.differences)), default=0.0)
+            same.append(f"and weights within {largest:.1e}")
+        else:
+            notes.append("the stock job's weights: the two jobs save no tensor under the same name")
+    if not findings.weights_are_comparable or not against_stock.tensors:
+        same.append("but its weights were not compared")
+    if not findings.equal:
+        return without_stock(verdict, findings.not_covered, findings.is_ported)
+    start = f"the stock job has the same {', '.join(same)}"
+    return replace(verdict, headline=f"{start}; {verdict.headline}", not_covered=notes)
 
 
 def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> Verdict:
@@ -475,7 +496,7 @@ def _list_differences(differences: Sequence[Difference]) -> list[str]:
     for found in sorted(by_file.values(), key=lambda found: -max(difference.size for difference in found)):
         found.sort(key=lambda difference: -difference.size)
         others = f"; also {_some([difference.key for difference in found[1:]])}" if found[1:] else ""
-        lines.append(f"{_name(found[0])} {found[0].text}{others}")
+        lines.append(f"{_name(found[0])} {found[0].text}{others}".rstrip())
     more = len(lines) - _MOST_LINES
     return lines[:_MOST_LINES] + [f"and {more} more files"] * (more > 0)
 

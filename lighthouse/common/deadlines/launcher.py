@@ -40,6 +40,13 @@ REHEARSAL_STAGE = Configured(
     "The rehearsal fails, and the job saves and stops.",
     Cost.PROCESS,
 )
+REHEARSAL_STOCK_JOB = Configured(
+    "3 x `busy_timeout_ms`",
+    5400.0,
+    "The ten steps of a rehearsal's stock job",
+    "It is stopped, and the steps that it has taken are compared.",
+    Cost.PROCESS,
+)
 FROZEN_LIGHTHOUSE = Configured(
     "max(`timeout_ms` / 4, 5 s)",
     15.0,

@@ -15,7 +15,8 @@ from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.verify.rehearsal import one_job
 from torchft_plus.verify.rehearsal.measurements import Span
 from torchft_plus.verify.rehearsal.report import StockTiming, conclude
-from torchft_plus.verify.rehearsal.stages import Stage, Stages
+from torchft_plus.verify.rehearsal.stages import Stage, Stages, StockWatch
+from torchft_plus.verify.steps import Agreement
 
 GROUPS = A, B = "replica_0", "replica_1"
 
@@ -52,7 +53,7 @@ class Script:
             self.log(group, "start", 2)
 
     def play(self, save_s=1.0, lost_steps=0):
-        self.train(10)
+        self.train(11)
         if len(self.groups) > 1:
             self.train(1)  # The victim's last commit arrives after its kill.
             self.restart(A)
@@ -66,7 +67,7 @@ class Script:
         self.train(3)
         return self
 
-    def report(self, *options, finished=False, equal=True):
+    def report(self, *options, finished=False, equal=True, steps=None):
         run = RunFile.load(NO_FILE, ['--launch.command=["true"]', "--launch.replicas=2", *options])
         digests = SimpleNamespace(good=equal)
         summary = SimpleNamespace(
@@ -77,7 +78,7 @@ class Script:
             digests=digests,
             reason="SIGINT",
         )
-        return conclude(run, self.stages, summary, StockTiming(0.8))
+        return conclude(run, self.stages, summary, StockTiming(0.8), steps or Agreement())
 
 
 def test_a_healthy_job_passes_each_stage():
@@ -98,6 +99,25 @@ def test_a_healthy_job_passes_each_stage():
     assert script.report(equal=False)[0] == 1
 
 
+def test_the_verdict_says_how_far_the_stock_job_was_compared():
+    script = Script().play()
+    status, report = script.report(steps=Agreement(differences=["step 3 differs"]))
+    assert status == 7 and report.endswith("Not stock: step 3 differs.")
+    status, report = script.report(steps=Agreement(equal={"batches": "steps 1 to 10"}, is_complete=True))
+    assert status == 0 and report.endswith("The stock job has the same batches.")
+    status, report = script.report(steps=Agreement(equal={"batches": "steps 1 to 2"}))
+    assert status == 0 and report.endswith("only partly compared with the stock job.")
+    assert script.report('--launch.stock_command=["false"]')[0] == 5
+
+
+def test_the_stock_job_has_a_deadline():
+    watch = StockWatch(10)
+    for now_s in (100, 110, 111):
+        assert not watch.finished
+        watch.tick(now_s, [])
+    assert watch.finished
+
+
 def test_a_single_group_is_only_stopped():
     script = Script((A,)).play()
     assert script.injected == [("terminate", A)] and script.report()[0] == 0
@@ -105,7 +125,7 @@ def test_a_single_group_is_only_stopped():
 
 def test_a_job_that_repeats_a_step_fails():
     status, report = Script().play(lost_steps=1).report()
-    assert status == 1 and "it stopped after step 19, and continued with step 19" in report
+    assert status == 1 and "it stopped after step 20, and continued with step 20" in report
     assert re.search(r"without repeating a step +FAILED", report)
 
 
@@ -118,7 +138,7 @@ def test_a_stop_is_held_against_the_warning_of_slurm():
 
 def test_a_failure_that_was_not_injected_ends_the_rehearsal():
     script = Script()
-    script.train(10)
+    script.train(11)
     script.restart(A)
     script.log("launcher", "exit", replica_id=A, first=True, status=1, last_line="out of memory")
     status, report = script.report()
@@ -128,14 +148,14 @@ def test_a_failure_that_was_not_injected_ends_the_rehearsal():
 
 def test_a_stage_has_a_deadline():
     script = Script()
-    script.train(10)
+    script.train(11)
     script.train(5500, B)  # The survivor's steps do not bring the killed group back.
     assert "no progress for 90 min" in script.report()[1]
 
 
 def test_a_stage_waits_as_long_as_its_steps_keep_coming():
     script = Script()
-    for _ in range(10):
+    for _ in range(11):
         script.log(A, "busy", 5000)
         script.train(1)
     assert script.stages.passed == [Stage.TRAIN] and not script.stages.failure

@@ -1,57 +1,110 @@
 """How verify judges a run against the stock job. integrations/test_verified_tools.py runs real ones."""
 
-from dataclasses import replace
+import math
+from dataclasses import asdict, replace
 
 import pytest
 
-from torchft_plus.process.verify_orders import TOTAL_STEPS
-from torchft_plus.verify import stock
+from torchft_plus.process.witness_notes import TOTAL_STEPS, BatchPrint, StepNote
+from torchft_plus.verify import stock, testimony
 from torchft_plus.verify.compare import Difference
 from torchft_plus.verify.record import Record
 from torchft_plus.verify.verdict import Comparison, Evidence, Outcome, Verdict, with_stock
 
-BATCHES = {step: frozenset({f"a{step}", f"b{step}"}) for step in range(1, 5)}
-STOCK = stock.Testimony({"accumulation": 4, TOTAL_STEPS: 4}, BATCHES)
+A, B = BatchPrint("a", 1.0, 2.0), BatchPrint("b")
+STEP = testimony.JobStep([A, B], 2.0, None, 0.5, [0.1], parameters=8, weight_sum=1.0, weight_norm=3.0)
+STOCK = testimony.Testimony({"accumulation": 4, TOTAL_STEPS: 4}, dict.fromkeys(range(1, 5), STEP))
 FILES = ["v0/model.pt", "v0/optimizer_0.pt", "v0/optimizer_1.pt"]
+SAME = "the same settings, batches, losses, gradient norms, learning rates, file names, and weights within"
 
 
-def judged(ours=STOCK, theirs=STOCK, files=("v1/model.pt", "v1/optimizer.pt"), gap=0.0, noise=0.0):
+def changed(first, **values):
+    return replace(STOCK, steps=STOCK.steps | dict.fromkeys(range(first, 5), replace(STEP, **values)))
+
+
+def judged(ours=STOCK, theirs=STOCK, files=("v1/model.pt", "v1/optimizer.pt"), gap=0.0, noise=0.0, **options):
     def weights(size):
         return Comparison([Difference("model.pt", "w", "tensor", "differs", size)], tensors=1)
 
-    findings = stock.compare_with_stock(theirs, ours, FILES, files)
+    findings = stock.compare_with_stock(theirs, ours, FILES, files, **options)
     evidence = Evidence(["a", "b"], Record(), Record(), Comparison(), Record(), weights(noise))
     verdict = with_stock(Verdict(Outcome.SAFE, "kills change nothing"), findings, weights(gap), evidence)
-    return verdict.outcome, "\n".join(verdict.lines())
+    return verdict.outcome, verdict.lines()
 
 
 @pytest.mark.parametrize(
-    ("case", "outcome", "text"),
+    "case",
     [
-        ({"gap": 3e-3}, Outcome.SAFE, "the same settings, batches and files, and weights within 3.0e-03"),
-        ({"gap": 0.1}, Outcome.NOT_STOCK, "model.pt: w differs"),
-        ({"gap": 0.1, "noise": 0.05}, Outcome.SAFE, "weights within 1.0e-01"),
-        (
-            {"ours": replace(STOCK, settings={"accumulation": 8, TOTAL_STEPS: 2})},
-            Outcome.NOT_STOCK,
-            "Set accumulation to 4.",
-        ),
-        (
-            {"ours": replace(STOCK, batches={1: BATCHES[1]})},
-            Outcome.NOT_STOCK,
-            "the last step is 1 instead of 4",
-        ),
-        ({"files": ["v0/model.pt"]}, Outcome.NOT_STOCK, "v0/optimizer_0.pt is missing"),
-        (
-            {"ours": replace(STOCK, batches=BATCHES | {3: frozenset({"a3"})}), "gap": 0.1},
-            Outcome.SAFE,
-            "the batches differ from step 3 on",
-        ),
-        ({"theirs": replace(STOCK, draws_numbers=True), "gap": 0.1}, Outcome.SAFE, "draws random numbers"),
-        ({"theirs": stock.Testimony()}, Outcome.SAFE, "never calls the framework's training_step"),
+        {"gap": 3e-3},
+        {"gap": 0.1, "noise": 0.05},
+        {"ours": changed(2, loss=2.0001, batches=[A._replace(checksum=1.000001), B])},
+        {"ours": changed(2, loss=2.01), "theirs": replace(STOCK, is_coarse=True)},
+        {"ours": changed(2, loss=2.1), "tolerance": 0.1},
+        {"ours": changed(1, loss=4.0)},
+        {"theirs": replace(STOCK, loop_draws=True, data_draws=True)},
     ],
 )
-def test_the_verdict_names_what_differs_or_what_was_not_compared(case, outcome, text):
-    found, report = judged(**case)
-    assert found is outcome and text in report
-    assert ("the stock job has the same" in report) == ("weights within" in text)
+def test_equal_training_is_safe(case):
+    outcome, lines = judged(**case)
+    assert outcome is Outcome.SAFE and f"{SAME} {case.get('gap', 0):.1e}" in lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("case", "text"),
+    [
+        ({"gap": 0.1}, "model.pt: w differs"),
+        ({"ours": replace(STOCK, settings={"accumulation": 8, TOTAL_STEPS: 2})}, "Set accumulation to 4."),
+        ({"ours": replace(STOCK, settings={TOTAL_STEPS: 2})}, "the number of steps is 2 instead of 4"),
+        ({"ours": replace(STOCK, steps={1: STEP})}, "the last step is 1 instead of 4"),
+        ({"files": ["v0/model.pt"]}, "v0/optimizer_0.pt is missing"),
+        ({"ours": changed(3, batches=[A, A])}, "step 3 is the first that differs: the batches hold"),
+        ({"ours": changed(3, batches=[A]), "theirs": replace(STOCK, data_draws=True)}, "is 1 instead of 2"),
+        ({"ours": changed(2, loss=2.01)}, "step 2 is the first that differs: the loss is 2.01 instead of 2"),
+        ({"ours": changed(2, loss=3.0), "theirs": replace(STOCK, data_draws=True)}, "the loss is 3"),
+        ({"ours": changed(2, loss=math.nan)}, "the loss is nan"),
+        (
+            {"ours": changed(1, loss=4.0, gradient_norm=1.0)},
+            "the loss is 4 instead of 2; the gradient norm is 1",
+        ),
+        ({"ours": changed(4, rates=[0.05])}, "step 4 is the first that differs: the learning rate is 0.05"),
+    ],
+)
+def test_a_difference_is_named(case, text):
+    outcome, lines = judged(**case)
+    assert outcome is Outcome.NOT_STOCK and text in "\n".join(lines)
+
+
+@pytest.mark.parametrize(
+    ("case", "reason", "unclaimed"),
+    [
+        ({"theirs": testimony.Testimony()}, "no forward, backward and optimizer step", "the same"),
+        (
+            {"ours": changed(3, batches=[A, A]), "theirs": replace(STOCK, data_draws=True)},
+            "from step 3",
+            "batches",
+        ),
+        (
+            {"ours": changed(1, loss=3.0), "theirs": replace(STOCK, loop_draws=True)},
+            "random numbers",
+            "losses",
+        ),
+        ({"ours": changed(1, loss=3.0, weight_sum=2.0)}, "the initial weights differ", "losses"),
+        ({"ours": changed(3, is_whole=False)}, "step 3 and later ones", "batches"),
+        ({"ours": changed(1, parameters=4)}, "different parts of the gradient", "gradient norms"),
+        ({"ours": changed(1, loss=None)}, "no backward has started", "losses"),
+        (dict.fromkeys(("ours", "theirs"), changed(1, batches=[BatchPrint("")])), "no tensors", "batches"),
+        ({"theirs": replace(STOCK, is_stopped=True)}, "ended after step 4", "weights within"),
+        ({"files": ["v0/model.pt"], "is_ported": True}, "writes no such file", "file names"),
+    ],
+)
+def test_what_was_not_compared_is_said_and_never_called_equal(case, reason, unclaimed):
+    outcome, (*notes, verdict) = judged(**case)
+    assert outcome is Outcome.SAFE and reason in "\n".join(notes) and unclaimed not in verdict
+
+
+def test_a_step_needs_the_last_note_of_every_rank():
+    first = StepNote(1, "first", ranks=2, batches=[B], loss=1.0, gradient_squares=1.0)
+    parts = [first, replace(first, gradient_squares=7.0), replace(first, identity="second", batches=[A])]
+    notes = [{"step": asdict(part)} for part in parts]
+    assert not testimony.testimony_of(notes[:2]).steps[1].is_whole
+    assert testimony.testimony_of(notes).steps[1] == testimony.JobStep([A, B], 2.0, None, 2.0, [])

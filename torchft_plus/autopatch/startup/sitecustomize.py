@@ -26,12 +26,16 @@ _PATCHES = {
 """For each module, the module of ``torchft_plus.autopatch`` whose ``patch`` receives it."""
 _NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
 """A Python without torchft_plus exits rather than go without these. The others also meet programs that do not train."""
-_TRAINERS = {
+_WITNESSED = {
+    "torch",
+    "torchft_plus.manager.manager",
+    "torchft_plus.reduce.turn_sums",
     *(name for name, patch in _PATCHES.items() if patch.endswith("_trainer")),
     *(f"torchtitan.{name}" for name in ("train", "trainer", "training_engine")),
 }
 """The modules that ``verify`` watches."""
-_WATCHED = _PATCHES.keys() | _TRAINERS
+_WITNESS = os.environ.get("TORCHFT_PLUS_WITNESS", "")
+_WATCHED = {*_PATCHES, *(_WITNESSED if _WITNESS else ())}
 _FOR_PLAIN_TORCHRUN = ("nested_torchrun", "nested_store")
 """In the stock job of ``verify``, only these apply, so that a tool that starts its own workers can run at all."""
 
@@ -73,9 +77,10 @@ def _patch_after(loader: Any, name: str) -> None:
 
 def _patch(module: ModuleType) -> None:
     name, is_stock = _PATCHES.get(module.__name__), os.environ.get("TORCHFT_PLUS_STOCK_JOB")
-    if name and (not is_stock or name in _FOR_PLAIN_TORCHRUN):
+    is_wanted = name in _FOR_PLAIN_TORCHRUN if is_stock else "patches_trainers=0" not in _WITNESS
+    if name and is_wanted:
         _apply(name, module)
-    if module.__name__ in _TRAINERS and (is_stock or os.environ.get("TORCHFT_PLUS_VERIFY")):
+    if module.__name__ in _WITNESSED and _WITNESS:
         _apply("witness", module)
 
 

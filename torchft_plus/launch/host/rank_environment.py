@@ -12,7 +12,7 @@ from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
-from torchft_plus.process import fault_orders, succession, version
+from torchft_plus.process import fault_orders, succession, version, witness_notes
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "autopatch" / "startup"
@@ -83,6 +83,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "NUM_REPLICA_GROUPS": str(run.launch.most_replicas),
         STARTING_GROUPS_VARIABLE: str(run.launch.replicas) if run.launch.is_scalable else "",
     }
+    is_patched = run.launch.patch_trainers or witness_notes.VARIABLE in run.launch.env
     chosen = run.fault_tolerance.process_group
     return {
         **defaults,
@@ -91,7 +92,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "PYTHONUNBUFFERED": "1",
         "TORCHFT_PLUS_LAUNCHED": "1",
         **sizes,
-        **(patching_path({**base, **run.launch.env}) if run.launch.patch_trainers else {}),
+        **(patching_path({**base, **run.launch.env}) if is_patched else {}),
         **run.fault_tolerance.variables(),
         **run.fault_tolerance.batching.variables(),
         # "gloo" is also the default, which must not keep a script on GPUs from NCCL.

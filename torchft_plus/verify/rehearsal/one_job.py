@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping
 
 from lighthouse.common.addresses import candidates, parse_address
-from torchft_plus.launch.host.rank_environment import patching_path, with_own_python
+from torchft_plus.launch.host.rank_environment import with_own_python
 from torchft_plus.process.verify_orders import STOCK_VARIABLE
 
 
@@ -19,7 +19,7 @@ def variables(of_rank: Mapping[str, str], groups: int, port: str) -> dict[str, s
     """Return the variables that differ from those of the group's rank."""
     ranks, per_host = int(of_rank["WORLD_SIZE"]), int(of_rank["LOCAL_WORLD_SIZE"])
     rank = int(of_rank["REPLICA_ID"].rpartition("_")[2]) * ranks + int(of_rank["RANK"])
-    return patching_path(of_rank) | {
+    return {
         STOCK_VARIABLE: str(ranks),
         "RANK": str(rank),
         "WORLD_SIZE": str(groups * ranks),

@@ -16,6 +16,7 @@ from torchft_plus.config import RunFile
 from torchft_plus.render.slurm import WARNING_S
 from torchft_plus.verify.rehearsal.measurements import Measurements, Memory, Span, usual_step_s
 from torchft_plus.verify.rehearsal.stages import Stages
+from torchft_plus.verify.steps import PLANNED, Agreement
 from torchft_plus.verify.verdict import Outcome
 
 _NEAR = 0.5
@@ -39,7 +40,7 @@ class _Limit:
 
 
 def conclude(
-    run: RunFile, stages: Stages, summary: Summary | None, stock: StockTiming
+    run: RunFile, stages: Stages, summary: Summary | None, stock: StockTiming, steps: Agreement
 ) -> tuple[Outcome, str]:
     """Return the exit status and the report. ``summary`` is None if the Lighthouse did not start."""
     measured, limits = stages.measurements, _limits(run)
@@ -52,6 +53,7 @@ def conclude(
             for span in near
         )
         verdict = f"Near a limit: {'; '.join(advice)}."
+    outcome, verdict = _with_stock(outcome, verdict, steps, bool(run.launch.stock_command))
     times = [("longest time", "measured", "limit")]
     for span in filter(measured.seconds.__contains__, Span):
         limit = f"{duration(limits[span].seconds)} ({limits[span].setting})" if span in limits else "-"
@@ -59,6 +61,7 @@ def conclude(
     parts = (
         _table(_setting_rows(run, measured)),
         _table([(stage.value, _state(stages, place)) for place, stage in enumerate(stages.planned)]),
+        _comparison(steps),
         _table(times),
         _table(_cost_rows(measured, stock))
         + [f"The stock job was not timed: {stock.obstacle}."] * bool(stock.obstacle),
@@ -97,6 +100,34 @@ def _verdict(stages: Stages, summary: Summary | None) -> tuple[Outcome, str]:
             f"Inconclusive: the job ended at step {summary.steps}, before the rehearsal did. Let it train for longer.",
         )
     return Outcome.UNSAFE, f"Failed: {summary.reason.rstrip('.')}."
+
+
+def _with_stock(outcome: Outcome, verdict: str, steps: Agreement, was_named: bool) -> tuple[Outcome, str]:
+    """Only a failed stage matters more than a difference from the stock job. ``was_named``: the user has named that job."""
+    if outcome is Outcome.UNSAFE:
+        return outcome, verdict
+    other = "" if outcome is Outcome.SAFE else f" {verdict}"
+    if steps.differences:
+        return Outcome.NOT_STOCK, f"Not stock: {'; '.join(steps.differences)}.{other}"
+    if steps.is_complete:
+        rest = " See above for what was not compared." if steps.not_compared else ""
+        return outcome, f"{verdict} The stock job has the same {', '.join(steps.equal)}.{rest}"
+    extent = "only partly" if steps.equal.keys() - {PLANNED} else "not"
+    if was_named:
+        return (
+            Outcome.INCONCLUSIVE,
+            f"Inconclusive: the steps were {extent} compared with the stock job.{other}",
+        )
+    return outcome, f"{verdict} The steps were {extent} compared with the stock job."
+
+
+def _comparison(steps: Agreement) -> list[str]:
+    return [
+        *(_table([("equal to the stock job's", ""), *steps.equal.items()]) if steps.equal else []),
+        *(f"Different from the stock job: {text}." for text in steps.differences),
+        *steps.advice,
+        *(f"Not compared with the stock job's {text}." for text in steps.not_compared),
+    ]
 
 
 def _state(stages: Stages, place: int) -> str:

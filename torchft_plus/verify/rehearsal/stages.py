@@ -8,10 +8,11 @@ from enum import Enum
 
 from lighthouse.history.event import Event
 from torchft_plus.launch.faults.chaos import Injection
+from torchft_plus.process.witness_notes import COMPARED_STEPS
 from torchft_plus.verify.rehearsal.measurements import Measurements
 
-FIRST_STEPS = 10
-"""Each group takes this many steps before the first fault. Their times are compared with the stock job's."""
+FIRST_STEPS = COMPARED_STEPS + 1
+"""Each group commits this many steps before the first fault, so it has applied all that are compared with the stock job."""
 _LATER_STEPS = 3
 
 
@@ -22,6 +23,26 @@ class Stage(Enum):
     RETURN = "a killed group returns"
     STOP = "all groups save and leave at SIGTERM"
     RESUME = "the job resumes without repeating a step"
+
+
+class StockWatch:
+    """The ``Schedule`` of the stock job, which ends itself unless its steps cannot be seen. It gets ``limit_s`` in all."""
+
+    def __init__(self, limit_s: float) -> None:
+        self.finished = ""
+        self._limit_s = limit_s
+        self._began_s: float | None = None
+
+    def feed(self, event: Event, now_s: float) -> None:
+        """See ``Schedule``."""
+
+    def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
+        """See ``Schedule``."""
+        if self._began_s is None:
+            self._began_s = now_s
+        if now_s - self._began_s > self._limit_s:
+            self.finished = "The stock job has not taken its steps in time."
+        return []
 
 
 class Stages:

@@ -1,0 +1,74 @@
+"""The witness's notes equal what a script itself computes."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from torchft_plus.autopatch.witness.measures import print_of
+from torchft_plus.launch.host.rank_environment import patching_path
+from torchft_plus.process import verify_orders, witness_notes
+from torchft_plus.verify import stock_job
+
+SCRIPT = """
+import json, torch
+from torch import nn
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        while True:
+            yield torch.randn(4)
+
+body, head = nn.Sequential(nn.Linear(4, 4), nn.Dropout()), nn.Linear(4, 1)
+optimizers = [torch.optim.SGD(body.parameters(), 0.1), torch.optim.Adam(head.parameters(), 0.2)]
+compiled = torch.compile(body, backend="aot_eager", fullgraph=True)
+for batch in torch.utils.data.DataLoader(Stream(), 8):
+    body(torch.ones(4))  # It has no backward.
+    loss = head(compiled(batch)).square().mean()
+    loss.backward()
+    norm = nn.utils.clip_grad_norm_([*body.parameters(), *head.parameters()], 0.01)
+    for optimizer in optimizers:
+        optimizer.step()
+        optimizer.zero_grad()
+    print(json.dumps([batch.tolist(), loss.item(), norm.item()]), flush=True)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_a_compiled_loop_with_two_models_is_noted(tmp_path):
+    variables = {
+        "RANK": "0",
+        "WORLD_SIZE": "1",
+        verify_orders.VARIABLE: str(tmp_path),
+        verify_orders.STOCK_VARIABLE: "1",
+        witness_notes.VARIABLE: witness_notes.Brief(0, last_step=3).text(),
+    }
+    environment = os.environ | variables | patching_path(os.environ)
+    lines = subprocess.check_output([sys.executable, "-c", SCRIPT], env=environment, timeout=560).splitlines()
+    noted = stock_job.testimony_in(verify_orders.Marks(tmp_path))
+    assert list(noted.steps) == [1, 2, 3] and noted.is_stopped and noted.data_draws and noted.is_coarse
+    for step, (batch, loss, norm) in zip(noted.steps.values(), map(json.loads, lines), strict=True):
+        assert step.batches == [print_of(torch.tensor(batch))] and step.rates == [0.1, 0.2]
+        assert (step.loss, step.unclipped_norm, step.gradient_norm) == pytest.approx(
+            (loss, norm, 0.01), rel=1e-4
+        )
+
+
+def test_a_print_tells_batches_apart():
+    rows = torch.arange(6.0).reshape(3, 2)
+    batches = [
+        rows,
+        rows.flip(0),
+        rows.reshape(2, 3),
+        rows.long(),
+        rows.long().flip(0),
+        rows.to_sparse(),
+        "a",
+        "b",
+    ]
+    assert len({print_of({"x": [batch]}) for batch in batches}) == len(batches)
+    assert not print_of(object()).exact
