@@ -186,9 +186,13 @@ def test_trainer_refuses_a_loader_that_gives_every_rank_the_same_batches(manager
 
 
 def test_trainer_refuses_a_stream_that_is_not_split(manager, tmp_path):
+    class Whole(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(DATA)
+
     class Unsplit(Trainer):
         def get_train_dataloader(self):
-            return DataLoader(Locked())
+            return DataLoader(Whole())
 
     with pytest.raises(SettingsError, match="not split among the ranks"):
         make_trainer(manager, tmp_path, Model(), Unsplit).train()

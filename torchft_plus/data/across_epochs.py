@@ -36,6 +36,8 @@ class AcrossEpochs(EpochSource):
         self.ranks, self.batches = source.ranks, source.batches
         self.samples = source.samples
         self.dataset, self.batch_size = source.dataset, source.batch_size
+        self.reservations = source.reservations
+        self.repeated = source.repeated
         self._moved: dict[int, tuple[int, list[Any]]] = {}
         """By share, an epoch and the batches that it takes from the one before. They were read with that one."""
 
@@ -69,6 +71,9 @@ class AcrossEpochs(EpochSource):
     def keep(self, shares: Collection[int] = ()) -> None:
         self._moved = {share: moved for share, moved in self._moved.items() if share in shares}
         self._source.keep(shares)
+
+    def first_batch(self, share: int) -> list[Any]:
+        return self._source.first_batch(share)
 
     def _taken(self, epoch: int) -> int:
         """Return how many batches ``epoch`` takes from the one before."""

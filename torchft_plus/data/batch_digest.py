@@ -42,6 +42,14 @@ def contents_of(batch: object) -> Contents:
     return Contents(labels.intdigest(), signals.intdigest())
 
 
+def digest_of(batch: object) -> int:
+    """Return one number for the contents of ``batch``, or 0 if it cannot be hashed."""
+    try:
+        return contents_of(batch).digest(0, 0)
+    except (RuntimeError, TypeError, ValueError):
+        return 0
+
+
 def _add(labels: xxhash.xxh3_64, signals: xxhash.xxh3_64, value: object, depth: int) -> None:
     if type(value) in _SCALARS:
         digest = signals if isinstance(value, float | complex) else labels

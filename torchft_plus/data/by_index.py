@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from torchft_plus.data.closing import one_pass, stop_workers
+from torchft_plus.data.held import held, may_reuse_memory
 from torchft_plus.data.private_generators import PrivateGenerators
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 
@@ -35,22 +36,27 @@ def options_of(loader: DataLoader[Any]) -> dict[str, Any]:
 
 
 class IndexLoader:
-    """One ``DataLoader`` that is reused for different batches, so that persistent workers stay alive."""
+    """One ``DataLoader`` that is reused for different batches, so that persistent workers stay alive.
 
-    def __init__(self, dataset: Any, options: Mapping[str, Any]) -> None:
+    With ``seeds_private``, ``load_seeded`` also seeds the generators that the dataset and the collator keep.
+    """
+
+    def __init__(self, dataset: Any, options: Mapping[str, Any], seeds_private: bool = False) -> None:
         self._batches = _Batches()
         # torch's loader draws a seed for its workers. Keep that draw off the default generator, which the model uses.
         self._generator = torch.Generator()
         named: dict[str, Any] = {"generator": self._generator, **options, "batch_sampler": self._batches}
         self._loader: Any = DataLoader(dataset, **named)
-        self._seeder: _Seeder | None = None
+        self.has_workers = bool(self._loader.num_workers)
+        self._copies = may_reuse_memory(self._loader)
+        self._seeder = _Seeder(self._loader) if seeds_private else None
 
     def load(self, batches: Iterable[list[int]], worker_seed: int) -> Generator[Any]:
         """Load ``batches``, which are lists of indices. Random augmentation depends on what was loaded before."""
         self._batches.given = batches
         self._generator.manual_seed(worker_seed)
         with one_pass(self._loader) as loaded:
-            yield from loaded
+            yield from map(held, loaded) if self._copies else loaded
 
     def load_seeded(
         self, batches: Iterable[list[int]], seed: int, share: int, epoch: int, start: int
@@ -62,8 +68,8 @@ class IndexLoader:
             seed, share, epoch: the seeds of the batches and of the workers are derived from these.
             start: see ``batches``.
         """
-        seeder = self._seeder = self._seeder or _Seeder(self._loader)
-        seeder.generators.forget()
+        if (seeder := self._seeder) is not None:
+            seeder.generators.forget()
         workers = self._loader.num_workers  # The loader keeps seeded(), which must not refer back to it.
         # torch deals the batches from worker 0 on. Copies of the first one move each to the worker that it would have had.
         copies = start % workers if workers else 0
@@ -72,7 +78,7 @@ class IndexLoader:
             for at, indices in enumerate(batches, start):
                 own = seed_of(seed, "load", share, epoch, at)
                 for _ in range(1 + copies * (at == start)):
-                    yield _SeedsWorker(indices, own) if workers else seeder.begin(indices, own)
+                    yield _SeedsWorker(indices, own) if workers else _seed(seeder, indices, own)
 
         # Persistent workers keep their seeds, so those must not depend on the epoch in which they start.
         worker_seed = seed_of(seed, "workers", share, 0 if self._loader.persistent_workers else epoch)
@@ -84,6 +90,11 @@ class IndexLoader:
                 if batch is _END:
                     return
                 yield batch
+
+    def load_one(self, indices: list[int], seed: int, share: int, epoch: int, number: int) -> Any:
+        """Load one batch as ``load_seeded`` does."""
+        with closing(self.load_seeded([indices], seed, share, epoch, number)) as loaded:
+            return next(loaded)
 
     def close(self) -> None:
         """End the persistent workers. Others end when the result of ``load`` is closed."""
@@ -157,5 +168,11 @@ class _Seeder:
 
 
 def _seed_for(indices: list[int], seed: int) -> list[int]:
-    assert _Seeder.of_worker is not None
-    return _Seeder.of_worker.begin(indices, seed)
+    return _seed(_Seeder.of_worker, indices, seed)
+
+
+def _seed(seeder: _Seeder | None, indices: list[int], seed: int) -> list[int]:
+    if seeder is not None:
+        return seeder.begin(indices, seed)
+    seed_all(seed)
+    return indices

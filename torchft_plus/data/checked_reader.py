@@ -15,6 +15,7 @@ import itertools
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from lighthouse.common.formats import check_format
@@ -37,6 +38,15 @@ _MOST_BETWEEN_STATES = 128
 _EARLY_CHECKS = (1, 2, 4, 8)
 _CHECK = " (check)"
 _END = object()
+
+
+class Match(Enum):
+    """How batches that were read again compare with those that were trained on."""
+
+    ALL = auto()
+    LABELS = auto()
+    """Only their integers and text are equal, as after random augmentation."""
+    NONE = auto()
 
 
 class _Place(NamedTuple):
@@ -112,6 +122,15 @@ class CheckedReader:
         self._shared: tuple[int, int] | None = None
         """Positions of the reference and of the epoch's start in ``_states``."""
         self._states: dict[str, ReaderState] = {}
+        self._match = Match.ALL
+        """The result of the last comparison since the loader was opened."""
+        self.has_ended = False
+        """Whether a pass has reached the end of the data since the loader was opened."""
+
+    @staticmethod
+    def check_name(name: str) -> str:
+        """Return the name under which the reader ``name`` shares its check."""
+        return name + _CHECK
 
     def __iter__(self) -> Iterator[tuple[Any, int]]:
         return self
@@ -246,24 +265,29 @@ class CheckedReader:
 
     def seek(self, position: int) -> None:
         """Make the batch after ``position`` the next one. ``self.position`` stays below it if the data is too short."""
+        if self.compared_seek(position) is Match.NONE:
+            self._report_loss(self._epoch_start.position, position)
+
+    def compared_seek(self, position: int) -> Match:
+        """Like ``seek``, but return the result of the comparison instead of reporting it."""
         nearest, check = self._aim_at(position)
-        start = self._epoch_start
+        self._match = Match.ALL
         if self._batches is None or not nearest.position <= self.position <= position:
             self._open(nearest)
         elif self._saver is not None and check is not None:
             if self._read_to(position, check, MASK):
-                return
+                return Match.ALL
             self._open(nearest)
         if self._saver is not None and check is not None:
             if self._search(position, check, MASK):
-                return
+                return Match.ALL
             self._open(nearest)
             if self._labels_vary:
                 if self._search(position, check, LABEL_BITS):
-                    return
+                    return self._match
                 self._open(nearest)
-        if not self._read_to(position, check, None) and self.position == position:
-            self._report_loss(start.position, position)
+        self._read_to(position, check, None)
+        return self._match if self.position == position else Match.ALL
 
     def plan_seek(self, position: int) -> Callable[[], bool]:
         """Begin a pass unless one is running, and return a function that reads it up to ``position`` on any thread.
@@ -330,6 +354,7 @@ class CheckedReader:
                         return False
                     same = self._labels_vary and not difference & LABEL_BITS
                     self._digest, self._places = check[1], []
+                    self._match = Match.LABELS if same else Match.NONE
                     if same:
                         logger.info(
                             "%r repeats its labels but not its other values: assuming augmentation",
@@ -360,9 +385,17 @@ class CheckedReader:
         self._places, self._checks = [], {}
         if self._is_used and self._renew is not None:
             self._loader, self._saver = self._renew()
-            self._streams, self._pristine = HuggingFaceStreams(self._loader), None
+            self._streams = HuggingFaceStreams(self._loader)
         self._is_used = True
-        if self._saver is not None:
+        self._match = Match.ALL
+        self.has_ended = False
+        if self._saver is not None and self._renew is not None:
+            # The loader is at the start of its epoch, and may be the script's own: it gets no needless call.
+            self._streams.make_exact()
+            if place.state is not None and place.position:
+                self._saver.load_state_dict(copy.deepcopy(place.state))
+                self._streams.state_loaded()
+        elif self._saver is not None:
             script_has_workers = self._pristine is None and keeps_workers(self._loader)
             if self._pristine is None:
                 self._streams.make_exact()
@@ -404,10 +437,11 @@ class CheckedReader:
             position = self.position
             starts_epoch = position == began and not mid_epoch
             due = position > began and position % self._note_every == 0 and position >= self._keep_from
-            state = self._loader_state() if starts_epoch or due else None
+            state = self._loader_state() if due or (starts_epoch and self._renew is None) else None
             batch = next(iterator, _END)
             # A state from the end of an epoch is dropped, because loaders differ in what loading it means.
             if batch is _END:
+                self.has_ended = True
                 return
             self._streams.batch_read()
             contents = contents_of(self._identify(batch) if self._identify else batch)

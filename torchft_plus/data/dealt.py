@@ -50,21 +50,23 @@ class Rounds:
 
     def __init__(self, read: Callable[[int], Iterator[Read]], committed: Callable[[], int]) -> None:
         self._cursor, self._committed = Cursors(_OneShare(read)), committed
-        self._read: dict[int, tuple[Read, set[int]]] = {}
-        """The rounds by position, each with the ranks that have had it."""
+        self._read: dict[int, Read] = {}
+        """The rounds by position."""
 
-    def take(self, rank: int, position: int) -> Read | None:
-        """Return the round at ``position``, or None after the last. A rank that asks again has it read again."""
+    def take(self, position: int) -> Read | None:
+        """Return the round at ``position``, or None after the last."""
         committed = self._committed()
         self._read = {at: kept for at, kept in self._read.items() if at >= committed}
-        if position not in self._read or rank in self._read[position][1]:
+        if position not in self._read:
             reads = self._cursor.take(0, position, 1)
             if not reads:
                 return None
-            self._read[position] = reads[0], set()
-        read, ranks = self._read[position]
-        ranks.add(rank)
-        return read
+            self._read[position] = reads[0]
+        return self._read[position]
+
+    def since(self, position: int) -> list[Any]:
+        """Return the rounds that were taken from ``position`` on."""
+        return [read.batch for at, read in self._read.items() if at >= position]
 
     def is_at(self, position: int) -> bool:
         """Return whether the round at ``position`` needs no seek."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import closing
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any
 
 import torch
 import xxhash
@@ -20,8 +21,13 @@ from torch.utils.data import (
 )
 
 from torchft_plus.data.by_index import IndexLoader, options_of
+from torchft_plus.data.changes import ScriptChanges
+from torchft_plus.data.closing import close_reader
 from torchft_plus.data.epoch_plan import EpochPlan
+from torchft_plus.data.identity import Identity
 from torchft_plus.data.place import rank_in_group
+from torchft_plus.data.repeated_batches import RepeatedBatches
+from torchft_plus.data.reservations import DataReservations
 from torchft_plus.data.sampling import Order
 from torchft_plus.data.seeding import generators_kept, seed_all
 from torchft_plus.data.source import Read
@@ -47,6 +53,8 @@ class EpochSource(ABC):
     """The length of the data when the source was made, or None if that is unknown."""
     dataset: Any
     batch_size: int | None
+    reservations: DataReservations
+    repeated: RepeatedBatches
     is_stream = False
     """Opening a share may have to read all that comes before the position."""
     is_read_once = False
@@ -75,6 +83,31 @@ class EpochSource(ABC):
     @abstractmethod
     def keep(self, shares: Collection[int] = ()) -> None:
         """Close the loaders of all shares but ``shares``."""
+
+    def close(self) -> None:
+        """Close all loaders, also one that ``keep`` leaves open because it is the script's own."""
+        self.keep()
+
+    def first_batch(self, share: int) -> list[Any]:
+        """Return the first batch of ``share``, or nothing if it has none. This may change the epoch of a map-style dataset."""
+        reads = self.read(share, 0)
+        try:
+            return [read.batch for read in itertools.islice(reads, 1)]
+        finally:
+            close_reader(reads)
+
+    def step_committed(self, has_contributed: bool) -> None:
+        """Call after each committed step."""
+        if has_contributed:
+            self.reservations.contributed()
+
+    def rounds_of_step(self) -> list[Any]:
+        """If ``is_read_once``, return what was read for all shares in the running step."""
+        return []
+
+    def follow_other_groups(self) -> None:
+        """If ``is_read_once``, read again as the other groups do, where that is possible."""
+        return
 
     def readable(self, position: int) -> int:
         """Return ``position``, or the start of the next epoch if no batch is left in this one."""
@@ -154,6 +187,20 @@ def split_of(loader: DataLoader[Any]) -> tuple[Split, dict[str, int]]:
     return Split(dataset=dataset, options=options_of(loader), **taken), place
 
 
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """How one process reads the data."""
+
+    home: int = 0
+    """The virtual rank that this process plays while nothing has failed."""
+    shows_identity: bool = True
+    """False if a virtual rank is not a rank of the stock job, as with tensor parallelism."""
+    seeds_streams: bool = False
+    """The global generators are seeded for each batch of a stream too."""
+    seeds_private: bool = False
+    """See ``IndexLoader``."""
+
+
 class SplitSource(EpochSource):
     """Reads a ``Split``. Its position counts samples, as ``EpochPlan`` explains.
 
@@ -163,7 +210,9 @@ class SplitSource(EpochSource):
         name: the loader's name.
         seed: returns the seed from which those of the batches and the workers are derived.
         seeds_batches: False lets the global generators run on.
-        sets_dataset_epoch: returns whether to call the dataset's ``set_epoch``.
+        sets_dataset_epoch: returns whether to call the dataset's ``set_epoch``, unless the script does.
+        reading: how this process reads.
+        emit: writes an event.
 
     Raises:
         ValueError: an epoch has no batch.
@@ -177,6 +226,8 @@ class SplitSource(EpochSource):
         seed: Callable[[], int],
         seeds_batches: bool,
         sets_dataset_epoch: Callable[[], bool],
+        reading: Reading,
+        emit: Callable[..., None],
     ) -> None:
         samples = len(split.dataset if split.sampler is None else split.sampler)
         self._split, self._seed, self._sets_dataset_epoch = split, seed, sets_dataset_epoch
@@ -195,27 +246,68 @@ class SplitSource(EpochSource):
         self._loaders: dict[int, IndexLoader] = {}
         self._ordered: tuple[int, torch.Tensor | Order] | None = None
         """The epoch that was opened last, and its order."""
+        self._reading = reading
+        self._reached = {reading.home: 0}
+        """By share, the position up to which this process has read without a gap."""
+        self._told_epoch: int | None = None
+        self._calls = ScriptChanges(split.dataset, ()) if epoch_takers(split.dataset) else None
+        self.reservations = DataReservations(emit, split.dataset)
+        self.repeated = RepeatedBatches(self.reservations, self._load_again)
         IndexLoader(split.dataset, split.options)  # This checks the options.
 
     def read(self, share: int, position: int) -> Iterator[Read]:
+        return self._read(share, position, compares=self._seeds_batches)
+
+    def first_batch(self, share: int) -> list[Any]:
+        with closing(self._read(share, 0, compares=False)) as reads:
+            return [next(reads).batch]
+
+    def _read(self, share: int, position: int, compares: bool) -> Generator[Read]:
         split, plan, epoch = self._split, self._plan, position // self.period
         if share not in self._loaders:
-            self._loaders[share] = IndexLoader(split.dataset, split.options)
-        if self._sets_dataset_epoch():
-            set_epoch(split.dataset, epoch)
-        batches = plan.batches(self._order(epoch), position, share)
-        seed = self._seed()
-        if not self._seeds_batches:
-            worker_seed = xxhash.xxh3_64_intdigest(f"{seed} {position} {share}".encode())
-            loaded = self._loaders[share].load(batches, worker_seed)
+            self._loaders[share] = IndexLoader(split.dataset, split.options, self._reading.seeds_private)
+        loader, identity = self._loaders[share], self._identity(share)
+        with identity:
+            self._tell_epoch(epoch)
+        order, start = self._order(epoch), self.batches_before(position)
+        if compares and self._reached.get(share) != position:
+            number = self.repeated.number_to_compare(share, epoch, start)
+            earlier = position - (start - number) * self.ranks * split.batch_size
+            self.repeated.compare(
+                share, epoch, number, next(plan.batches(order, earlier, share)), loader.has_workers
+            )
+        batches, indices = itertools.tee(plan.batches(order, position, share))
+        if self._seeds_batches:
+            loaded = loader.load_seeded(batches, self._seed(), share, epoch, start)
         else:
-            loaded = self._loaders[share].load_seeded(
-                batches, seed, share, epoch, self.batches_before(position)
+            loaded = loader.load(
+                batches, xxhash.xxh3_64_intdigest(f"{self._seed()} {position} {share}".encode())
             )
         with closing(loaded):
-            for batch in loaded:
-                position = plan.after_batch(position)
+            for number, chosen in enumerate(indices, start):
+                with identity:
+                    batch = next(loaded)
+                position = self._reached[share] = plan.after_batch(position)
+                if compares and self.repeated.is_due(number):
+                    self.repeated.loaded(share, epoch, number, chosen, batch)
                 yield Read(batch, position, position % self.period == 0)
+
+    def _identity(self, share: int) -> AbstractContextManager[object]:
+        return Identity(share, self.ranks) if self._reading.shows_identity else nullcontext()
+
+    def _tell_epoch(self, epoch: int) -> None:
+        if self._calls is None or epoch == self._told_epoch or not self._sets_dataset_epoch():
+            return
+        self._told_epoch = epoch
+        with self._calls:
+            if not self._calls.tells_epoch():
+                set_epoch(self.dataset, epoch)
+
+    def _load_again(self, share: int, number: int, indices: list[Any]) -> Any:
+        assert self._ordered is not None
+        loader = IndexLoader(self.dataset, self._split.options, self._reading.seeds_private)
+        with closing(loader), self._identity(share):
+            return loader.load_one(indices, self._seed(), share, self._ordered[0], number)
 
     def committed(self, positions: Mapping[str, int]) -> int:
         return positions.get(self.name, 0)
@@ -272,12 +364,7 @@ def set_epoch(part: Any, epoch: int) -> None:
 
 
 def epoch_takers(part: Any) -> list[Any]:
-    """Return those of a loader, its samplers and its dataset that have ``set_epoch``, outermost first.
-
-    A framework's loader lists them itself, as ``epoch_takers``.
-    """
-    if isinstance(listed := getattr(part, "epoch_takers", None), list):
-        return cast("list[Any]", listed)
+    """Return those of a loader, its samplers and its dataset that have ``set_epoch``, outermost first."""
     parts = [part]
     for candidate in parts:
         inner = [getattr(candidate, name, None) for name in ("batch_sampler", "sampler", "dataset")]

@@ -1,50 +1,34 @@
 """Reads each virtual rank's batches with the loader that the script builds for it.
 
-The loaders run under seeds that are equal for all virtual ranks, so that a sampler or stream that shuffles with a global
-generator and then takes its rank's part splits the data correctly. Only map-style batches get seeds of their own.
+This process reads its own rank from the script's own objects, and any other rank from a copy that follows those. A sampler
+runs under a seed that is equal for all virtual ranks, so that one which shuffles with a global generator and then takes its
+rank's part splits the data correctly.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sized
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sized
+from contextlib import closing
 from functools import partial
 from typing import Any
 
-import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SequentialSampler
 
-from torchft_plus.data.by_index import IndexLoader, options_of
 from torchft_plus.data.closing import close_reader
 from torchft_plus.data.committed import FollowedManager
 from torchft_plus.data.dealt import Dealt, Rounds
 from torchft_plus.data.entry import Entry
-from torchft_plus.data.epoch_source import EpochSource, epoch_takers
-from torchft_plus.data.sampling import exhaust, forgets_epochs, lazily
-from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.epoch_source import EpochSource, Reading
+from torchft_plus.data.index_rank import IndexRank
+from torchft_plus.data.rank_loaders import EPOCH, Builder, RankLoader, RankLoaders
+from torchft_plus.data.rank_loaders import LoaderFunction as LoaderFunction
+from torchft_plus.data.repeated_batches import RepeatedBatches
+from torchft_plus.data.seeding import generators_kept, seed_of
 from torchft_plus.data.source import Read, with_ends
-from torchft_plus.data.stream_rank import EPOCH, Stream, StreamRank
+from torchft_plus.data.stream_rank import Stream, StreamRank
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.manager.training.step_data import NOT_DATA
-
-LoaderFunction = Callable[[int, int], Any]
-"""Returns the loader that rank ``rank`` of a DDP job of ``world_size`` ranks would build."""
-
-
-class _IndexRank:
-    """The loader of one virtual rank, if it has a batch sampler."""
-
-    def __init__(self, loader: Any, first_epoch: int) -> None:
-        self.loader = loader
-        self.epoch = first_epoch - 1
-        """The last epoch that the loader has begun."""
-        self.undrawn: Iterator[list[int]] = iter(())
-        """The batches that the sampler has yet to give in that epoch."""
-        self.by_index = IndexLoader(loader.dataset, options_of(loader))
-
-    def close(self) -> None:
-        """End the workers that were started for this rank."""
-        self.by_index.close()
 
 
 class FunctionSource(EpochSource):
@@ -52,12 +36,12 @@ class FunctionSource(EpochSource):
 
     Args:
         manager: has the committed positions and reader states.
-        function: builds the loader of a virtual rank. It is called whenever a share is opened.
+        function: builds the loader of a virtual rank. It is called for this process's, and whenever another is opened.
         ranks: the number of virtual ranks.
         name: the loader's name.
         build_seed: ``function`` runs under a seed derived from this, because it is called before the groups have met.
         seed: returns the seed from which all others are derived.
-        sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset that all loaders share to the script.
+        reading: how this process reads.
 
     Raises:
         TypeError: ``function`` does not return a loader that can be iterated more than once.
@@ -73,41 +57,63 @@ class FunctionSource(EpochSource):
         name: str,
         build_seed: int,
         seed: Callable[[], int],
-        sets_dataset_epoch: bool = True,
+        reading: Reading,
     ) -> None:
-        self._manager, self._function, self._seed, self._loader_name = manager, function, seed, name
+        self._manager = manager
+        self._seed = seed
         self._build_seed = build_seed
-        self.ranks, self._sets_dataset_epoch = ranks, sets_dataset_epoch
+        self._loader_name = name
+        self._reading = reading
+        self.ranks = ranks
+        self._is_newer = f"{NOT_DATA}{name}: reads the script's objects"
+        """Marks a run that began after 0.4.0. An older one keeps that release's order of the samples."""
         self._ended = f"{NOT_DATA}{name}: epochs ended"
         """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
-        self._indexed: dict[int, _IndexRank] = {}
+        self._indexed: dict[int, IndexRank] = {}
         self._streams: dict[int, StreamRank] = {}
-        first = self._build(0)
+        builder = function if isinstance(function, Builder) else Builder(function)
+        self._loaders = RankLoaders(
+            builder,
+            reading.home,
+            ranks,
+            seed_of(build_seed, "build"),
+            reading.shows_identity,
+            self._is_older_run,
+            manager,
+        )
+        self.reservations = self._loaders.reservations
+        self.repeated = RepeatedBatches(self.reservations, self._load_again)
+        first = self.own = self._loaders.own
         if isinstance(first, Iterator) or not hasattr(first, "__iter__"):
             raise TypeError(
                 f"the function (rank, world_size) returned a {type(first).__name__}: it must return a loader that "
                 "can be iterated in every epoch, such as a DataLoader"
             )
-        # Groups whose seeds differ would repeat and omit samples. With other names they refuse each other's position.
-        self.name = f"{name}: batches of each virtual rank, {_order_of(first, build_seed)}"
+        self.name = self._name_for(first)
         self.dataset, self.batch_size = getattr(first, "dataset", None), getattr(first, "batch_size", None)
         self.is_stream = not _has_indices(first)
-        self.samples = None if self.is_stream else _length_of(self.dataset)
         self._stream: Stream | None = None
         if self.is_stream:
-            self._stream = Stream(manager, first, seed, lambda: self._entry.epoch, self._taken)
-        self._lasts_one_epoch = getattr(first, "lasts_one_epoch", False)
+            self._stream = Stream(
+                manager, self._loaders, self._stream_seed, lambda: self._entry.epoch, self._taken
+            )
         self._dealt = first if isinstance(first, Dealt) else None
-        """If this is set, all shares take their batches from ``_rounds``, which reads share 0 of ``_streams``."""
+        """If this is set, all shares take their batches from ``_rounds``, which reads the home rank of ``_streams``."""
         self.is_read_once = self._dealt is not None
-        self._rounds = Rounds(partial(self._read_own, 0), lambda: self.committed(manager.positions))
+        self._rounds = Rounds(
+            partial(self._read_own, reading.home), lambda: self.committed(manager.positions)
+        )
         self._behind: int | None = None
         """How many batches the last seek on another thread had to read, if it continued an earlier one."""
-        try:
-            with generators_kept():
-                self.batches = len(first)
-        except TypeError:
-            self.batches = None
+        with self._loaders.using(reading.home), generators_kept():
+            self.samples = None if self.is_stream else _length_of(self.dataset)
+            self.batches = _length_of(first)
+            if (
+                reading.home
+                and self.batches is not None
+                and not (self._dealt or builder.has_equal_lengths(first))
+            ):
+                self._measure_first_rank()
 
     def read(self, share: int, position: int) -> Iterator[Read]:
         if self._dealt is None:
@@ -121,7 +127,9 @@ class FunctionSource(EpochSource):
         epoch, positions = start // self.period, {self.name: start + count}
         if ends_epoch:
             positions[self._ended] = epoch + 1
-        if self._stream and self._stream.needs_history and start == epoch * self.period and epoch:
+        if not self._is_older_run() and self._is_newer not in self._manager.positions:
+            positions[self._is_newer] = 1
+        if self._stream and start == epoch * self.period and epoch:
             positions[self._length_name(epoch - 1)] = self._length(epoch - 1)
         return positions
 
@@ -132,19 +140,48 @@ class FunctionSource(EpochSource):
         return count * (self.batch_size or 0)
 
     def keep(self, shares: Collection[int] = ()) -> None:
-        if self._dealt is not None and shares:
-            return
+        home = self._reading.home
+        for ranks in (self._streams, self._indexed):
+            for share in ranks.keys() - {home, *shares}:
+                ranks.pop(share).close()
+        if home in self._indexed and home not in shares:
+            self._indexed[home].close()
+
+    def close(self) -> None:
         self._rounds.close()
         for ranks in (self._streams, self._indexed):
-            for share in ranks.keys() - shares:
-                ranks.pop(share).close()
+            while ranks:
+                ranks.popitem()[1].close()
+
+    def first_batch(self, share: int) -> list[Any]:
+        if self._stream is not None:
+            first = self._stream.first_batch(share)
+            return first if self._dealt is None else [self._dealt.part(one, share, None) for one in first]
+        with self._loaders.using(share):
+            return self._loaders.with_unread_copy(share, partial(self._first_by_index, share))
+
+    def step_committed(self, has_contributed: bool) -> None:
+        super().step_committed(has_contributed)
+        self._loaders.changes.step_ended()
+
+    def rounds_of_step(self) -> list[Any]:
+        return self._rounds.since(self.committed(self._manager.positions))
+
+    def follow_other_groups(self) -> None:
+        if (own := self._stream_of(self._reading.home)).began_differently():
+            own.close()
 
     def likely_share(self, own: int) -> int | None:
         return own if self.is_stream else None
 
     def plan_seek(self, share: int, position: int, near: int) -> Callable[[], None] | None:
-        own, place = self._stream_of(0 if self.is_read_once else share), self._place(position)
+        own, place = (
+            self._stream_of(self._reading.home if self.is_read_once else share),
+            self._place(position),
+        )
         behind, before = own.behind(*place), self._behind
+        if behind is None and place[1] <= near:
+            return None  # A pass must not begin before the script's code for the start of the epoch.
         # The run advances during a seek. The training thread reads the rest once that is short, or no longer shrinks.
         if behind is not None and (behind <= near or (before is not None and behind >= before)):
             return None
@@ -155,7 +192,7 @@ class FunctionSource(EpochSource):
     def follow(self, position: int, near: int) -> None:
         if self._dealt is None or self._rounds.is_at(position):
             return
-        own, (epoch, first) = self._stream_of(0), self._place(position)
+        own, (epoch, first) = self._stream_of(self._reading.home), self._place(position)
         behind = own.behind(epoch, first)
         if (first if behind is None else behind) <= near:
             self._rounds.close()
@@ -184,10 +221,24 @@ class FunctionSource(EpochSource):
     def _entry(self) -> Entry:
         return Entry.stored(self._manager.positions, self._loader_name)
 
-    def _build(self, share: int) -> Any:
-        with generators_kept():
-            seed_all(seed_of(self._build_seed, "build"))
-            return self._function(share, self.ranks)
+    def _is_older_run(self) -> bool:
+        positions = self._manager.positions
+        return self.name in positions and self._is_newer not in positions
+
+    def _stream_seed(self) -> int | None:
+        return self._seed() if self._reading.seeds_streams or self._is_older_run() else None
+
+    def _measure_first_rank(self) -> None:
+        """All groups must plan the same steps, so they take the lengths of rank 0."""
+        with self._loaders.using(0):
+            first = self._loaders.copy(0).given
+            self.name = self._name_for(first)
+            self.samples = None if self.is_stream else _length_of(first.dataset)
+            self.batches = _length_of(first)
+
+    def _name_for(self, loader: Any) -> str:
+        """Groups whose seeds differ would repeat and omit samples. With other names they refuse each other's position."""
+        return f"{self._loader_name}: batches of each virtual rank, {_order_of(loader, self._build_seed)}"
 
     def _place(self, position: int) -> tuple[int, int]:
         """Return the epoch of ``position``, and the batch of the loader that is read there."""
@@ -196,15 +247,16 @@ class FunctionSource(EpochSource):
 
     def _read_own(self, share: int, position: int) -> Iterator[Read]:
         (epoch, first), start = self._place(position), position % self.period
-        read = self._stream_of(share).batches if self.is_stream else partial(self._by_index, share)
-        batches = read(epoch, first)
-        if first < start and self.batches is not None:
-            batches = _at_most(self.batches - start, batches)
-        return with_ends(batches, position)
+        count = self.batches - start if first < start and self.batches is not None else None
+        if self.is_stream:
+            return with_ends(_at_most(count, self._stream_of(share).batches(epoch, first)), position)
+        stop = None if count is None else first + count
+        reads = self._indexed_of(share, epoch).read(epoch, first, stop, self._seed(), self.repeated)
+        return _moved(reads, position - first)
 
     def _read_part(self, dealt: Dealt, share: int, position: int) -> Iterator[Read]:
-        while (read := self._rounds.take(share, position)) is not None:
-            padding = self._streams[0].first_round if read.ends_epoch else None
+        while (read := self._rounds.take(position)) is not None:
+            padding = self._streams[self._reading.home].first_round if read.ends_epoch else None
             yield read._replace(batch=dealt.part(read.batch, share, padding))
             if read.ends_epoch:
                 return
@@ -214,35 +266,27 @@ class FunctionSource(EpochSource):
         assert self._stream is not None
         if share not in self._streams:
             name = f"{self._loader_name}: {'all' if self.is_read_once else f'virtual rank {share}'} of {self.ranks}"
-            self._streams[share] = StreamRank(self._stream, lambda: self._build(share), name)
+            self._streams[share] = StreamRank(self._stream, share, name)
         return self._streams[share]
 
-    def _by_index(self, share: int, epoch: int, start: int) -> Iterator[Any]:
-        own, entry = self._indexed.get(share), self._entry
-        if own is None or not entry.epoch <= own.epoch < epoch or self._lasts_one_epoch:
-            self.keep(self._indexed.keys() - {share})
-            own = self._indexed[share] = _IndexRank(self._build(share), min(entry.epoch, epoch))
-        loader = own.loader
-        left = [] if self._sets_dataset_epoch else [*map(id, epoch_takers(self.dataset))]
-        takers = [candidate for candidate in epoch_takers(loader) if id(candidate) not in left]
-        # A sampler may keep a generator from epoch to epoch. Then earlier epochs are sampled too, but no data is read.
-        needs_history = not forgets_epochs(loader.batch_sampler, takers) or not entry.sets_sampler_epoch
-        with generators_kept():
-            for sampled in range(own.epoch + 1, epoch + 1):
-                if needs_history:
-                    exhaust(own.undrawn)
-                seed_all(seed_of(self._seed(), "order", sampled))
-                for taker in takers:
-                    if sampled != entry.epoch or entry.sets_sampler_epoch or taker is loader.dataset:
-                        taker.set_epoch(sampled)
-                if needs_history or sampled == epoch:
-                    own.undrawn = _sample(
-                        loader, has_workers=sampled > entry.epoch and loader.persistent_workers
-                    )
-        own.epoch = epoch
-        return own.by_index.load_seeded(
-            itertools.islice(own.undrawn, start, None), self._seed(), share, epoch, start
+    def _indexed_of(self, share: int, epoch: int) -> IndexRank:
+        if share in self._indexed and not self._indexed[share].can_read(epoch, self._entry):
+            self._indexed.pop(share).close()
+        if share not in self._indexed:
+            with self._loaders.using(share):
+                source = self._loaders.open(share)
+            self._indexed[share] = IndexRank(
+                self._loaders, source, share, self._entry, self._reading.seeds_private
+            )
+        return self._indexed[share]
+
+    def _first_by_index(self, share: int, source: RankLoader) -> list[Any]:
+        return IndexRank(self._loaders, source, share, Entry(), self._reading.seeds_private).first_batch(
+            self._seed()
         )
+
+    def _load_again(self, share: int, number: int, indices: list[Any]) -> Any:
+        return self._indexed[share].load(indices, self._seed(), number) if share in self._indexed else None
 
     def _taken(self, epoch: int) -> int:
         return self._entry.batch_to_read(epoch, self._length(epoch))
@@ -257,16 +301,13 @@ class FunctionSource(EpochSource):
         return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
 
 
-def _sample(loader: Any, has_workers: bool) -> Iterator[list[int]]:
-    """Begin an epoch of the loader's batch sampler, as torch does. ``has_workers``: they persist from the last epoch."""
-    batches = iter(loader.batch_sampler)
-    if loader.generator is not None and not has_workers:
-        # torch's loader draws its workers' seed here, from a generator that the sampler may share.
-        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
-    return lazily(map(list, batches), loader.generator)
+def _moved(reads: Generator[Read], distance: int) -> Iterator[Read]:
+    with closing(reads):
+        for batch, end, ends_epoch in reads:
+            yield Read(batch, end + distance, ends_epoch)
 
 
-def _at_most(count: int, batches: Iterator[Any]) -> Iterator[Any]:
+def _at_most(count: int | None, batches: Iterator[Any]) -> Iterator[Any]:
     try:
         yield from itertools.islice(batches, count)
     finally:

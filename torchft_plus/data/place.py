@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 
 import torch.distributed as dist
 
 from lighthouse.common.events import EventLog
+from torchft_plus.config.batch import resolve_batch
+from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.process.scaling import starting_groups
 
@@ -46,3 +49,17 @@ def declare_fixed_split(events: EventLog, loader: str, groups: int, advice: str,
         )
     if os.environ.get("TORCHFT_PLUS_LAUNCHED"):
         events.emit("fixed_split", reason=f"{problem}: {advice}", needed_groups=groups if waits else 0)
+
+
+def home_group(manager: Manager, virtual_groups: int) -> int:
+    """Return the virtual group whose batches this group computes while nothing has failed. A spare shares another's."""
+    index = re.search(r"\d*$", manager.replica_id())
+    assert index is not None
+    return int(index[0] or 0) % virtual_groups
+
+
+def home_rank(manager: Manager) -> tuple[int, int]:
+    """Return this process's virtual rank and their number, as far as they are known before a checkpoint is loaded."""
+    size = manager.ranks.size
+    groups = resolve_batch({}, os.environ, "constant").virtual_groups or manager.data_world_size() // size
+    return home_group(manager, groups) * size + manager.ranks.rank, groups * size

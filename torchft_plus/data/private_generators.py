@@ -1,7 +1,8 @@
-"""Finds the random generators that a dataset or a collator keeps for itself, and seeds them for each batch.
+"""For ``exact_sums``: finds the random generators that a dataset or a collator keeps, and seeds them for each batch.
 
 Such a generator runs on from batch to batch, so its numbers would depend on which batches a process has loaded. The search
-only yields candidates. A generator is seeded once loading has been seen to advance it.
+only yields candidates. A generator is seeded once loading has been seen to advance it. The seed follows from the batch and
+from the generator's own seed, so generators that the script has seeded alike still agree.
 
 The batch that reveals it is loaded a second time.
 """
@@ -21,6 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from torchft_plus.data.batch_digest import digest_of
 from torchft_plus.data.seeding import seed_of
 
 _KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
@@ -56,6 +58,8 @@ class PrivateGenerators:
         self._before: dict[str, _Seen] = {}
         self._used: dict[str, Any] = {}
         """By path, the generators that loading has advanced."""
+        self._own_seeds: dict[str, object] = {}
+        """For each of ``_used``, what stands for the seed that the script gave it."""
         self._new: set[str] = set()
         """The paths that the last load has added to ``_used``."""
         self._remade: set[str] = set()
@@ -65,19 +69,19 @@ class PrivateGenerators:
         """Search again before the next batch, because the script may have changed the objects."""
         self._places, self._has_loaded = None, False
 
-    def begin(self, seed: int | None) -> None:
-        """Note the states, and seed the generators that are known to be used, unless ``seed`` is None."""
+    def begin(self, seed: int) -> None:
+        """Note the states, and seed the generators that are known to be used."""
         if self._places is None:
             self._places = _search(self._roots)
         self._before = {path: _Seen(found, _state_of(found)) for path, found in self._found().items()}
         for path, (generator, _) in self._before.items():
-            if seed is not None and self._used.get(path) is generator:
-                _seed(generator, seed_of(seed, path))
+            if self._used.get(path) is generator:
+                _seed(generator, seed_of(seed, self._own_seeds[path]))
 
-    def end(self, restore: bool = True) -> list[str]:
+    def end(self) -> list[str]:
         """Return the paths of the generators that were used for the first time, and so without a seed.
 
-        With ``restore``, all return to their states, because the script or a sampler may draw from them too.
+        All return to their states, because the script or a sampler may draw from them too.
         """
         if not self._has_loaded:
             self._places, self._has_loaded = _search(self._roots), True
@@ -89,8 +93,9 @@ class PrivateGenerators:
                 self._remade.add(path)
             elif self._used.get(path) is not generator and (seen is None or _has_advanced(seen)):
                 self._used[path] = generator
+                self._own_seeds[path] = _own_seed(generator, seen)
                 new.append(path)
-        for seen in before.values() if restore else ():
+        for seen in before.values():
             _set_state(*seen)
         self._before, self._new = {}, set(new)
         return new
@@ -209,6 +214,16 @@ def _set_state(generator: Any, state: Any) -> None:
         generator.bit_generator.state = state
     else:
         generator.set_state(state)
+
+
+def _own_seed(generator: Any, seen: _Seen | None) -> object:
+    """Two kinds of generator forget their seed. Their state before the first load serves instead, if there was one."""
+    if isinstance(generator, torch.Generator):
+        return generator.initial_seed()
+    sequence = getattr(getattr(generator, "bit_generator", None), "seed_seq", None)
+    if isinstance(sequence, np.random.SeedSequence):
+        return sequence.entropy, sequence.spawn_key
+    return None if seen is None else digest_of(seen.state)
 
 
 def _has_advanced(seen: _Seen) -> bool:

@@ -48,8 +48,8 @@ class SameBatches(StepObserver):
             self._steps_left = 0
             text = (
                 "different virtual ranks get identical batches. Split the data by the rank that the loader function is "
-                "given. The global generators are equal on all ranks while a sampler or a stream runs, whatever the script "
-                "has seeded: draw from a generator of your own, such as torch.Generator().manual_seed(seed + rank)"
+                "given, or by dist.get_rank() while the loader is built or read. Elsewhere that is the rank within one group. "
+                "For random samples, use a generator such as torch.Generator().manual_seed(seed + rank)"
             )
             logger.warning("%s", text)
             self._job.emit("warning", text=text, reservation=SAME_DATA)

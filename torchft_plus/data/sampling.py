@@ -33,14 +33,19 @@ def lazily(drawn: Iterator[T], generator: object = None) -> Iterator[T]:
     """
     own = [generator] if isinstance(generator, torch.Generator) else []
     first = list(itertools.islice(drawn, _CHUNK))
-    return itertools.chain(first, _later(drawn, own, generator_states(*own)))
+    return itertools.chain(first, _later(drawn, own, generator_states(*own), _CHUNK))
 
 
-def _later(drawn: Iterator[T], own: list[torch.Generator], states: tuple[Any, ...]) -> Iterator[T]:
+def one_by_one(drawn: Iterator[T]) -> Iterator[T]:
+    """Like ``lazily``, but nothing is drawn before it is needed, so that the script can change the sampler meanwhile."""
+    return _later(drawn, [], generator_states(), 1)
+
+
+def _later(drawn: Iterator[T], own: list[torch.Generator], states: tuple[Any, ...], count: int) -> Iterator[T]:
     while True:
         with generators_kept(*own):
             restore_generators(states)
-            chunk, states = list(itertools.islice(drawn, _CHUNK)), generator_states(*own)
+            chunk, states = list(itertools.islice(drawn, count)), generator_states(*own)
         if not chunk:
             return
         yield from chunk
@@ -58,13 +63,26 @@ def forgets_epochs(sampler: Any, told_the_epoch: Collection[Any]) -> bool:
         sampler: a sampler or batch sampler.
         told_the_epoch: the objects whose ``set_epoch`` is called.
     """
-    kind = f"{type(sampler).__module__.partition('.')[0]}.{type(sampler).__name__}"
-    if kind in _WRAPPERS:
-        inner = sampler.batch_sampler if hasattr(sampler, "batch_sampler") else sampler.sampler
-        return forgets_epochs(inner, told_the_epoch)
+    sampler = _innermost(sampler)
+    kind = _kind(sampler)
     if kind in _BY_EPOCH:
         return any(sampler is taker for taker in told_the_epoch)
     return kind in _BY_GENERATOR and getattr(sampler, "generator", None) is None
+
+
+def is_stock(sampler: Any) -> bool:
+    """Return whether a sampler or batch sampler is known to fix the order of an epoch when that begins."""
+    return _kind(_innermost(sampler)) in (*_BY_EPOCH, *_BY_GENERATOR)
+
+
+def _innermost(sampler: Any) -> Any:
+    if _kind(sampler) not in _WRAPPERS:
+        return sampler
+    return _innermost(sampler.batch_sampler if hasattr(sampler, "batch_sampler") else sampler.sampler)
+
+
+def _kind(sampler: object) -> str:
+    return f"{type(sampler).__module__.partition('.')[0]}.{type(sampler).__name__}"
 
 
 class Order:

@@ -6,7 +6,6 @@ import copy
 import logging
 import math
 import os
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
@@ -16,12 +15,13 @@ from torch.utils.data import DataLoader
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
 from torchft_plus.data.across_epochs import AcrossEpochs
 from torchft_plus.data.closing import close_with
+from torchft_plus.data.comparisons import Comparisons
 from torchft_plus.data.entry import Entry
-from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Split, SplitSource, split_of
+from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Reading, Split, SplitSource, split_of
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.layout import Layout, legacy_key
-from torchft_plus.data.place import declare_fixed_split, rank_in_group
+from torchft_plus.data.place import declare_fixed_split, home_group, rank_in_group
 from torchft_plus.data.policy import batch_policy
 from torchft_plus.data.run_seed import SEED_POSITION, propose_seed, script_seed
 from torchft_plus.data.same_batches import SameBatches
@@ -60,7 +60,8 @@ class StepLoader(EpochLoop):
     - The run sets ``exact_sums``, ``max_micro_batches`` or ``on_death = "skip"``.
 
     A virtual rank's workers end, also with ``persistent_workers``, when the group hands that rank back, and at
-    ``Manager.shutdown``. Workers that the script has started itself keep running. For a map-style dataset,
+    ``Manager.shutdown``. Those of the group's own stream last until then.
+    Workers that the script has started itself keep running. For a map-style dataset,
     ``get_worker_info().seed`` varies with the run's seed, the virtual rank and the worker, and with the epoch unless the
     workers are persistent. A batch goes to the same worker whichever group loads it.
 
@@ -85,7 +86,8 @@ class StepLoader(EpochLoop):
         split_turns: whether several groups may each compute some of one virtual rank's accumulated batches. Pass True
             only if the loop treats every batch alike, whatever its place in the accumulation. Default: False.
         seed: dropout and augmentation are seeded by this and the batch, except in a flat loop under "elastic". Default: the
-            script's ``torch.manual_seed``, together with the seed of the ``DistributedSampler``.
+            script's ``torch.manual_seed``, together with the seed of the ``DistributedSampler``. If it is given, the
+            global generators are also seeded for each batch of a stream, equally on all ranks.
         name: distinguishes this loader's position if the script has several loaders.
         group, groups, rank, ranks: as in ``CommittedDataLoader``.
         options: for "constant", those of ``ConstantBatch``: ``active_groups``, ``balance``, ``audit_every``, ...
@@ -95,8 +97,6 @@ class StepLoader(EpochLoop):
         TypeError: it is unknown how ``data`` splits by rank, or it is a stream under "elastic".
     """
 
-    _sets_dataset_epoch = True
-    """See ``FunctionSource``."""
     _is_across_epochs = False
     _adds_script_seed = False
     """The script's seed counts even if ``seed`` is given."""
@@ -150,6 +150,7 @@ class StepLoader(EpochLoop):
                 self.batch == "wait",
             )
         self._manager, self._name = manager, name
+        self._calls = TurnCalls(manager._loop, manager._runtime.touch)  # pyright: ignore[reportPrivateUsage]
         self._chosen = self._make_source(data)
         if self._chosen.is_stream and self.batch == "elastic":
             raise TypeError(
@@ -162,9 +163,8 @@ class StepLoader(EpochLoop):
         self._is_settled = False
         self._parts = 1
         """See ``Turns.parts``. It is fixed at the first step."""
-        self._calls = TurnCalls(manager._loop, manager._runtime.touch)  # pyright: ignore[reportPrivateUsage]
         self._turns: Turns | None = None
-        self._filler: list[Read] = []
+        self._filler: list[Any] = []
         self._seeded = ExitStack()
         """Restores the global generators after the step of a flat loop."""
         super().__init__(manager, name, accumulate)
@@ -172,8 +172,9 @@ class StepLoader(EpochLoop):
             self._first_start, self._step_finished, self._plan_seek, lambda: self._source.states()
         )
         self._same_batches = SameBatches(job_of(manager), name)
-        manager._observe(follower, self._same_batches)  # pyright: ignore[reportPrivateUsage]
-        close_with(manager, lambda: self._keep([]))
+        self._comparisons = Comparisons(job_of(manager), name, lambda: self._chosen)
+        manager._observe(follower, self._same_batches, self._comparisons)  # pyright: ignore[reportPrivateUsage]
+        close_with(manager, self._close_readers)
         if self._chosen.is_stream:
             manager.add_reader(follower)
         self._absent: float = 0
@@ -209,7 +210,7 @@ class StepLoader(EpochLoop):
 
     @property
     def dataset(self) -> Any:
-        """The dataset of virtual rank 0."""
+        """The dataset of this process's own virtual rank. What the script does to it reaches the other ranks' copies."""
         return self._chosen.dataset
 
     @property
@@ -268,12 +269,12 @@ class StepLoader(EpochLoop):
         for draw in self._draws():
             if self._is_complete(draw):
                 raise self._too_many()
+            self._seeded.close()
             self._open(self._group, draw.end)
             reads = self._cursors.take(self._share(self._group), draw.end, 1)
             if not reads:
                 raise self._no_batch(self._group, draw.end)
             if self.batch == "wait":
-                self._seeded.close()
                 self._seeded.enter_context(generators_kept())
                 seed_all(seed_of(self._seed, self._share(self._group), self.epoch, self.batches_done))
             if not draw.count:
@@ -321,7 +322,7 @@ class StepLoader(EpochLoop):
         self._replace_source()
 
     def _replace_source(self) -> None:
-        self._keep([])
+        self._close_readers()
         self._chosen = self._make_source(self._data)
         self._cursors = Cursors(self._chosen)
 
@@ -330,11 +331,24 @@ class StepLoader(EpochLoop):
         return AcrossEpochs(source, self.accumulate) if self._is_across_epochs else source
 
     def _source_of(self, data: LoaderFunction | Split) -> EpochSource:
-        ranks = self._groups * self._ranks
+        ranks, is_exact = self._groups * self._ranks, self._calls.exact is not None
+        reading = Reading(
+            home=self._home,
+            shows_identity=self._ranks == self._manager.ranks.size,
+            seeds_streams=is_exact or not self._follows_script,
+            seeds_private=is_exact,
+        )
         if isinstance(data, Split):
             seeds_batches = self.batch != "elastic"
             return SplitSource(
-                data, ranks, self._name, lambda: self._seed, seeds_batches, lambda: not self._is_legacy()
+                data,
+                ranks,
+                self._name,
+                lambda: self._seed,
+                seeds_batches,
+                lambda: not self._is_legacy(),
+                reading,
+                self._manager.events.emit,
             )
         return FunctionSource(
             self._manager,
@@ -343,7 +357,7 @@ class StepLoader(EpochLoop):
             self._name,
             self._given_seed,
             lambda: self._seed,
-            self._sets_dataset_epoch,
+            reading,
         )
 
     def _adopt_checkpoint(self) -> None:
@@ -390,7 +404,7 @@ class StepLoader(EpochLoop):
         start, ends_epoch = entry.epoch * source.period, False
         if source.batches is None and entry.first_read:
             ends_epoch = not self._cursors.take(0, start + entry.first_read, 1)
-            self._keep([])
+            self._close_readers()
         positions = source.positions_after(start, entry.batches, ends_epoch)
         return positions | self._layout().as_positions(self._name) | entry.as_positions(self._name)
 
@@ -487,8 +501,7 @@ class StepLoader(EpochLoop):
         seed = self._manager.positions.get(SEED_POSITION, self._own_seed) if self._follows_script else None
         if seed != self._script_seed:
             self._script_seed = seed
-            self._keep([])
-            self._filler = []
+            self._close_readers()
         if self._turns is not None:
             self._turns.seed = self._seed
 
@@ -536,6 +549,7 @@ class StepLoader(EpochLoop):
             self._fill,
             self._parts,
             self._chosen.is_stream,
+            lambda: self._chosen.reservations.is_repeatable,
         )
         return self._turns
 
@@ -546,6 +560,16 @@ class StepLoader(EpochLoop):
 
     def _share(self, shard: int) -> int:
         return shard * self._ranks + self._rank
+
+    @property
+    def _home(self) -> int:
+        """The virtual rank that this process plays while nothing has failed."""
+        return self._share(home_group(self._manager, self._groups) if self._group is None else self._group)
+
+    def _close_readers(self) -> None:
+        self._cursors.keep()
+        self._chosen.close()
+        self._filler = []
 
     def _keep(self, shares: list[int]) -> None:
         self._cursors.keep(shares)
@@ -558,9 +582,7 @@ class StepLoader(EpochLoop):
 
     def _likely_share(self) -> int | None:
         """Return the share that this group should have open while it has no work. A returning group mostly gets its own."""
-        index = re.search(r"\d*$", self._manager.replica_id())
-        assert index is not None
-        return self._source.likely_share(self._share(int(index[0] or 0) % self._groups))
+        return self._source.likely_share(self._home)
 
     def _stand_by(self, position: int) -> None:
         """Close the readers of a group without work, except for one that makes it ready to take over."""
@@ -568,8 +590,6 @@ class StepLoader(EpochLoop):
         if likely is None:
             self._keep([])
         elif self._manager.is_participating():  # Otherwise ``_plan_seek`` may be reading.
-            if self._calls.proof is None:
-                self._fill()  # This closes all readers the first time.
             self._keep([likely])
             self._source.follow(position, self._near)
 
@@ -608,16 +628,22 @@ class StepLoader(EpochLoop):
         """A ``Split`` needs no comparison, because its shares are disjoint."""
         if reads and not isinstance(self._data, Split) and self._manager.is_participating():
             self._same_batches.read(shard, reads[0].batch)
+            if self._chosen.is_read_once and not (self._calls.proof and self._calls.proof.repeats):
+                self._comparisons.rounds_count()
 
     def _fill(self) -> list[Any]:
         if not self._filler:
-            self._keep([])  # The loaders may share a dataset, whose epoch changes here.
-            self._open(0, 0)
-            self._filler = self._cursors.take(self._share(0), 0, 1)
-            self._keep([])
+            self._follow_seed()
+            if self._source.is_stream:
+                with self._manager.phase("opening the data"):
+                    self._filler = self._source.first_batch(self._share(0))
+            else:
+                self._keep([])  # The loaders may share a dataset, whose epoch changes here.
+                self._filler = self._source.first_batch(self._share(0))
+                self._keep([])
         if not self._filler:
             raise self._no_batch(0, 0)
-        return [copy.deepcopy(self._filler[0].batch)]
+        return [copy.deepcopy(self._filler[0])]
 
     def _stand_in(self) -> Iterator[Any]:
         """Yield any batch for the epoch that has just been empty. A loop that leaves it is still in that epoch."""

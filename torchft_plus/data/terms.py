@@ -10,7 +10,6 @@ A group that differs when it joins exits with status 2. If it has trained before
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import TypeAlias
@@ -46,8 +45,7 @@ class JobTerms(StepObserver):
     """
 
     def __init__(self, manager: Manager, name: str) -> None:
-        # Whatever a registered function leads to counts as registered, and the Manager leads to everything.
-        self._manager = weakref.proxy(manager)
+        self._manager = manager
         self._key = f"terms of {name}"
         self._rank = job_of(manager).settings.group_rank
         self._own: Terms = {}

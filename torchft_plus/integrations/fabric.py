@@ -280,7 +280,6 @@ class _Replicated(Convertible, Checkpointing):
             seed=None if has_sampler else seed,
             random_seed=seed,
             batch=batch,
-            sets_dataset_epoch=False,
             splits_turns=lambda: self._split_turns,
         )
         place = self.batch_to_device if move_to_device else lambda batch: batch

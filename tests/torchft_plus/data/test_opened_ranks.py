@@ -12,7 +12,7 @@ from datasets.distributed import split_dataset_by_node
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, get_worker_info
 
 from torchft_plus.data.dealt import Dealt
-from torchft_plus.data.epoch_source import Split, SplitSource
+from torchft_plus.data.epoch_source import Reading, Split, SplitSource
 from torchft_plus.data.function_source import FunctionSource
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 
@@ -111,7 +111,7 @@ class Run:
         self.manager = FakeManager(0, self._positions, knows=True)
 
     def process(self):
-        return FunctionSource(self.manager, self._function, RANKS, "data", 0, lambda: 0)
+        return FunctionSource(self.manager, self._function, RANKS, "data", 0, lambda: 0, Reading())
 
     def train(self, source, steps, shares=(0,)):
         """Return the batches of each step. The steps must stay within an epoch."""
@@ -185,12 +185,12 @@ def test_taking_over_a_dealt_rank_reads_nothing_even_without_a_state():
     assert WORK["rows"] == 4
 
 
-def test_a_dealt_rank_that_asks_again_gets_a_new_reading():
+def test_a_dealt_rank_that_asks_again_does_not_rewind_the_stream():
     run = Run(lambda *_: Halves(DataLoader(WithState(), 4)))
     source = run.process()
     run.train(source, 100)
     first, before = next(source.read(0, 100)).batch, WORK["rows"]
-    assert torch.equal(next(source.read(0, 100)).batch, first) and WORK["rows"] > before
+    assert torch.equal(next(source.read(0, 100)).batch, first) and WORK["rows"] == before
 
 
 def test_a_restored_dealt_stream_is_padded_with_its_first_round():
@@ -228,6 +228,9 @@ def test_a_stream_that_another_thread_would_change_is_left_to_the_training_threa
     def function(rank, _):
         return DataLoader(make(rank), 2)
 
+    random.seed(0)
+    expected = stock(function(0, RANKS), 103)[100:]
+    random.seed(0)
     run = Run(function)
     run.lives(100)
     joiner = run.process()
@@ -236,7 +239,7 @@ def test_a_stream_that_another_thread_would_change_is_left_to_the_training_threa
     if make is Lossy:
         joiner.plan_seek(0, 100, near=4)()
     assert joiner.plan_seek(0, 100, near=4) is None
-    assert run.train(joiner, 3) == Run(function).lives(103)[100:]
+    assert run.train(joiner, 3) == expected
 
 
 class CountedSampler(RandomSampler):
@@ -263,7 +266,7 @@ def test_an_endless_sampler_of_a_function_is_drawn_lazily_in_its_own_order():
 def test_an_endless_sampler_that_is_split_is_drawn_lazily_in_its_own_order():
     generator = torch.Generator()
     split = Split(Numbers(5000), 2, seed=7, sampler=endless(generator))
-    reads = SplitSource(split, RANKS, "data", lambda: 0, True, lambda: True).read(1, 3000)
+    reads = SplitSource(split, RANKS, "data", lambda: 0, True, lambda: True, Reading(), print).read(1, 3000)
     seen = [(torch.rand(1, generator=generator), next(reads).batch.tolist())[1] for _ in range(1500)]
     assert WORK["indices"] < 20_000
     expected = itertools.islice(endless(torch.Generator().manual_seed(7)), 3001, 9000, RANKS)

@@ -1,6 +1,5 @@
-"""Generators that a dataset or a collator keeps give the same numbers whichever process loads a batch."""
+"""Under exact sums, generators that a dataset or a collator keeps give the same numbers whichever process loads a batch."""
 
-import json
 import random
 from functools import partial
 
@@ -8,10 +7,8 @@ import numpy as np
 import pytest
 import torch
 from data_world import Numbers
-from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import get_worker_info
 
-from torchft_plus import prepare
 from torchft_plus.data.by_index import IndexLoader
 
 BATCHES = [[0], [1], [2], [3]]
@@ -39,7 +36,7 @@ class Masking:
 
 
 def closure():
-    generator = np.random.default_rng()
+    generator = np.random.default_rng(0)
     return lambda: generator.random() + 1
 
 
@@ -49,8 +46,8 @@ def seed_worker(_):
 
 LOADERS = {
     "torch": lambda: (Augmented(partial(torch.rand, (), generator=torch.Generator())), {}),
-    "python": lambda: (Augmented(random.Random().random), {}),
-    "numpy": lambda: (Augmented(np.random.RandomState().rand), {}),
+    "python": lambda: (Augmented(random.Random(0).random), {}),
+    "numpy": lambda: (Augmented(np.random.RandomState(0).rand), {}),
     "closure": lambda: (Augmented(closure()), {}),
     "module": lambda: (Augmented(lambda: OF_THE_MODULE.random() + 1), {}),
     "collator": lambda: (Numbers(4), {"collate_fn": Masking()}),
@@ -59,7 +56,9 @@ LOADERS = {
 
 
 def load(dataset, options, share=0, start=0):
-    loaded = IndexLoader(dataset, options).load_seeded(BATCHES[start:], 0, share, 0, start)
+    loaded = IndexLoader(dataset, options, seeds_private=True).load_seeded(
+        BATCHES[start:], 0, share, 0, start
+    )
     return [float(batch[0]) for batch in loaded]
 
 
@@ -92,21 +91,17 @@ def test_what_the_script_derives_from_its_own_seeds_is_kept():
     assert dataset.loads == 5
 
 
-@pytest.mark.parametrize("is_shared", [True, False])
-def test_the_shared_collator_of_a_stream_is_a_reservation(manager, monkeypatch, tmp_path, is_shared):
-    class Stream(IterableDataset):
-        def __iter__(self):
-            return iter(range(4))
+@pytest.mark.parametrize("kind", [random.Random, np.random.RandomState, np.random.default_rng])
+def test_generators_agree_if_and_only_if_their_own_seeds_do(kind):
+    def differences(seed, other):
+        these, those = kind(seed), kind(other)
+        return load(Augmented(lambda: these.random() - those.random()), {})
 
-    def build(rank, ranks):
-        return DataLoader(Stream(), collate_fn=collator if is_shared else Masking())
+    assert not any(differences(7, 7)) and all(differences(7, 8))
 
-    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
-    collator = Masking()
-    model, loader = prepare(manager, nn.Linear(1, 1), build, batch="constant")
-    for batch in next(loader.steps()):
-        model(torch.tensor(batch)).sum().backward()
-    manager.shutdown()
-    events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
-    texts = [event["text"] for event in events if "collator" in event.get("reservation", "")]
-    assert ["collate_fn.generator" in text for text in texts] == [True] * is_shared
+
+def test_without_exact_sums_they_are_left_alone():
+    loaded, stock = IndexLoader(Augmented(random.Random(3).random), {}), random.Random(3)
+    assert [float(batch) for batch in loaded.load_seeded(BATCHES, 0, 0, 0, 0)] == [
+        stock.random() for _ in BATCHES
+    ]

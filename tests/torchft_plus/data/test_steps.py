@@ -253,17 +253,18 @@ def test_bad_settings_name_the_fix(manager, data, options, message):
     ("layer", "data", "options", "dealt"),
     [
         (nn.Identity(), DataLoader(Numbers(36), 2), {}, 12),
+        (nn.Identity(), DataLoader(Numbers(36), 2), {"split_turns": None}, 3),
         (nn.BatchNorm1d(1), DataLoader(Numbers(36), 2), {}, 3),
         (nn.Identity(), lambda *_: DataLoader(Range(12), 2), {}, 3),
         (nn.Identity(), DataLoader(Numbers(36), 2), {"on_death": "skip"}, 3),
     ],
-    ids=["map-style", "buffers", "stream", "short steps"],
+    ids=["map-style", "not asked", "buffers", "stream", "short steps"],
 )
 def test_batches_are_dealt_one_by_one_where_the_result_allows(manager, layer, data, options, dealt):
     model = nn.Sequential(nn.Linear(1, 1), layer)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     model, optimizer, loader = prepare(
-        manager, model, optimizer, data, batch="constant", accumulate=4, **options
+        manager, model, optimizer, data, batch="constant", accumulate=4, **{"split_turns": True} | options
     )
     assert list(map(len, batches_by_step(model, optimizer, loader.steps()))) == [12, 6]
     assert manager.last_outcome.micro_batches == dealt

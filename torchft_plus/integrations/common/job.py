@@ -173,7 +173,6 @@ class Job:
         default_batch: BatchMode = "elastic",
         obstacle: str = "",
         likely_obstacle: str = "",
-        sets_dataset_epoch: bool = True,
         splits_turns: Callable[[], bool] = lambda: False,
         kind: type[FrameworkLoader] = FrameworkLoader,
     ) -> StepLoader:
@@ -190,7 +189,6 @@ class Job:
             default_batch: the mode if neither the script nor the run file names one.
             obstacle: what makes "constant" impossible in this script, if anything.
             likely_obstacle: what seems to do so. It counts only if nothing asks for a constant batch.
-            sets_dataset_epoch: False leaves ``set_epoch`` of a map-style dataset of ``build`` to the script.
             splits_turns: returns at the first step whether several groups may each compute some batches of one virtual rank's step.
             kind: the class of the loader, unless the mode is "elastic".
 
@@ -220,7 +218,6 @@ class Job:
                     manager,
                     build or split(),
                     LoaderHooks(split, lambda: self._expected, self.before_backward, self.after_backward),
-                    sets_dataset_epoch,
                     splits_turns,
                     batch=mode,
                     accumulate=accumulate,

@@ -41,12 +41,6 @@ def in_lightning(module: object, callbacks: Iterable[object]) -> str:
     return _manager_call(anywhere, "set_weight") or _manager_call(in_batch, "allreduce")
 
 
-def sets_epoch(owners: Iterable[object], dataset: object) -> bool:
-    """Return whether the script's methods of ``owners`` call a ``set_epoch``, also through a method of ``dataset``."""
-    names = {name for owner in owners for name in _names_in_methods(owner)}
-    return "set_epoch" in names or "set_epoch" in _names(dataset, names)
-
-
 def _names_in_methods(owner: object) -> set[str]:
     return _names(owner, {*dir(type(owner)), *getattr(owner, "__dict__", ())})
 

@@ -154,18 +154,21 @@ class FrameworkLoader(StepLoader):
         manager: Manager,
         data: LoaderFunction | Split,
         hooks: LoaderHooks,
-        sets_dataset_epoch: bool,
         splits_turns: Callable[[], bool],
         **options: Any,
     ) -> None:
-        self._hooks, self._sets_dataset_epoch = hooks, sets_dataset_epoch
+        self._hooks = hooks
         self._splits_turns, self._filler_epoch = splits_turns, -1
         super().__init__(manager, data, **options)
 
-    def close_readers(self) -> None:
-        """Forget all that was read ahead, because the order of the data has changed."""
-        self._keep([])
-        self._filler = []
+    def order_changed(self) -> None:
+        """Build the loaders again, because the seed of their sampler has changed."""
+        self._replace_source()
+
+    @property
+    def own(self) -> Any:
+        """The loader of this process's own virtual rank, or None if the data is split by its indices."""
+        return getattr(self._chosen, "own", None)
 
     def _stored_positions(self) -> Mapping[str, int]:
         return self._manager.positions or self._hooks.expected() or super()._stored_positions()

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
-from contextlib import ExitStack
 from typing import Any
 
-from torchft_plus.integrations.hf.ranked_sampler import SplitBySampler, has_batch_sampler
+from torch.utils.data import DistributedSampler
+
+from torchft_plus.config.batch import resolve_batch
+from torchft_plus.data.identity import Identity, attribute
+from torchft_plus.data.place import home_rank
 from torchft_plus.integrations.hf.virtual_loaders import VirtualLoaders, can_split
-from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 
 
@@ -21,54 +24,66 @@ class TrainerLoaders:
     """
 
     def __init__(self, trainer: Any, loaders: VirtualLoaders) -> None:
-        self._trainer, self._loaders, self._own = trainer, loaders, trainer.get_train_dataloader
+        self._trainer = trainer
+        self._loaders = loaders
+        self._stock = trainer.get_train_dataloader
         self.is_building = False
-        self._is_prepared = self._knows_rank = False
+        self._home = home_rank(trainer.manager)
+        self._unsplit: Any = None
+        self._prepared: list[Any] = []
+        """What the first call has passed to Accelerate."""
+        loaders.owners.append(trainer)
+        loaders.answers += [
+            attribute(type(trainer.args), "process_index", Identity.rank),
+            attribute(type(trainer.args), "world_size", Identity.world_size),
+        ]
 
     def unsplit(self) -> Any:
         """Return the loader before Accelerate has prepared it."""
-        args = self._trainer.args
-        return self._run(lambda loader: loader, args.process_index, args.world_size)
+        if self._unsplit is not None:
+            return self._unsplit
+        trainer, place = self._trainer, self._home
+        mode = resolve_batch({"batch": trainer._given_batch}, os.environ, "constant").batch
+        if mode == "elastic" or trainer._own_split:  # The result is split among the groups afterwards.
+            place = trainer.manager.ranks.rank, trainer.manager.ranks.size
+        with self._loaders.identity(*place):
+            self._unsplit = self._run(lambda loader: self._prepared.append(loader) or loader)
+        return self._unsplit
 
     def function(self, unsplit: Any) -> Callable[[int, int], Any] | None:
-        """Return the function that builds the loader of a virtual rank, or None if ``unsplit`` is split by its indices.
-
-        Raises:
-            SettingsError: all ranks would read the same batches.
-        """
-        if not self._is_prepared and can_split(unsplit):
-            return None
-        if not self._is_prepared and has_batch_sampler(unsplit):
-            return self._loaders.function(unsplit, SplitBySampler(self.build, self._loaders.copy))
-        if not (self._is_prepared or self._knows_rank):
-            raise SettingsError(
-                f"get_train_dataloader() returns a {type(unsplit).__name__} that is not split among the ranks: pass it to "
-                "self.accelerator.prepare(), or split it by self.args.process_index and self.args.world_size"
+        """Return the function that builds the loader of a virtual rank, or None if ``unsplit`` is split by its indices."""
+        loaders = self._loaders
+        if not self._prepared:
+            splits_itself = loaders.identity(*self._home).rank_is_read and not isinstance(
+                getattr(unsplit, "sampler", None), DistributedSampler
             )
-        return self._loaders.function(unsplit, self.build)
+            if can_split(unsplit) and not (
+                splits_itself and unsplit.dataset is not self._trainer.train_dataset
+            ):
+                return None
+            loaders.if_rank_is_unread = (
+                f"get_train_dataloader() returns a {type(unsplit).__name__} that is not split among the ranks, so it gives "
+                "every rank the same batches: pass it to self.accelerator.prepare(), or split it by "
+                "self.args.process_index and self.args.world_size"
+            )
+        return loaders.function(unsplit, self.build, self._own)
 
     def build(self, rank: int, ranks: int) -> Any:
         """Return the loader of a virtual rank. It shares its sampler or stream with the script."""
-        return self._run(lambda loader: self._loaders.prepare(loader, rank, ranks), rank, ranks)
+        return self._run(lambda loader: self._loaders.prepare(loader, rank, ranks))
 
-    def _run(self, prepare: Callable[[Any], Any], rank: int, ranks: int) -> Any:
+    def _own(self, rank: int, ranks: int) -> Any:
+        """Use the result of the first call, if that was for this rank and can still be prepared."""
+        if (rank, ranks) != self._home or any(loader is not self._unsplit for loader in self._prepared):
+            return self.build(rank, ranks)
+        return self._loaders.prepare(self._unsplit, rank, ranks) if self._prepared else self._unsplit
+
+    def _run(self, prepare: Callable[[Any], Any]) -> Any:
         def prepare_data_loader(loader: Any, *args: Any, **kwargs: Any) -> Any:
-            self._is_prepared = True
             return prepare(loader)
 
-        def process_index(_: object) -> int:
-            self._knows_rank = True
-            return rank
-
-        accelerator, args = self._trainer.accelerator, self._trainer.args
-        with ExitStack() as stack:
-            for owner, name, value in (
-                (self, "is_building", True),
-                (accelerator, "prepare_data_loader", prepare_data_loader),
-                (type(accelerator), "process_index", property(process_index)),
-                (type(accelerator), "num_processes", ranks),
-                (type(args), "process_index", property(process_index)),
-                (type(args), "world_size", ranks),
-            ):
-                stack.enter_context(replaced(owner, **{name: value}))
-            return self._own()
+        with (
+            replaced(self, is_building=True),
+            replaced(self._trainer.accelerator, prepare_data_loader=prepare_data_loader),
+        ):
+            return self._stock()

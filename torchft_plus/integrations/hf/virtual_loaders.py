@@ -4,27 +4,36 @@ from __future__ import annotations
 
 import copy
 import itertools
-import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
+from accelerate import Accelerator
 from accelerate.data_loader import IterableDatasetShard, get_sampler, prepare_data_loader
+from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import concatenate, find_batch_size, recursively_apply, slice_tensors
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+)
 
 from torchft_plus.data.by_index import options_of
-from torchft_plus.data.closing import keeps_workers
 from torchft_plus.data.dataset_state import has_state
 from torchft_plus.data.dealt import Dealt
-from torchft_plus.data.epoch_source import split_of
+from torchft_plus.data.epoch_source import epoch_takers, split_of
 from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.identity import Answer, Identity, attribute
+from torchft_plus.data.rank_loaders import Builder, Unread
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER
 
 _SEED = "shuffle_seed"
+_PREPARED = "_is_prepared_for_virtual_rank"
 _SHARED_OPTIONS = ("collate_fn", "worker_init_fn", "multiprocessing_context")
 
 
@@ -35,7 +44,7 @@ class ShuffleSeed:
     """
 
     def __init__(self, job: Job) -> None:
-        self._job = weakref.proxy(job)  # Whatever a registered function leads to counts as registered.
+        self._job = job
         self.value: int | None = None
         self._is_used = False
 
@@ -56,14 +65,13 @@ class ShuffleSeed:
     def _set(self, text: str) -> None:
         before, self.value = self.value, int(text)
         if before != self.value and isinstance(self._job.loader, FrameworkLoader):
-            self._job.loader.close_readers()
+            self._job.loader.order_changed()
 
 
-class VirtualLoaders:
-    """Builds the loader of any virtual rank. Each gets a copy of the sampler or stream, which may keep a generator.
+class VirtualLoaders(Builder):
+    """Builds the loader of any virtual rank. This process's has the script's sampler or stream, and the others copies.
 
-    The script's changes to the original reach the copies with the next epoch, and never those of a stream without
-    ``set_epoch``. With ``dispatch_batches``, which is the default for streams, every process reads the whole stream once. With
+    With ``dispatch_batches``, which is the default for streams, every process reads the whole stream once, as rank 0. With
     ``dispatch_batches=False``, a Hugging Face stream with enough data shards is read only once.
 
     Args:
@@ -74,6 +82,8 @@ class VirtualLoaders:
         shared: returns objects that the copies must not duplicate, such as the model.
     """
 
+    yields_epoch_to_script = False
+
     def __init__(
         self,
         job: Job,
@@ -82,27 +92,35 @@ class VirtualLoaders:
         data_seed: int | None,
         shared: Callable[[], Iterable[object]],
     ) -> None:
+        super().__init__(self._copy, _answers(shared()))
         self._job, self._config, self._seed, self._data_seed = job, config, seed, data_seed
         self._shared, self._kept = shared, dict[int, object]()
-        self._originals: dict[tuple[int, int, int | None], Any] = {}
-        """By rank, world size and seed, a loader that has never been iterated."""
+        self._build: LoaderFunction
+        self._build_own: LoaderFunction
+        self._unread: Unread
+        """These three are set by ``function`` and ``own``."""
+        self._is_dispatched = False
         self._generator: torch.Generator | None = None
         """The sampler's generator, if Accelerate would make it equal on all ranks."""
 
-    def function(self, loader: Any, build: LoaderFunction) -> LoaderFunction | None:
+    def function(
+        self, loader: Any, build: LoaderFunction, own: LoaderFunction | None = None
+    ) -> LoaderFunction | None:
         """Return the function for ``Job.wrap_loader``, or None if ``loader`` must be split by its indices.
 
         Args:
             loader: the script's loader, before Accelerate has prepared it.
             build: builds the loader of a virtual rank, usually with ``prepare``.
+            own: builds that of this process. Default: ``build``.
 
         Raises:
             SettingsError: the loader's stream or batch sampler cannot be copied.
         """
         if isinstance(getattr(loader, "sampler", None), DistributedSampler) and can_split(loader):
             return None
+        self._keep(loader)
         try:
-            self.copy(loader)
+            Unread(loader, self.shared())
         except (TypeError, RuntimeError, copy.Error) as error:
             problem = f"the training data's sampler or stream cannot be copied for each rank ({error})"
             if not can_split(loader):
@@ -112,27 +130,55 @@ class VirtualLoaders:
             )
             return None
         self._choose_seed(loader)
+        self._build = build
+        self._build_own = own or build
+        return self
 
-        def open_rank(rank: int, ranks: int) -> Any:
-            if (key := (rank, ranks, self._seed.value)) not in self._originals:
-                if self._generator is not None and self._generator.initial_seed() != self._seed.value:
-                    self._generator.manual_seed(self._seed.value or 0)
-                self._originals[key] = build(rank, ranks)
-                _refuse_other_split(self._originals[key], rank, ranks)
-            own = self.copy(self._originals[key])
-            if hasattr(
-                own, "lasts_one_epoch"
-            ):  # Only now: each call of prepare() replaces the script's sampler.
-                own.epoch_takers = _epoch_takers(own)
-            return own
+    def own(self, rank: int, ranks: int) -> Any:
+        if self._generator is not None and self._generator.initial_seed() != self._seed.value:
+            self._generator.manual_seed(self._seed.value or 0)
+        loader = self._build_own(rank, ranks)
+        _refuse_other_split(loader, rank, ranks)
+        self._is_dispatched = isinstance(loader, _Dispatched)
+        self._keep(loader)
+        self._unread = Unread(loader, self.shared())
+        return loader
 
-        return open_rank
+    def identity(self, rank: int, ranks: int) -> Identity:
+        return super().identity(0 if self._is_dispatched else rank, ranks)
+
+    def shared(self) -> Iterable[object]:
+        return [*self._kept.values(), *self._shared()]
+
+    def epoch_takers(self, loader: Any, is_older_run: bool) -> list[Any]:
+        if _is_prepared(loader):
+            return _epoch_takers(loader)
+        if is_older_run:
+            return epoch_takers(loader)
+        inner = getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)
+        return [part for part in (loader, inner) if hasattr(part, "set_epoch")]  # Trainer tells these.
+
+    def has_equal_lengths(self, loader: Any) -> bool:
+        return _is_prepared(loader) and self._config.even_batches
+
+    def reads_ahead(self, loader: Any) -> bool:
+        return _is_prepared(loader)
+
+    def _copy(self, rank: int, ranks: int) -> Any:
+        loader = self._build(rank, ranks)
+        _refuse_other_split(loader, rank, ranks)
+        self._keep(loader)
+        return self._unread.copy(loader, self.shared())
 
     def prepare(self, loader: Any, rank: int, ranks: int, slice_fn: Callable[..., Any] | None = None) -> Any:
         """Return what Accelerate's ``prepare_data_loader`` would yield on ``rank``, without its collectives."""
         config, is_stream = self._config, isinstance(loader.dataset, IterableDataset)
         dispatches = is_stream if config.dispatch_batches is None else config.dispatch_batches
         self._keep(loader)
+        if type(getattr(loader, "batch_sampler", None)) is BatchSampler:
+            # Accelerate replaces the sampler within it, and another rank may be reading it.
+            loader = copy.copy(loader)
+            vars(loader)["batch_sampler"] = copy.copy(loader.batch_sampler)
         if self._generator is not None and hasattr(sampler := get_sampler(loader), "generator"):
             sampler.generator = sampler.generator or self._generator  # pyright: ignore[reportOptionalMemberAccess]
         prepared: Any = prepare_data_loader(
@@ -151,8 +197,7 @@ class VirtualLoaders:
             own = _with_state(own, loader, config.use_stateful_dataloader)
         elif type(own.dataset) is IterableDatasetShard and _can_resume(own.dataset.dataset):
             own.dataset.__class__ = _ShardWithState
-        # The script may change a sampler of its own between epochs, which only a new copy shows.
-        own.lasts_one_epoch = not is_stream and not _is_standard(loader)
+        setattr(own, _PREPARED, True)
         return own
 
     def _choose_seed(self, loader: Any) -> None:
@@ -175,11 +220,18 @@ class VirtualLoaders:
             parts += [] if isinstance(loader.dataset, IterableDataset) else [loader.dataset]
             self._kept |= {id(part): part for part in parts}
 
-    def copy(self, loader: Any) -> Any:
-        """Return ``loader`` with a sampler or stream of its own."""
-        self._keep(loader)
-        workers = {id(loader._iterator): None} if keeps_workers(loader) else {}  # They stay with the script.
-        return copy.deepcopy(loader, self._kept | workers | {id(part): part for part in self._shared()})
+
+def _answers(shared: Iterable[object]) -> list[Answer]:
+    accelerators = [type(one) for one in shared if isinstance(one, Accelerator)]
+    return [
+        attribute(owner, name, answer)
+        for owner in (PartialState, AcceleratorState, *accelerators)
+        for name, answer in (("process_index", Identity.rank), ("num_processes", Identity.world_size))
+    ]
+
+
+def _is_prepared(loader: Any) -> bool:
+    return _PREPARED in getattr(loader, "__dict__", ())
 
 
 def can_split(loader: Any) -> bool:
@@ -195,11 +247,6 @@ def _samplers(loader: Any) -> list[Any]:
     inner = getattr(loader, "batch_sampler", None)
     inner = getattr(loader, "sampler", None) if inner is None else inner
     return [] if inner is None or inner is loader else [inner, *_samplers(inner)]
-
-
-def _is_standard(loader: Any) -> bool:
-    samplers = _samplers(loader)
-    return len(samplers) == 2 and isinstance(samplers[-1], RandomSampler | SequentialSampler)
 
 
 def _refuse_other_split(loader: Any, rank: int, ranks: int) -> None:
@@ -272,8 +319,6 @@ class _ShardWithState(IterableDatasetShard):
 
 class _Dispatched(Dealt):
     """The batches of all ranks under ``dispatch_batches``, where rank 0 reads for all."""
-
-    lasts_one_epoch: bool
 
     def __init__(self, loader: Any, ranks: int, drop_last: bool, cut: Callable[..., Any]) -> None:
         self.base_dataloader, self._ranks, self._drop_last = loader, ranks, drop_last

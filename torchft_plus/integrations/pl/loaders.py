@@ -3,73 +3,48 @@
 from __future__ import annotations
 
 import copy
-import sys
-import threading
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
-from functools import cached_property
+import os
+from collections.abc import Callable, Iterable, Sized
+from contextlib import AbstractContextManager
 from typing import Any
 
-import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from torchft_plus.config.batch import resolve_batch
 from torchft_plus.data.epoch_source import epoch_takers
 from torchft_plus.data.function_source import LoaderFunction
-from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators
-from torchft_plus.integrations.common import one_turn_code
+from torchft_plus.data.identity import Identity, attribute, current
+from torchft_plus.data.place import home_rank
+from torchft_plus.data.rank_loaders import Builder, Unread
+from torchft_plus.data.seeding import generator_states, restore_generators
 from torchft_plus.integrations.common.job import Job, can_be_split
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER
-from torchft_plus.process.patching import replaced
 
 _KNOWN_ORDERS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
 
 
-@dataclass(slots=True)
-class Place:
-    """The rank and the world size that the script sees while it builds a loader, and whether it has asked for them."""
+class _AsLightning(Builder):
+    """Lightning and Fabric tell only the sampler the epoch."""
 
-    _rank: int
-    _world_size: int
-    rank_is_read: bool = False
-    is_read: bool = False
+    yields_epoch_to_script = False
 
-    def rank(self) -> int:
-        """Return the rank."""
-        self.rank_is_read = self.is_read = True
-        return self._rank
-
-    def world_size(self) -> int:
-        """Return the world size."""
-        self.is_read = True
-        return self._world_size
+    def epoch_takers(self, loader: Any, is_older_run: bool) -> list[Any]:
+        if is_older_run:
+            of_dataset = [*map(id, epoch_takers(loader.dataset))] if isinstance(loader, DataLoader) else []
+            return [taker for taker in epoch_takers(loader) if id(taker) not in of_dataset]
+        holders = (loader, getattr(loader, "batch_sampler", None))
+        samplers = {id(sampler): sampler for sampler in (getattr(one, "sampler", None) for one in holders)}
+        return [sampler for sampler in samplers.values() if callable(getattr(sampler, "set_epoch", None))]
 
 
-class _SameInEveryEpoch:
-    """Takes the epoch in place of a stream that repeats its order, so that no earlier epoch is read again."""
-
-    def set_epoch(self, epoch: int) -> None:
-        """Do nothing."""
-
-
-def _leave_epoch_of_stream(loader: Any) -> None:
-    """Lightning tells only samplers the epoch, so a stream keeps its order unless the script calls its ``set_epoch``."""
-    if not isinstance(loader.dataset, IterableDataset):
-        return
-    streams = epoch_takers(loader.dataset)
-    takers = [taker for taker in epoch_takers(loader) if all(taker is not stream for stream in streams)]
-    is_hugging_face = isinstance(loader.dataset, getattr(sys.modules.get("datasets"), "IterableDataset", ()))
-    loader.epoch_takers = [*takers, _SameInEveryEpoch()] if is_hugging_face else takers
-
-
-class VirtualLoaders:
+class VirtualLoaders(_AsLightning):
     """The training loaders of one trainer's virtual ranks.
 
-    The script's loader is copied, unless ``train_dataloader()`` has asked for the rank or the world size. Then that
-    hook is called again for each virtual rank.
+    This process reads the script's loader. For another rank that is copied, unless ``train_dataloader()`` has asked for the
+    rank or the world size. Then that hook is called again.
 
     Args:
         trainer: Lightning's trainer, before it requests the training data.
@@ -77,94 +52,129 @@ class VirtualLoaders:
     """
 
     def __init__(self, trainer: Any, within_group: Callable[[], AbstractContextManager[None]]) -> None:
+        super().__init__(self._copy)
         self._trainer, self._within_group, self._package = trainer, within_group, package_of(trainer)
-        self.place: Place | None = None
-        """What the strategy must report while a loader is built. Otherwise None."""
         self._given: Any = None
         """The script's loader, before Lightning has added its sampler."""
+        self._home = (0, 1)
+        """The rank and the world size for which that was built."""
+        self._unread: Unread | None = None
+        """None for a stream that the hook builds for each rank."""
         self._depends_on_place = False
+        self._hook_splits = False
         self._generators: Any = None
         """The global generators before the first call of the hook, so that later calls make the same random split."""
         source = trainer.fit_loop._data_source
         request = type(source).dataloader
         source.dataloader = lambda: request(source) if self.place else self._first(lambda: request(source))
 
-    def function(self, dataloader: Any, job: Job) -> LoaderFunction | None:
-        """Return None for a map-style loader that cannot be built for each rank. Its whole dataset is split instead."""
-        try:
-            with generators_kept():
-                self.build(0, job.manager.data_world_size())
-        except Exception as error:
-            if not can_be_split(dataloader):
-                raise
-            job.storage.warn(
-                f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {error}",
-                OTHER_ORDER,
-            )
-            return None
-        return self.build
+    @property
+    def place(self) -> Identity | None:
+        """What the strategy must report while a loader is built or read. Otherwise None."""
+        return current()
 
-    def build(self, rank: int, world_size: int) -> Any:
-        """Return a new loader for ``rank``. This changes the global generators.
+    def function(self, dataloader: Any, job: Job) -> LoaderFunction | None:
+        """Return None for a map-style loader that cannot be built for each rank. Its whole dataset is split instead.
 
         Raises:
-            SettingsError: nothing shows that the loader is split by rank.
+            SettingsError: the loader can neither be copied nor be built again.
         """
-        trainer, loader = self._trainer, self._given
-        with self._within_group(), self._at(rank, world_size) as place:
-            if self._depends_on_place:
-                restore_generators(self._generators)
-                request = self._package.pytorch("trainer.connectors.data_connector._request_dataloader")
-                loader = self._only(request(trainer.fit_loop._data_source))
-            is_split = place.rank_is_read or world_size == 1
-            if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
-                own = _copy(loader, trainer, trainer.lightning_module, trainer.datamodule)
-                is_split |= _move_sampler(own, rank, world_size)
-                stage = self._package.pytorch("trainer.states.RunningStage").TRAINING
-                loader = trainer._data_connector._prepare_dataloader(own, True, stage)
-                is_split |= loader is not own and not hasattr(own.sampler, "num_replicas")
-        if not is_split:
-            raise SettingsError(
-                f"it is unknown how the training data, a {type(getattr(loader, 'dataset', loader)).__name__}, is split by "
-                "rank: build its loader in train_dataloader(), and split it there by trainer.global_rank and "
-                "trainer.world_size"
-            )
-        self._package.fabric("utilities.data._auto_add_worker_init_fn")(loader, rank)
-        if isinstance(loader, DataLoader) and not self._script_sets_epoch:
-            _leave_epoch_of_stream(loader)
-        return loader
+        given, trainer = self._given, self._trainer
+        self.owners += [trainer.lightning_module, trainer.datamodule]
+        problem = (
+            f"it is unknown how the training data, a {type(getattr(given, 'dataset', given)).__name__}, is split by "
+            "rank: build its loader in train_dataloader(), and split it there by trainer.global_rank and trainer.world_size"
+        )
+        is_split = self._hook_splits or self._home[1] == 1 or self._has_stock_split(given)
+        self.if_rank_is_unread = "" if is_split else problem
+        try:
+            self._remember()
+        except Exception as error:
+            if not _is_map(given) and trainer.fit_loop._data_source.is_module():
+                self._depends_on_place = True
+                return self
+            problem = f"the training data's sampler or stream cannot be copied for each rank ({error})"
+            if not can_be_split(dataloader):
+                raise SettingsError(f"{problem}: open files and create iterators in its __iter__") from error
+            is_split = False
+        if is_split or not can_be_split(dataloader):
+            return self
+        job.storage.warn(
+            f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {problem}",
+            OTHER_ORDER,
+        )
+        return None
 
-    @cached_property
-    def _script_sets_epoch(self) -> bool:
+    def own(self, rank: int, ranks: int) -> Any:
+        if (
+            self._depends_on_place and (rank, ranks) != self._home
+        ):  # A checkpoint has another number of ranks.
+            self._given = self._request()
+            self._home = rank, ranks
+            self._remember()
+        return self._prepared(self._given, rank, ranks)
+
+    def shared(self) -> Iterable[object]:
         trainer = self._trainer
-        owners = (trainer.lightning_module, trainer.datamodule, *trainer.callbacks)
-        return one_turn_code.sets_epoch(owners, getattr(self._given, "dataset", None))
+        parts = [] if self._depends_on_place else _shared_parts(self._given)
+        return [trainer, trainer.lightning_module, trainer.datamodule, *parts]
+
+    def has_equal_lengths(self, loader: Any) -> bool:
+        return not self._hook_splits and self._has_stock_split(self._given)
+
+    def reads_ahead(self, loader: Any) -> bool:
+        if not isinstance(loader, DataLoader):
+            return not isinstance(loader, Sized)
+        return not isinstance(loader.dataset, Sized)
+
+    def _copy(self, rank: int, ranks: int) -> Any:
+        loader = self._request() if self._depends_on_place else self._given
+        if self._unread is not None:
+            loader = self._unread.copy(loader, _shared_parts(loader))
+        return self._prepared(loader, rank, ranks)
+
+    def _remember(self) -> None:
+        if _is_map(self._given) or not self._depends_on_place:
+            self._unread = Unread(self._given, [*self.shared(), *_shared_parts(self._given)])
+
+    def _request(self) -> Any:
+        restore_generators(self._generators)
+        request = self._package.pytorch("trainer.connectors.data_connector._request_dataloader")
+        with self._within_group():
+            return self._only(request(self._trainer.fit_loop._data_source))
+
+    def _has_stock_split(self, loader: Any) -> bool:
+        if not _is_map(loader):
+            return False
+        adds_sampler = self._trainer._data_connector._requires_distributed_sampler(loader)
+        return _plain_sampler(loader) is not None or (
+            adds_sampler and not hasattr(loader.sampler, "num_replicas")
+        )
+
+    def _prepared(self, loader: Any, rank: int, ranks: int) -> Any:
+        if _is_map(loader):
+            stage = self._package.pytorch("trainer.states.RunningStage").TRAINING
+            with Identity(
+                rank, ranks
+            ):  # Lightning's own questions do not show that the script splits the data.
+                loader = self._trainer._data_connector._prepare_dataloader(
+                    _moved(loader, rank, ranks), True, stage
+                )
+        _seed_workers_as(self._package, loader, rank)
+        return loader
 
     def _first(self, request: Callable[[], Any]) -> Any:
         strategy, self._generators = self._trainer.strategy, generator_states()
-        with self._at(strategy.global_rank, strategy.world_size) as place:
+        self._home = home_rank(strategy.manager)
+        place = self._home
+        if resolve_batch({"batch": strategy._batch}, os.environ, "constant").batch == "elastic":
+            place = strategy.manager.ranks.rank, strategy.manager.ranks.size  # The groups split the result.
+        with self.identity(*place) as identity:
             given = request()
-        self._given, self._depends_on_place = self._only(given), place.is_read
+        self._given = self._only(given)
+        self._depends_on_place = identity.is_read
+        self._hook_splits = identity.rank_is_read
         return given
-
-    @contextmanager
-    def _at(self, rank: int, world_size: int) -> Generator[Place]:
-        """Make the strategy and torch's default process group report a place, to this thread."""
-        place, thread = Place(rank, world_size), threading.get_ident()
-
-        def virtual(own: Callable[[], int], real: Callable[..., int]) -> Callable[..., int]:
-            return lambda group=None: (
-                own() if group is None and threading.get_ident() == thread else real(group)
-            )
-
-        get_rank = virtual(place.rank, dist.get_rank)
-        get_world_size = virtual(place.world_size, dist.get_world_size)
-        self.place = place
-        try:
-            with replaced(dist, get_rank=get_rank, get_world_size=get_world_size):
-                yield place
-        finally:
-            self.place = None
 
     def _only(self, given: Any) -> Any:
         """Return the loader in what ``train_dataloader()`` has returned, which may be a collection."""
@@ -178,7 +188,7 @@ def fabric_loaders(fabric: Any, loader: Any, adds_sampler: bool) -> LoaderFuncti
     Raises:
         SettingsError: neither Fabric nor a plain ``DistributedSampler`` splits the loader by rank.
     """
-    package, needs_sampler = package_of(fabric), adds_sampler and fabric._requires_distributed_sampler(loader)
+    needs_sampler = adds_sampler and fabric._requires_distributed_sampler(loader)
     is_stream = isinstance(loader.dataset, IterableDataset)
     name = (
         "an IterableDataset" if is_stream else f"a {type(loader.sampler).__name__} that Fabric does not split"
@@ -186,46 +196,91 @@ def fabric_loaders(fabric: Any, loader: Any, adds_sampler: bool) -> LoaderFuncti
     refuse(
         {
             f"{name} as Fabric's training data": not needs_sampler
-            and (is_stream or not _move_sampler(_copy(loader, fabric), 0, 1))
+            and (is_stream or _plain_sampler(loader) is None)
         },
         "Let Fabric add its sampler to a map-style dataset, or pass a function (rank, world_size) to torchft_plus.prepare "
         "in a plain loop",
     )
+    return _FabricLoaders(fabric, loader, needs_sampler)
 
-    def build(rank: int, world_size: int) -> Any:
-        own = _copy(loader, fabric)
-        if needs_sampler:
-            sampler = fabric._get_distributed_sampler(own, num_replicas=world_size, rank=rank)
-            own = package.fabric("utilities.data._update_dataloader")(own, sampler)
+
+class _FabricLoaders(_AsLightning):
+    def __init__(self, fabric: Any, loader: Any, needs_sampler: bool) -> None:
+        answers = [
+            attribute(type(fabric), "global_rank", Identity.rank),
+            attribute(type(fabric), "world_size", Identity.world_size),
+        ]
+        super().__init__(lambda rank, ranks: self._prepared(self._unread.copy(loader), rank, ranks), answers)
+        self._fabric = fabric
+        self._loader = loader
+        self._needs_sampler = needs_sampler
+        self._unread = Unread(loader, self.shared())
+
+    def own(self, rank: int, ranks: int) -> Any:
+        return self._prepared(self._loader, rank, ranks)
+
+    def shared(self) -> Iterable[object]:
+        return [self._fabric, *_shared_parts(self._loader)]
+
+    def has_equal_lengths(self, loader: Any) -> bool:
+        return True
+
+    def _prepared(self, loader: Any, rank: int, ranks: int) -> Any:
+        package = package_of(self._fabric)
+        if self._needs_sampler:
+            sampler = self._fabric._get_distributed_sampler(loader, num_replicas=ranks, rank=rank)
+            loader = package.fabric("utilities.data._update_dataloader")(loader, sampler)
         else:
-            _move_sampler(own, rank, world_size)
-        package.fabric("utilities.data._auto_add_worker_init_fn")(own, rank)
-        return own
-
-    return build
+            loader = _moved(loader, rank, ranks)
+        _seed_workers_as(package, loader, rank)
+        return loader
 
 
-def _copy(loader: Any, *owners: object) -> Any:
-    """Copy the samplers and generators of a map-style loader, which advance when it is read. All else is shared."""
-    shared = [
-        *owners,
-        loader.dataset,
-        loader.collate_fn,
-        loader.worker_init_fn,
-        loader.multiprocessing_context,
-    ]
-    return copy.deepcopy(loader, {id(part): part for part in shared} | {id(loader._iterator): None})
+def _is_map(loader: Any) -> bool:
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
-def _move_sampler(loader: Any, rank: int, world_size: int) -> bool:
-    """If torch's ``DistributedSampler`` alone chooses the batches, give it another rank, and return True."""
+def _shared_parts(loader: Any) -> list[object]:
+    """Return all but the samplers, generators and stream of a loader, which advance when it is read."""
+    if not isinstance(loader, DataLoader):
+        return []
+    options = [loader.collate_fn, loader.worker_init_fn, loader.multiprocessing_context]
+    return [loader.dataset, *options] if _is_map(loader) else options
+
+
+def _seed_workers_as(package: Any, loader: Any, rank: int) -> None:
+    """Add Lightning's ``worker_init_fn``. A copy may have got that of another rank."""
+    start = getattr(loader, "worker_init_fn", None)
+    if getattr(start, "func", None) is package.fabric("utilities.seed.pl_worker_init_function"):
+        loader.worker_init_fn = None
+    package.fabric("utilities.data._auto_add_worker_init_fn")(loader, rank)
+
+
+def _plain_sampler(loader: Any) -> Any:
+    """Return torch's ``DistributedSampler`` if it alone chooses the batches, and otherwise None."""
     sampler, batches = loader.sampler, loader.batch_sampler
     if batches is not None:
         is_plain = type(batches) is BatchSampler or type(batches).__module__.startswith("torchdata.")
         sampler = batches.sampler if is_plain else None
-    if not isinstance(sampler, DistributedSampler) or sampler.__iter__.__qualname__ not in _KNOWN_ORDERS:
-        return False
+    is_known = isinstance(sampler, DistributedSampler) and sampler.__iter__.__qualname__ in _KNOWN_ORDERS
+    return sampler if is_known else None
+
+
+def _moved(loader: Any, rank: int, world_size: int) -> Any:
+    """If the loader's plain ``DistributedSampler`` has another rank, return a copy of the loader that has this one."""
+    sampler = _plain_sampler(loader)
+    if sampler is None or (sampler.rank, sampler.num_replicas) == (rank, world_size):
+        return loader
+    moved = copy.copy(sampler)
     DistributedSampler.__init__(
-        sampler, sampler.dataset, world_size, rank, sampler.shuffle, sampler.seed, sampler.drop_last
+        moved, moved.dataset, world_size, rank, moved.shuffle, moved.seed, moved.drop_last
     )
-    return True
+    loader = copy.copy(loader)
+    parts = vars(loader)  # DataLoader does not let these be set.
+    parts["_iterator"] = None
+    if loader.sampler is sampler:
+        parts["sampler"] = moved
+    if loader.batch_sampler is not None:
+        parts["batch_sampler"] = copy.copy(loader.batch_sampler)
+        loader.batch_sampler.sampler = moved
+    return loader

@@ -13,6 +13,45 @@ from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.integrations.pl.turns import Turns, takes_iterator
 
 
+class _OwnSampler:
+    """Stands for a sampler of the loader that this process reads. The loader itself passes Lightning's epoch on."""
+
+    _loader: StepLoader
+    _path: tuple[str, ...]
+
+    def __init__(self, loader: StepLoader, *path: str) -> None:
+        vars(self).update(_loader=loader, _path=path)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        if (self._path[-1], name) == ("sampler", "set_epoch"):
+            return self._loader.set_epoch
+        if (*self._path, name) == ("batch_sampler", "sampler"):
+            return _OwnSampler(self._loader, *self._path, name)
+        return getattr(self._own(), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._own(), name, value)
+
+    def __len__(self) -> int:
+        return len(self._own())
+
+    def __bool__(self) -> bool:
+        return True
+
+    @property
+    def __class__(self) -> type:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return type(self._own())
+
+    def _own(self) -> Any:
+        """Without such a sampler, this is the run's loader."""
+        part: Any = self._loader
+        for name in ("own", *self._path):
+            part = getattr(part, name, None)
+        return self._loader if part is None else part
+
+
 class TrainingLoader:
     """Yields the batches of a ``StepLoader``, and keeps Lightning's counters at the run's position.
 
@@ -24,7 +63,20 @@ class TrainingLoader:
         self._draws_late = takes_iterator(trainer.lightning_module)
         """``training_step`` draws the batch, when Lightning has already counted it."""
         self._calls = package_of(trainer).calls
-        self.dataset, self.batch_size, self.sampler = loader.dataset, loader.batch_size, loader
+        self.batch_size = loader.batch_size
+        self.sampler = _OwnSampler(loader, "sampler")
+        self.batch_sampler = _OwnSampler(loader, "batch_sampler")
+
+    @property
+    def dataset(self) -> Any:
+        """The dataset that this process reads."""
+        return self._loader.dataset
+
+    def __getattr__(self, name: str) -> Any:
+        """Let the script's hooks reach its own loader. Lightning must not find a state there, since the run keeps it."""
+        if name.startswith("_") or name in ("state_dict", "load_state_dict", "worker_init_fn"):
+            raise AttributeError(name)
+        return getattr(getattr(self._loader, "own", None), name)
 
     def __len__(self) -> int:
         return len(self._loader)

@@ -262,7 +262,6 @@ class FaultTolerant(Checkpointing):
             default_batch="constant" if is_automatic else "wait",
             obstacle=obstacle_in(self.lightning_module),
             likely_obstacle=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
-            sets_dataset_epoch=False,
             # estimated_stepping_batches gets here from configure_optimizers, before there is an optimizer.
             splits_turns=lambda: self._splits_turns,
             kind=FrameworkLoader if is_automatic else BatchLoader,

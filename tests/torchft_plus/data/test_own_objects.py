@@ -1,0 +1,337 @@
+"""A process reads the script's own objects, and a copy for an absent rank gives that rank's batches or says that it cannot.
+
+The oracle is a loop over torch's own loaders. The processes take turns in this one, each with its own global generators.
+"""
+
+import itertools
+import os
+import random
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from data_world import FakeManager
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
+
+from torchft_plus.data.epoch_source import Reading
+from torchft_plus.data.function_source import FunctionSource
+from torchft_plus.data.rank_loaders import EPOCH, Builder
+from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators, seed_all, seed_of
+from torchft_plus.data.source import Cursors
+
+RANKS, EPOCHS, BATCHES = 2, 3, 50
+ROWS = range(RANKS * BATCHES)
+NEVER = range(0)
+ABSENCES = [range(5, 9), range(45, 58), range(50, 53), range(47, 50), range(65, 97), range(97, 99)]
+
+
+class Script:
+    """The data of one process, and what its loop does to that."""
+
+    def seed(self, rank):
+        seed_all(0)
+
+    def build(self, rank, ranks):
+        self.data = self.Data(rank)
+        return DataLoader(self.data)
+
+    def before_epoch(self, epoch): ...
+
+    def after_step(self, step): ...
+
+    class Data(IterableDataset):
+        def __init__(self, rank):
+            self.rank, self.offset, self.weights, self.options = rank, 0, torch.zeros(1), {"shift": [0]}
+
+        def __iter__(self):
+            for row in ROWS[self.rank :: RANKS]:
+                yield row + self.offset + int(self.weights) + self.options["shift"][0]
+
+
+class Curriculum(Script):
+    def after_step(self, step):
+        if step in (20, 70):
+            self.data.offset += 1000
+
+
+class StatefulCurriculum(Curriculum):
+    class Data(Script.Data):
+        done = 0
+
+        def set_epoch(self, epoch): ...
+
+        def __iter__(self):
+            while self.done < BATCHES:
+                self.done += 1
+                yield self.done * RANKS + self.rank + self.offset
+            self.done = 0
+
+        def state_dict(self):
+            return {"done": self.done}
+
+        def load_state_dict(self, state):
+            self.done = state["done"]
+
+    def before_epoch(self, epoch):
+        self.data.set_epoch(epoch)
+
+
+class InPlace(Script):
+    def before_epoch(self, epoch):
+        self.data.weights.fill_(1000 * epoch)
+        self.data.options["shift"][0] = 10_000 * epoch
+
+
+class OwnEpochs(Script):
+    class Data(Script.Data):
+        def set_epoch(self, epoch):
+            self.order = random.Random(epoch).sample(ROWS, len(ROWS))[self.rank :: RANKS]
+
+        def __iter__(self):
+            return iter(self.order)
+
+    def before_epoch(self, epoch):
+        self.data.set_epoch(7 * epoch + 1)
+
+
+class GlobalShuffle(Script):
+    class Data(Script.Data):
+        def __iter__(self):
+            return iter(torch.randperm(len(ROWS))[self.rank :: RANKS])
+
+
+class Reseeded(GlobalShuffle):
+    def before_epoch(self, epoch):
+        torch.manual_seed(epoch)
+
+
+class GlobalDraws(Script):
+    def seed(self, rank):
+        seed_all(rank)
+
+    class Data(Script.Data):
+        def __iter__(self):
+            return (random.randrange(999) + np.random.randint(999) for _ in range(BATCHES))
+
+
+class PrivateDraws(Script):
+    class Data(Script.Data):
+        def __init__(self, rank):
+            self.generator = random.Random(rank)
+
+        def __iter__(self):
+            return (self.generator.randrange(999) for _ in range(BATCHES))
+
+
+class OneBuffer(Script):
+    def build(self, rank, ranks):
+        buffer = torch.zeros(1)
+        return DataLoader(self.Data(rank), collate_fn=lambda rows: buffer.fill_(rows[0]))
+
+
+class ChangedSampler(Script):
+    class Data(Sampler):
+        def __init__(self, rank):
+            self.rank, self.offset = rank, 0
+
+        def __len__(self):
+            return BATCHES
+
+        def __iter__(self):
+            return (row + self.offset for row in ROWS[self.rank :: RANKS])
+
+    def build(self, rank, ranks):
+        self.data = self.Data(rank)
+        return DataLoader(range(9999), sampler=self.data)
+
+    def before_epoch(self, epoch):
+        self.data.offset = 1000 * epoch
+
+
+class InWorkers(GlobalDraws):
+    def build(self, rank, ranks):
+        return DataLoader(self.Data(rank), num_workers=1)
+
+
+class Unseeded(Script):
+    class Data(Script.Data):
+        def __iter__(self):
+            return (random.SystemRandom().randrange(10**6) for _ in range(BATCHES))
+
+
+class SeedOfRank(Script):
+    def build(self, rank, ranks):
+        loader = super().build(rank, ranks)
+        self.data.offset = rank
+        return loader
+
+    def before_epoch(self, epoch):
+        self.data.offset = 1000 * epoch + self.data.rank
+
+
+class PrivateAugmentation(Script):
+    class Data(list):
+        def __getitem__(self, index):
+            return index + self.generator.random()
+
+    def build(self, rank, ranks):
+        data = self.Data(ROWS)
+        data.generator = random.Random(0)
+        return DataLoader(data, sampler=DistributedSampler(data, ranks, rank, shuffle=False))
+
+
+def stock(kind, rank):
+    """Return a rank's batches in a loop that reads one ahead, as those of Accelerate and Lightning do."""
+    script, seen = kind(), []
+    with generators_kept():
+        script.seed(rank)
+        loader = script.build(rank, RANKS)
+        for epoch in range(EPOCHS):
+            script.before_epoch(epoch)
+            for batch, _ in itertools.pairwise(itertools.chain(map(float, loader), [None])):
+                seen.append(batch)
+                script.after_step(len(seen))
+    return seen
+
+
+class AsFramework(Builder):
+    def epoch_takers(self, loader, is_older_run):
+        return []
+
+    def reads_ahead(self, loader):
+        return True
+
+
+class Process:
+    def __init__(self, kind, rank, manager, builder):
+        self.script, self.epoch = kind(), None
+        with generators_kept():
+            self.script.seed(rank)
+            self._generators = generator_states()
+        function = builder(self.script.build)
+        self.source = FunctionSource(manager, function, RANKS, "data", 0, lambda: 0, Reading(home=rank))
+        self._cursors = Cursors(self.source)
+
+    @contextmanager
+    def running(self):
+        with generators_kept():
+            restore_generators(self._generators)
+            yield
+            self._generators = generator_states()
+
+    def read(self, shares, position):
+        self._cursors.keep(shares)
+        self.source.keep(shares)
+        with self.running():
+            if self.epoch != position // EPOCH:
+                self.epoch = position // EPOCH
+                self.script.before_epoch(self.epoch)
+            return {share: self._cursors.take(share, position, 1)[0] for share in shares}
+
+
+def ours(kind, absence, builder=AsFramework):
+    """Return each rank's batches and the reservations, if rank 1 misses the steps ``absence`` and then is a new process."""
+    positions, seen = {}, [[], []]
+    manager = FakeManager(0, positions, knows=True)
+    processes = {rank: Process(kind, rank, manager, builder) for rank in range(RANKS)}
+    for step in range(EPOCHS * BATCHES):
+        if step in absence and 1 in processes:
+            processes.pop(1).source.close()
+        elif step not in absence and 1 not in processes:
+            processes[1] = Process(kind, 1, manager, builder)
+        position, reads = processes[0].source.committed(positions), {}
+        for rank, process in processes.items():
+            reads |= process.read([0, 1] if step in absence else [rank], position)
+        evidence = [one for process in processes.values() for one in process.source.repeated.unsent.values()]
+        for process in processes.values():
+            manager.reader_states.update(process.source.states())
+        positions.update(processes[0].source.positions_after(position, 1, reads[0].ends_epoch))
+        for rank, read in reads.items():
+            seen[rank].append(float(read.batch))
+        for process in processes.values():
+            process.source.repeated.received(evidence)
+            process.source.step_committed(True)
+            with process.running():
+                process.script.after_step(step + 1)
+    for process in processes.values():
+        process.source.close()
+    return seen, {fields["reservation"] for _, fields in manager.events.emitted}
+
+
+EXACT = [
+    Curriculum,
+    StatefulCurriculum,
+    InPlace,
+    OwnEpochs,
+    GlobalShuffle,
+    Reseeded,
+    GlobalDraws,
+    PrivateDraws,
+]
+EXACT += [OneBuffer, ChangedSampler, pytest.param(InWorkers, marks=pytest.mark.long)]
+
+
+@pytest.mark.parametrize("kind", [*EXACT, SeedOfRank, PrivateAugmentation])
+def test_without_a_failure_each_rank_has_the_batches_of_the_stock_loop(kind):
+    assert ours(kind, NEVER) == ([stock(kind, 0), stock(kind, 1)], set())
+
+
+@pytest.mark.parametrize("absence", ABSENCES, ids=str)
+@pytest.mark.parametrize("kind", EXACT)
+def test_an_absence_changes_no_batch(kind, absence):
+    assert ours(kind, absence) == ([stock(kind, 0), stock(kind, 1)], set())
+
+
+@pytest.mark.parametrize("absence", [range(45, 58), range(50, 53)], ids=str)
+@pytest.mark.parametrize("kind", [Unseeded, SeedOfRank, PrivateAugmentation])
+def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence):
+    assert ours(kind, absence)[1] == {
+        "the training data (Data) may have given other batches than without a failure"
+    }
+
+
+def test_a_plain_loop_does_not_overrule_the_epoch_that_the_script_sets():
+    assert ours(OwnEpochs, range(45, 58), Builder) == ([stock(OwnEpochs, 0), stock(OwnEpochs, 1)], set())
+
+
+def test_a_plain_loop_is_told_that_its_stream_was_read_ahead_of_a_change():
+    [reservation] = ours(Curriculum, NEVER, Builder)[1]
+    assert "one batch late" in reservation
+
+
+def test_a_stream_that_is_told_the_epoch_may_still_remember_the_earlier_ones():
+    class Told(PrivateDraws):
+        class Data(PrivateDraws.Data):
+            def set_epoch(self, epoch): ...
+
+    assert ours(Told, range(65, 97), Builder) == ([stock(Told, 0), stock(Told, 1)], set())
+
+
+class Asking(IterableDataset):
+    def __iter__(self):
+        yield int(os.environ["RANK"]), int(os.getenv("WORLD_SIZE"))
+        yield (dist.get_rank(), dist.get_world_size(dist.group.WORLD)) if dist.is_initialized() else (3, 5)
+
+
+@pytest.mark.parametrize("start", [None, "fork", pytest.param("spawn", marks=pytest.mark.long)])
+def test_a_loader_and_its_workers_see_the_virtual_rank(start, monkeypatch):
+    def build(*_):
+        return DataLoader(Asking(), None, num_workers=int(bool(start)), multiprocessing_context=start)
+
+    monkeypatch.setenv("RANK", "0")
+    source = FunctionSource(FakeManager(0, {}, knows=True), build, 5, "data", 0, lambda: 0, Reading())
+    assert [read.batch for read in source.read(3, 0)] == [[3, 5], [3, 5]]
+    assert os.environ["RANK"] == "0"
+
+
+def test_a_run_of_0_4_keeps_the_seeds_of_its_stream():
+    positions = {"data: batches of each virtual rank, seed 0": 10}
+    manager = FakeManager(0, positions, knows=True)
+    source = FunctionSource(manager, GlobalShuffle().build, RANKS, "data", 0, lambda: 5, Reading())
+    positions.update(source.positions_after(10, 1, False))
+    with generators_kept():
+        seed_all(seed_of(5, "order", 0))
+        expected = list(map(int, GlobalShuffle().build(0, RANKS)))
+    assert [int(read.batch) for read in source.read(0, 11)] == expected[11:]

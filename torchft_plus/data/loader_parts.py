@@ -1,0 +1,134 @@
+"""Lists the objects near a loader, by paths that also lead through a copy of it. This runs none of the script's code."""
+
+from __future__ import annotations
+
+import itertools
+import pickle
+import random
+from collections import deque
+from collections.abc import Container, Generator, Iterable
+from contextlib import contextmanager
+from functools import partial
+from types import CellType, FunctionType, MethodType, ModuleType
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+
+Path: TypeAlias = tuple[Any, ...]
+"""Names of attributes, keys and indices."""
+MISSING: Any = object()
+SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
+
+_MAX_PARTS = 256
+_MAX_DEPTH = 6
+_MAX_ITEMS = 64
+"""A larger container holds samples."""
+_MAX_ATTRIBUTES = 256
+_MAX_ARRAY_BYTES = 1 << 14
+_RUNS_BY_ITSELF = ("logging", "threading", "queue", "multiprocessing", "concurrent")
+
+
+def walk(loader: object, left_out: Container[int]) -> dict[Path, Any]:
+    """Return the objects, small containers and arrays that ``loader`` leads to, nearest first. ``left_out`` has ids."""
+    parts: dict[Path, Any] = {}
+    seen: set[int] = set()
+    queue = deque[tuple[Path, Any]]([((), loader)])
+    while queue and len(parts) < _MAX_PARTS:
+        path, part = queue.popleft()
+        if id(part) in seen or id(part) in left_out or not _is_part(part):
+            continue
+        seen.add(id(part))
+        parts[path] = part
+        if len(path) < _MAX_DEPTH and not issubclass(type(part), torch.nn.Module):
+            queue += [
+                ((*path, key), item) for key, item in contents(part).copy().items() if key != "_iterator"
+            ]
+    return parts
+
+
+def contents(part: Any) -> dict[Any, Any]:
+    """Return the attributes or items of ``part``. Except for a sequence, changing the result changes ``part``."""
+    kind: Any = type(part)
+    if kind is dict:
+        return part
+    if kind in (list, tuple):
+        return dict(enumerate(part))
+    try:
+        return object.__getattribute__(part, "__dict__")
+    except (AttributeError, TypeError):
+        return {}
+
+
+def find(loader: object, path: Path) -> Any:
+    """Return what ``path`` leads to, or ``MISSING``."""
+    for key in path:
+        loader = contents(loader).get(key, MISSING)
+    return loader
+
+
+@contextmanager
+def references_kept(owners: Iterable[Any], parts: Iterable[object]) -> Generator[None]:
+    """Let the script's variables that refer to ``parts`` do so after the block, which builds a loader for another rank.
+
+    Args:
+        owners: objects whose attributes count, and functions whose global and enclosing variables do.
+        parts: the parts of the script's own loader.
+    """
+    wanted = {id(part) for part in parts if type(part) is not tuple}
+    holders: list[dict[Any, Any]] = []
+    cells: list[tuple[CellType, object]] = []
+    near: list[object] = []
+    for owner in owners:
+        owner = owner.func if type(owner) is partial else owner  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+        near.append(owner.__self__ if type(owner) is MethodType else owner)  # pyright: ignore[reportUnknownArgumentType]
+        if type(owner) is FunctionType:
+            holders.append(owner.__globals__)
+            near += [owner.__globals__.get(name) for name in owner.__code__.co_names]
+            cells += [(cell, cell.cell_contents) for cell in owner.__closure__ or () if cell != CellType()]
+    holders += [contents(one) for one in (*near, *(value for _, value in cells)) if _is_part(one)]
+    kept = [
+        (holder, key, value) for holder in holders for key, value in holder.items() if id(value) in wanted
+    ]
+    try:
+        yield
+    finally:
+        for holder, key, value in kept:
+            holder[key] = value
+        for cell, value in cells:
+            if id(value) in wanted:
+                cell.cell_contents = value
+
+
+def summary(value: Any, depth: int = 2) -> object:
+    """Return something small that differs if two ranks have different values. It is None for an empty value."""
+    kind: Any = type(value)
+    if kind in SCALARS or kind is range:
+        return None if value is None else repr(value[:256] if kind in (str, bytes) else value)
+    if kind in (random.Random, np.random.Generator, np.random.RandomState):
+        return hash(pickle.dumps(value))
+    if kind is torch.Generator:
+        return value.initial_seed()
+    if kind is np.ndarray or (kind is torch.Tensor and value.is_cpu and value.layout == torch.strided):
+        corner = value[(0,) * (value.ndim - 1)][:8] if value.ndim and all(value.shape) else value
+        return tuple(value.shape), repr(corner.tolist())
+    is_sequence = kind in (list, tuple)
+    if (is_sequence or kind is dict) and not value:
+        return None
+    items: Any = value if is_sequence else contents(value).values()
+    return kind, [summary(item, depth - 1) for item in list(itertools.islice(items, 16 if depth else 0))]
+
+
+def _is_part(value: Any) -> bool:
+    kind: Any = type(value)
+    if kind in (list, tuple, dict):
+        return len(value) <= _MAX_ITEMS
+    if kind is np.ndarray:
+        return value.nbytes <= _MAX_ARRAY_BYTES
+    if kind is torch.Tensor:
+        return not value.is_inference()
+    if issubclass(kind, type | ModuleType | FunctionType | MethodType | torch.Tensor | np.ndarray):
+        return False
+    if str(kind.__module__).partition(".")[0] in _RUNS_BY_ITSELF:
+        return False
+    return bool(kind.__dictoffset__) and len(contents(value)) <= _MAX_ATTRIBUTES

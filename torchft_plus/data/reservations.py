@@ -1,0 +1,72 @@
+"""The reservations of the verdict about the training data."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+logger = logging.getLogger(__name__)
+
+
+class DataReservations:
+    """Reports each kind of doubt about ``data`` once."""
+
+    def __init__(self, emit: Callable[..., None], data: object) -> None:
+        self._emit = emit
+        self.name = f"the training data ({type(data).__name__})"
+        self.is_repeatable = True
+        """False once it is known that healthy groups can read different batches at one position."""
+        self._reported: set[str] = set()
+        self._has_contributed = False
+        self._withheld = ""
+        """A doubt of a process that has not contributed. It may have other files, and then its proof keeps it out."""
+
+    def contributed(self) -> None:
+        """Call when a gradient of this process has counted."""
+        self._has_contributed = True
+        if self._withheld:
+            self._after_failure(self._withheld)
+
+    def differs(self, share: int) -> None:
+        """A batch is not the one that its rank has read, or would have."""
+        self._after_failure(
+            f"{self.name} does not repeat the batches of virtual rank {share}. Its dataset, sampler or collator has a "
+            "random generator or another state of its own, or has no seed, or the script has changed it"
+        )
+
+    def cannot_follow(self, attribute: str) -> None:
+        """The script has made a change whose effect on another rank is unknown."""
+        self._after_failure(
+            f"the script has changed {attribute} of {self.name}, and the value of an absent rank is unknown. Make the "
+            "change in a method whose name begins with set_, and derive the rank's values there"
+        )
+
+    def read_ahead(self, attribute: str) -> None:
+        """The script has changed a stream whose next batch was read already, unlike in the stock job."""
+        self._report(
+            f"the script has changed {attribute} of {self.name} within an epoch. A stream is read one batch ahead to find "
+            "its end, so such a change takes effect one batch later than in the stock job",
+            f"a change of {self.name} may have taken effect one batch late",
+        )
+
+    def groups_differ(self, advice: str) -> None:
+        """The groups have dealt out different readings of one stream."""
+        self.is_repeatable = False
+        self._report(
+            f"the groups have read different batches from {self.name}, so samples may be repeated and left out. {advice}",
+            f"the groups read different batches from {self.name}",
+        )
+
+    def _after_failure(self, text: str) -> None:
+        if not self._has_contributed:
+            self._withheld = text
+            return
+        self._withheld = ""
+        self.is_repeatable = False
+        self._report(text, f"{self.name} may have given other batches than without a failure")
+
+    def _report(self, text: str, reservation: str) -> None:
+        if reservation not in self._reported:
+            self._reported.add(reservation)
+            logger.warning("%s", text)
+            self._emit("warning", text=text, reservation=reservation)
