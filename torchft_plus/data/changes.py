@@ -14,6 +14,7 @@ import operator
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from types import FunctionType
@@ -63,9 +64,13 @@ class ScriptChanges:
     Args:
         loader: the script's own loader, before it is read.
         shared: objects that the copies share with it, and that therefore need no record.
+        identity: the block in which the script's calls of setters run.
     """
 
-    def __init__(self, loader: Any, shared: Iterable[object]) -> None:
+    def __init__(
+        self, loader: Any, shared: Iterable[object], identity: AbstractContextManager[object] | None = None
+    ) -> None:
+        self._identity = identity or nullcontext()
         self.loader = loader
         self.shared = {id(part): part for part in shared}
         self.all: list[_Change] = []
@@ -171,7 +176,7 @@ class ScriptChanges:
             return method(part, *args, **kwargs)
         if method.__name__ == "set_epoch":
             self._told.add(id(part))
-        with self:
+        with self, self._identity:
             kept = tuple(map(_kept, args)), {name: _kept(value) for name, value in kwargs.items()}
             self._add(_Kind.CALL, (*path, method.__name__), kept)
             return method(part, *args, **kwargs)

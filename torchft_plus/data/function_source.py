@@ -180,8 +180,6 @@ class FunctionSource(EpochSource):
             self._place(position),
         )
         behind, before = own.behind(*place), self._behind
-        if behind is None and place[1] <= near:
-            return None  # A pass must not begin before the script's code for the start of the epoch.
         # The run advances during a seek. The training thread reads the rest once that is short, or no longer shrinks.
         if behind is not None and (behind <= near or (before is not None and behind >= before)):
             return None

@@ -147,7 +147,7 @@ class RankLoaders:
         self._own_epoch: int | None = None
         """The epoch that the parts of ``own`` were told last. Copies may share some of them."""
         self._own_told: set[int] = set()
-        self.changes = ScriptChanges(self.own, [manager, *builder.shared()])
+        self.changes = ScriptChanges(self.own, [manager, *builder.shared()], self._identity(home))
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
 
     def open(self, share: int) -> RankLoader:

@@ -598,6 +598,8 @@ class StepLoader(EpochLoop):
         likely = self._likely_share() if self.batch == "constant" else None
         if likely is None or not self._manager._loop.core.catching_up:  # pyright: ignore[reportPrivateUsage]
             return None
+        if self._source.batches_before(self._position()) <= self._near:
+            return None  # A pass must not begin before the script's code for the start of the epoch.
         self._follow_seed()
         self._fill()  # During the seek, the steps must not need the readers.
         self._cursors.keep()

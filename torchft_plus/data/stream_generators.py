@@ -63,6 +63,21 @@ def after_worker_seed(states: States) -> States:
     return states | {"torch": generator.get_state().numpy().tobytes()}
 
 
+def just_seeded(states: States) -> States:
+    """Return those of ``states`` from which nothing has been drawn since a seed was set."""
+    generator = torch.Generator().set_state(_tensor(states["torch"]))
+    keys, (at, *_) = states["numpy"]
+    first, second = np.frombuffer(keys, np.uint32)[:2].tolist()
+    is_new = {
+        "python": states["python"][1][0] == 2**31,
+        "numpy": at == 624
+        and np.random.RandomState(first).get_state(legacy=False)["state"]["key"][1] == second,
+        "torch": generator.manual_seed(generator.initial_seed()).get_state().numpy().tobytes()
+        == states["torch"],
+    }
+    return {name: state for name, state in states.items() if is_new[name]}
+
+
 def _tensor(state: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(state), dtype=torch.uint8)
 
@@ -95,7 +110,9 @@ class Draws:
         before = get_states()
         yield
         harmless = before if may_have_workers else after_worker_seed(before)
-        self.all |= {name for name, state in get_states().items() if state not in (before[name], harmless[name])}
+        self.all |= {
+            name for name, state in get_states().items() if state not in (before[name], harmless[name])
+        }
 
 
 class WithGenerators:

@@ -31,6 +31,7 @@ from torchft_plus.data.stream_generators import (
     WithGenerators,
     after_worker_seed,
     get_states,
+    just_seeded,
     packed,
     set_states,
     unpacked,
@@ -84,6 +85,7 @@ class Stream:
         """A new loader has given other batches than a used one, although it was told the epoch."""
         self.trained_since: int | None = None
         """The position of the first batch that this process has read for a step."""
+        self.at_set_up = get_states()
         self.left: States = {}
         """The generators after the last read of this process's own stream."""
         self._of_script: dict[int, tuple[States, States]] = {}
@@ -480,9 +482,15 @@ class StreamRank:
         if self._began is not None and self._began[0] == epoch:
             return self._began[1]
         before, after = stream.of_script(epoch) or ({}, now)
+        # A restarted process has not seen the script's code between the epochs, but a new seed shows.
+        seeded = {
+            name: state for name, state in just_seeded(after).items() if state != stream.at_set_up[name]
+        }
         if not follows_on:
             last = self._shared_generators(epoch - 1)
-            return after | ({} if stream.draws.in_reads else after_worker_seed(last))
+            return after | ({} if stream.draws.in_reads else after_worker_seed(last)) | seeded
+        if not before:
+            return now | seeded
         for name in stream.draws.all & before.keys():
             if now[name] in (before[name], after[name]):
                 now[name] = after[name]  # The script has done the same on this rank.

@@ -24,7 +24,10 @@ from torchft_plus.data.source import Cursors
 RANKS, EPOCHS, BATCHES = 2, 3, 50
 ROWS = range(RANKS * BATCHES)
 NEVER = range(0)
-ABSENCES = [range(5, 9), range(45, 58), range(50, 53), range(47, 50), range(65, 97), range(97, 99)]
+ABSENCES = [range(45, 58)] + [
+    pytest.param(range(*steps), marks=pytest.mark.long)
+    for steps in [(5, 9), (50, 53), (47, 50), (65, 97), (97, 99)]
+]
 
 
 class Script:
