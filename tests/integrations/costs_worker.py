@@ -53,7 +53,7 @@ def make_trainer(model, data, callback, held_out=None, shares=None, **settings):
     else:
         from torchft_plus.integrations.transformers import Trainer
 
-        kind = functools.partial(Trainer, share_evaluation=shares)
+        kind = functools.partial(Trainer, share_evaluation=shares, split_turns=True)
     quiet = {"use_cpu": True, "save_strategy": "no", "disable_tqdm": True, "report_to": []}
     arguments = transformers.TrainingArguments(str(FOLDER / "output"), **quiet | settings)
     return kind(model, arguments, train_dataset=data, eval_dataset=held_out, callbacks=[callback])
