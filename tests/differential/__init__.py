@@ -3,13 +3,13 @@
 ``traits.py`` draws a case from a seed, and ``jobs/`` has its script for each front end. ``play.py`` runs that twice,
 ``disturbances.py`` acts on our run, and ``judge.py`` compares the two. ``known.py`` lists what fails today.
 
-Our run has two groups and the default timeouts, on CPUs or on the fake CUDA. The jobs have no dropout, because our
+Our run has two or three groups and the default timeouts, on CPUs or on the fake CUDA. The jobs have no dropout, because our
 random numbers differ from the stock job's. These are the checks:
 
 - ``verdict``: No healthy group is doubted, but one that returns while its peer is paused may be reported as unchecked. If
   TorchTitan without ``batch`` loses a group, a reservation names that key, in place of ``weights`` and ``samples``.
 - ``weights``: Each saved model has the stock job's tensors, within 1e-5 in float32 and 0.01 in bf16. DeepSpeed's partitions
-  are not read.
+  are not read. A layer that counts the samples of each step (``jobs/tally.py``) must also agree within 5 % of each value.
 - ``files``: The names are the stock job's, apart from numbers of ranks, our metadata, and the checkpoint of a stop.
 - ``samples``: By the script's own trace, each of the stock job's batches is computed in its step.
 - ``steps``: No step is trained again, except those since the last checkpoint after a total loss.
@@ -18,7 +18,9 @@ random numbers differ from the stock job's. These are the checks:
   again, unless it has lost ``hidden_state``.
 
 CI plays seeds that kill a group of each front end on both devices, and with one and two ranks. DiLoCo only loses all
-groups at once. ``--long`` covers the pairs of values that occur in 3,000 seeds without a known defect. Pauses of 45 and
+groups at once. The same seeds have each reader of data, each spelling (``spellings.py``), and three groups of one rank.
+
+``--long`` covers the pairs of values that occur in 3,000 seeds without a known defect. Pauses of 45 and
 150 s take real time in a few ``--long`` cases. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope,
 moment and length in virtual time.
 """

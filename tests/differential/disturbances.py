@@ -8,7 +8,7 @@ import os
 import signal
 from pathlib import Path
 
-from differential.jobs import GROUPS, SAVE_EVERY, STEPS
+from differential.jobs import SAVE_EVERY, STEPS
 from lighthouse import cli
 
 _FIRST_STEP = 5
@@ -30,7 +30,7 @@ def late_rank(launch, case, seconds=None):
     launch.until(lambda: launch.events("replica_0.0", "start"))
     launch.run_for(seconds or case.pause_s, hold=lambda one: one.step > _FIRST_STEP)
     launch.release(late)
-    _until_whole(launch)
+    _until_whole(launch, case)
 
 
 def very_late_rank(launch, case):
@@ -43,13 +43,13 @@ def storage_pause(launch, case):
             held = pause.enter_context(_holding_storage(launch, "hold-write"))
         launch.until(held.exists)
         _sit_out(launch, case)
-    _until_whole(launch)
+    _until_whole(launch, case)
 
 
 def slow_close(launch, case):
     with _in_a_save(launch):
         _sit_out(launch, case)
-    _until_whole(launch)
+    _until_whole(launch, case)
 
 
 def gil_pause(launch, case):
@@ -57,7 +57,7 @@ def gil_pause(launch, case):
         for rank in _paused_ranks(launch, case):
             launch.hold_gil(rank, case.pause_s)
     _sit_out(launch, case)
-    _until_whole(launch)
+    _until_whole(launch, case)
 
 
 def sigstop(launch, case):
@@ -70,7 +70,7 @@ def sigstop(launch, case):
                 _signal(pid, signal.SIGSTOP)
                 pause.callback(_signal, pid, signal.SIGCONT)
         _sit_out(launch, case)
-    _until_whole(launch)
+    _until_whole(launch, case)
 
 
 def _paused_ranks(launch, case):
@@ -78,7 +78,7 @@ def _paused_ranks(launch, case):
     ranks = _ranks(launch)
     if case.paused == "everything":
         return list(ranks.values())
-    groups = range(GROUPS if case.paused == "each_group" else 1)
+    groups = range(case.groups if case.paused == "each_group" else 1)
     return [ranks[group, (group + 1) % case.ranks] for group in groups]
 
 
@@ -90,14 +90,14 @@ def _at_moment(launch, case):
             yield
         return
     if case.moment == "start":
-        launch.until(lambda: len(_ranks(launch)) == GROUPS * case.ranks)
+        launch.until(lambda: len(_ranks(launch)) == case.world_size)
     elif case.moment == "step":
         launch.until(lambda: launch.step >= SAVE_EVERY + 2)
     else:
         _kill_and_restart(launch, case, group=1)
         step = launch.step
         launch.until(
-            lambda: len({one.pid for one in launch.reports}) == (GROUPS + 1) * case.ranks,
+            lambda: len({one.pid for one in launch.reports}) == (case.groups + 1) * case.ranks,
             lambda one: one.step > step,
         )
         _slow_down(launch, lambda: launch.events("replica_1.0", "catching_up"))
@@ -136,7 +136,7 @@ def kill(launch, case, group=0):
     """Group 0 is the first writer."""
     _kill_and_restart(launch, case, group)
     _until_admitted(launch, group)
-    _until_whole(launch)
+    _until_whole(launch, case)
 
 
 def _kill_and_restart(launch, case, group):
@@ -149,7 +149,7 @@ def _kill_and_restart(launch, case, group):
 
 def kills(launch, case):
     """Afterwards, all state has passed through a recovery."""
-    for group in range(GROUPS):
+    for group in range(case.groups):
         kill(launch, case, group)
 
 
@@ -168,7 +168,7 @@ def kill_near_the_end(launch, case):
         launch.until(held.exists)
         launch.run_for(case.pause_s, hold=lambda one: False)
     quorum = launch.events("lighthouse", "formed")[-1]
-    assert (quorum["base_step"], len(quorum["members"])) == (STEPS, GROUPS), "the group was not admitted"
+    assert (quorum["base_step"], len(quorum["members"])) == (STEPS, case.groups), "the group was not admitted"
 
 
 def hang(launch, case):
@@ -176,7 +176,7 @@ def hang(launch, case):
     victim = _catch(launch, group=1, rank=case.ranks - 1)
     starts = _starts(launch, victim.group)
     _slow_down(launch, lambda: _starts(launch, victim.group) > starts, pause_s=6.0, longest_s=20.0)
-    _until_whole(launch)
+    _until_whole(launch, case)
 
 
 def stop(launch, case):
@@ -272,7 +272,7 @@ def _until_admitted(launch, group):
     launch.run_for(_LONGEST_SET_UP_S, hold=lambda one: one.step > step, unless=is_admitted)
 
 
-def _until_whole(launch):
+def _until_whole(launch, case):
     """Wait until each group has contributed to a new step.
 
     It need not be the same step: a group that the test has held up looks slow, and may lose its shards for a while.
@@ -283,7 +283,7 @@ def _until_whole(launch):
         commits = launch.events(f"replica_{group}.0", "commit")
         return any(one["step"] >= first and one["contributed"] for one in commits)
 
-    _slow_down(launch, lambda: all(map(has_contributed, range(GROUPS))))
+    _slow_down(launch, lambda: all(map(has_contributed, range(case.groups))))
 
 
 def _until_end(launch):

@@ -8,10 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from differential import outputs
-from differential.jobs import GROUPS, SAVE_EVERY, STEPS
+from differential.jobs import SAVE_EVERY, STEPS
 
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
 """The largest difference of one weight. A missed hook or another data order gives 0.02 to 0.1."""
+TALLY_TOLERANCE = 0.05
+"""Relative to each value of ``jobs/tally.py``. Rounding reaches those only through the clipping and the penalty."""
 _STATUSES = {
     "stop": [1, 0],
     "stop_in_hang": [1, 0],
@@ -20,7 +22,6 @@ _STATUSES = {
     "total_loss": [4],
 }
 """Those of docs/configuration.md, for each launch."""
-_RESTARTS = {"kill": 1, "hang": 1, "kills": GROUPS, "total_loss": GROUPS}
 _OUR_FILES = re.compile(r"(.*/)?torchft_plus[^/]*")
 
 
@@ -68,7 +69,9 @@ def verdict(case, stock, ours):
         return f"no reservation names the short steps: {text!r}"
     if case.hidden_state != ("replica_0 stayed out" in text):
         return f"the reservations are wrong about a group that stays out: {text!r}"
-    if case.has(moment="recovery", paused="one_rank") and _returning_group_trained_alone(stock, ours):
+    if case.has(moment="recovery", paused="one_rank", groups=2) and _returning_group_trained_alone(
+        stock, ours
+    ):
         text = text.replace("a returning group's gradient could not be checked", "")
     return "a returning group's gradient" in text and f"a healthy group is doubted: {text!r}"
 
@@ -89,8 +92,9 @@ def recovery(case, stock, ours):
 def restarts(case, stock, ours):
     """Only a fault may cost a group its processes, or a pause of minutes while another group could train."""
     starts = sum((one.step, one.rank) == (0, 0) for launch in ours.launches for one in launch.reports)
-    count = starts - GROUPS * len(ours.launches)
-    expected = _RESTARTS.get(case.fault, 0) + case.has(moment="recovery")
+    count = starts - case.groups * len(ours.launches)
+    by_fault = {"kill": 1, "hang": 1, "kills": case.groups, "total_loss": case.groups}
+    expected = by_fault.get(case.fault, 0) + case.has(moment="recovery")
     if case.has(pause_s=150, paused="one_rank") and count == expected + 1:
         return None
     return count != expected and f"groups were restarted {count} times instead of {expected}"
@@ -132,6 +136,9 @@ def weights(case, stock, ours):
     """Every checkpoint counts, and not only the final model."""
     expected = {one: outputs.weights(one) for one in sorted(stock.output.rglob("*")) if one.is_file()}
     assert any(expected.values()), "the stock job has saved no weights"
+    assert any(one.any(dim=1).all() for saved in expected.values() for one in _tallies(saved).values()), (
+        "the stock job has saved no tally of all steps"
+    )
     wrong = []
     for file, theirs in expected.items():
         name = file.relative_to(stock.output)
@@ -144,7 +151,22 @@ def weights(case, stock, ours):
         gap = max((own[key].double() - one).abs().nan_to_num(1e9).max() for key, one in theirs.items())
         if gap > TOLERANCE[case.precision]:
             wrong.append(f"{name} differs by {gap:.2g}")
+        if miscounted := miscounted_steps(theirs, own):
+            wrong.append(f"{name} has counted other samples in the steps {miscounted}")
     return ", ".join(wrong)
+
+
+def miscounted_steps(theirs, own):
+    """Return the steps in which two models have not given each sample the same weight."""
+    found = []
+    for key, tally in _tallies(theirs).items():
+        agrees = own[key].double().isclose(tally.double(), rtol=TALLY_TOLERANCE, atol=0)
+        found += [step for step, row in enumerate(agrees, 1) if not row.all()]
+    return found
+
+
+def _tallies(tensors):
+    return {name: one for name, one in tensors.items() if "tally" in name.split(".")}
 
 
 def _layout(tensors):

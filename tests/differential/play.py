@@ -14,11 +14,11 @@ import forks
 from fake_cuda import build
 from ports import free_port
 
-from differential import disturbances
-from differential.jobs import GROUPS
+from differential import disturbances, spellings
+from differential.jobs.data import count_samples
 from differential.judge import Record, Result, judge
 from differential.launch import Ended, Launch
-from differential.traits import FRAMEWORKS, LEAVES
+from differential.traits import LEAVES, READS_FILES
 
 HERE = Path(__file__).parent
 _FRAMEWORKS_ON = {"cpu": ".venv-frameworks", "cuda": ".venv-frameworks-cuda"}
@@ -73,13 +73,14 @@ class Player:
         home = folder.parent
         (home / "output").mkdir(parents=True, exist_ok=True)
         folder.mkdir()
-        interpreter = self._interpreter(case.front_end in FRAMEWORKS, case.device)
+        interpreter = self._interpreter(case.needs_frameworks(), case.device)
         environment = os.environ | dict(interpreter.variables) | {"SLOW_FOLDER": str(home)}
         environment["PLAN"] = str(folder / "plan.json")  # The command is the same in every launch.
 
         def start(address):
             plan = {"case": vars(case), "address": address, "folder": home, "assets": self._tools}
             plan["counts_work"] = self._counts_work
+            plan["shards"] = self._shards(case) if case.reader in READS_FILES else None
             (folder / "plan.json").write_text(
                 json.dumps(plan | {"run_file": folder / "run.toml"}, default=str)
             )
@@ -89,6 +90,26 @@ class Player:
 
         return contextlib.closing(Launch(folder, start))
 
+    def _shards(self, case):
+        """Return a folder with two files of samples for each rank."""
+        arguments = (case.reader, str(count_samples(case)), str(2 * case.world_size))
+        interpreter = self._interpreter(True, case.device)
+
+        def write(folder):
+            command = [interpreter.python, str(HERE / "jobs/write_shards.py"), *arguments, str(folder)]
+            environment = os.environ | dict(interpreter.variables)
+            forks.run(
+                command,
+                env=environment,
+                check=True,
+                timeout=300,
+                preload=forks.TORCH,
+                interpreter=interpreter,
+            )
+            return folder
+
+        return self._shared(arguments, write)
+
     def _make_interpreter(self, has_frameworks, device):
         python = (
             forks.ROOT / _FRAMEWORKS_ON[device] / "bin/python" if has_frameworks else Path(sys.executable)
@@ -96,12 +117,13 @@ class Player:
         assert python.exists(), f"{python} is missing: scripts/differential creates it"
         variables = {"PYTHONPATH": f"{forks.ROOT}:{HERE.parent}"}
         if device == "cuda":
-            variables = build.environment(self._tools) | {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+            variables = build.environment(self._tools) | {"CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5"}
         variables |= {
             "LD_PRELOAD": str(self._tools / "slow_storage.so"),
             "DS_ACCELERATOR": device,
             "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # Otherwise torchrun initialises the driver before it forks.
             "HF_HUB_OFFLINE": "1",
+            "LITDATA_DISABLE_VERSION_CHECK": "1",
             "RES_OPTIONS": "timeout:1 attempts:1",
             "GLOO_SOCKET_IFNAME": "lo",
         }
@@ -118,6 +140,7 @@ def _make_tools(folder):
     from torchft_plus.titan import assets
 
     assets.make(folder, count=200)
+    spellings.write(folder)
     command = ["cc", "-shared", "-fPIC", "-o", folder / "slow_storage.so", HERE / "slow_storage.c", "-ldl"]
     subprocess.run(command, check=True, timeout=300)
     return folder
@@ -126,24 +149,24 @@ def _make_tools(folder):
 def _stock_imports(case):
     if case.front_end == "titan":
         return (*forks.TORCH, "differential.jobs.with_titan")
-    return forks.STOCK_FRAMEWORKS if case.front_end in FRAMEWORKS else forks.TORCH
+    return forks.STOCK_FRAMEWORKS if case.needs_frameworks() else forks.TORCH
 
 
 def _our_imports(case):
     if case.front_end == "titan":
         return (*forks.TITAN, "differential.jobs.with_titan")
-    return forks.FRAMEWORKS if case.front_end in FRAMEWORKS else forks.PLAIN
+    return forks.FRAMEWORKS if case.needs_frameworks() else forks.PLAIN
 
 
 def _torchrun(case, folder, script):
     address = ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
-    return [forks.TORCHRUN, f"--nproc-per-node={GROUPS * case.ranks}", *address, *script]
+    return [forks.TORCHRUN, f"--nproc-per-node={case.world_size}", *address, *script]
 
 
 def _launcher(case, folder, script):
     """Every key that is not set here has its default, and no timeout is among these."""
     keys = {
-        "launch.replicas": GROUPS,
+        "launch.replicas": case.groups,
         "launch.ranks_per_replica": case.ranks,
         "launch.command": ["python", *script],
         "launch.folder": str(folder / "run"),

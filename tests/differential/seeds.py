@@ -2,14 +2,22 @@
 
 import functools
 import itertools
+from collections import Counter
 
 from covering import cover
 
 from differential.known import KNOWN, known_for
-from differential.traits import PAUSES, RESTARTS_ONE, draw
+from differential.traits import LIGHTNINGS, PAUSES, RESTARTS_ONE, TRAINERS, draw
 
 _CANDIDATES = 3_000
 _BEAR_ON_PAUSES = ("front_end", "ranks", "device", "batch", "condition", "paused")
+_PARTNERS = {
+    "paused": _BEAR_ON_PAUSES,
+    "moment": _BEAR_ON_PAUSES,
+    "reader": ("front_end", "ranks", "accumulate", "workers", "data", "batch", "fault", "groups"),
+    "spelling": ("sets_epoch", "penalty", "holds_scheduler", "curriculum"),
+}
+"""For traits with many values, the earlier traits with which they are paired."""
 
 
 @functools.cache
@@ -30,12 +38,40 @@ def waits_for_minutes(case):
     )
 
 
+def _values(case):
+    """A spelling counts only if the script has something to spell."""
+    return [one for one in vars(case).items() if one[0] != "spelling" or case.spelled_traits()]
+
+
+def _situations(case):
+    """Return the situations in which a wrong guess about the script or its data would change the model."""
+    is_constant = case.batch == "constant" or case.has(batch="unset", front_end=(*TRAINERS, *LIGHTNINGS))
+    stands_in = is_constant and case.has(fault=("kill", "kills"), hidden_state=False)
+    # Otherwise one survivor computes all micro-batches of an absent rank.
+    is_divisible = case.has(buffers=False, parallel="ddp") and (
+        case.data == "map" or case.front_end in TRAINERS
+    )
+    can_share = stands_in and is_divisible and case.has(groups=3, accumulate=2)
+    is_indirect = case.spelling != "inline"
+    situations = {
+        "survivors share a rank": can_share and not case.penalty,
+        "survivors must not share a rank": can_share and case.penalty and is_indirect,
+        "a hook sets the epoch": case.has(front_end=LIGHTNINGS, sets_epoch=True) and is_indirect,
+        "a held scheduler is restored": case.has(front_end="plain", holds_scheduler=True)
+        and case.fault != "none",
+        "a copy follows the curriculum": stands_in and case.has(front_end=TRAINERS, curriculum=True),
+        "a buffer is refilled within a step": case.has(reader="one_buffer", accumulate=2, batch="constant"),
+        f"{case.reader} reads an absent rank": stands_in,
+    }
+    return {name for name, occurs in situations.items() if occurs}
+
+
 def _essentials(case):
     """Each value, and in each front end a recovery on each device and with each number of ranks, and a resume.
 
     Each hook is also followed by a recovery and by a resume.
     """
-    found = set(vars(case).items())
+    found = set(_values(case)) | _situations(case)
     if case.has(condition=(*PAUSES, "slow_close"), ranks=2):
         found.add((case.condition, "several ranks"))
     if case.has(front_end="titan", fault="kill"):
@@ -57,17 +93,39 @@ def _pairs(case):
             (("ranks", case.ranks), ("condition", case.condition)),
             (("batch", case.batch), ("fault", case.fault)),
         }
-    pairs = itertools.combinations(vars(case).items(), 2)
+    pairs = itertools.combinations(_values(case), 2)
     return {
-        (one, other)
-        for one, other in pairs
-        if other[0] not in ("paused", "moment") or one[0] in _BEAR_ON_PAUSES
+        (one, other) for one, other in pairs if other[0] not in _PARTNERS or one[0] in _PARTNERS[other[0]]
     }
+
+
+def _cost(case):
+    """A fixed part, and one for each rank that the two runs start and for a condition's wait."""
+    return 8 + 2 * case.world_size + case.ranks * (1 + (case.fault == "kills")) + (case.condition != "none")
+
+
+def _cheap_cover(cases, features):
+    """Like ``cover``, but with fewer processes in all. It begins with the rarest features, whose cases bring common ones along."""
+    counts = Counter(itertools.chain.from_iterable(features.values()))
+    missing = set(counts)
+    chosen = []
+
+    def worth(seed):
+        return sum(_CANDIDATES // counts[one] for one in features[seed] & missing) / _cost(cases[seed])
+
+    for feature in sorted(counts, key=lambda one: (counts[one], repr(one))):
+        if feature in missing:
+            chosen.append(max((seed for seed in features if feature in features[seed]), key=worth))
+            missing -= features[chosen[-1]]
+    return chosen
 
 
 def essential(first):
     healthy = _candidates(first)[()]
-    return cover({seed: _essentials(case) for seed, case in healthy.items() if not waits_for_minutes(case)})
+    cheap = {
+        seed: case for seed, case in healthy.items() if case.world_size <= 4 and not waits_for_minutes(case)
+    }
+    return _cheap_cover(cheap, {seed: _essentials(case) for seed, case in cheap.items()})
 
 
 def other_pairs(first):

@@ -8,7 +8,7 @@ from differential import disturbances, seeds
 from differential.known import known_for, surprises
 from differential.moving import compare_resumed
 from differential.play import Player, describe
-from differential.traits import FRAMEWORKS, draw, parse
+from differential.traits import draw, parse
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
@@ -17,7 +17,7 @@ WITH_LOADERS = ("plain", "trainer", "accelerate", "lightning")
 
 def queue_of(case, index):
     """The cases of a queue share a worker, and with it their imports. Half of all cases are frameworks on CPUs."""
-    if case.has(front_end=FRAMEWORKS):
+    if case.needs_frameworks():
         return f"frameworks-{index % 2}" if case.device == "cpu" else "frameworks-cuda"
     if case.device == "cuda":
         return "cuda"

@@ -2,13 +2,17 @@
 
 import dataclasses
 import itertools
+import runpy
+from types import SimpleNamespace
 
 import pytest
 import torch
+from torch.utils.data import DistributedSampler
 
-from differential import seeds
-from differential.jobs import STEPS
-from differential.judge import Record, Result, judge
+from differential import seeds, spellings
+from differential.jobs import EPOCHS, STEPS, recipe, with_plain
+from differential.jobs.data import TrainingData
+from differential.judge import TOLERANCE, Record, Result, judge, miscounted_steps
 from differential.known import KNOWN, Known, known_for, surprises
 from differential.launch import Report
 from differential.traits import SYNCHRONOUS, VALUES, Case, draw, parse, shrink
@@ -37,6 +41,58 @@ def test_ci_recovers_every_front_end_on_both_devices_and_meets_every_known_defec
     assert [known_for(draw(seed)) for seed in seeds.expected_failures()] == [[one] for one in KNOWN]
 
 
+def test_ci_has_every_reader_and_spelling_and_two_survivors():
+    cases = [draw(seed) for seed in seeds.essential(0)]
+    killed = [case for case in cases if case.has(fault=("kill", "kills"), batch=("constant", "unset"))]
+    assert {case.reader for case in killed} == set(VALUES["reader"])
+    assert {
+        case.penalty for case in killed if case.has(groups=3, accumulate=2, buffers=False, parallel="ddp")
+    } == {False, True}
+    assert {case.spelling for case in cases if case.spelled_traits()} == set(VALUES["spelling"])
+
+
+@pytest.mark.parametrize("spelling", VALUES["spelling"])
+def test_all_spellings_make_the_same_call_and_only_one_names_it(spelling, tmp_path, monkeypatch):
+    spellings.write(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    kind = runpy.run_path(tmp_path / f"script_{spelling}.py")["SamplerEpochs"]
+    sampler = DistributedSampler([], 1, 0)
+    kind(SimpleNamespace(sampler=sampler)).begin(2)
+    assert sampler.epoch == 14
+    assert ("set_epoch" in kind.begin.__code__.co_names) == (spelling == "inline")
+
+
+def train_in_one_process(precision, choose=lambda step, batches: batches):
+    """Return the weights of a job of four ranks, in which each step averages the batches that ``choose`` returns."""
+    case = Case(precision=precision, ranks=2)
+    job = SimpleNamespace(case=case, counts_work=False, shards=None, report=lambda step, samples: None)
+    done = 0
+    model = recipe.Classifier(job, lambda: done)
+    optimizer = recipe.make_optimizer(model)
+    loaders = [TrainingData(job).make_loader(rank, 4, DistributedSampler) for rank in range(4)]
+    for batches in list(zip(*loaders, strict=True)) * EPOCHS:
+        chosen = choose(done + 1, batches)
+        for batch in chosen:
+            recipe.backward(case, model, batch)
+        for parameter in model.parameters():
+            parameter.grad /= len(chosen)
+        with_plain.update(model, optimizer, None)
+        done += 1
+    return model.state_dict()
+
+
+def test_the_tally_shows_a_lost_or_repeated_batch_but_not_rounding():
+    whole = train_in_one_process("bf16")
+    assert not miscounted_steps(whole, train_in_one_process("float32"))
+
+    short = train_in_one_process("bf16", lambda step, batches: batches[1:] if step == STEPS else batches)
+    torch.testing.assert_close(short, whole, rtol=0, atol=TOLERANCE["bf16"])
+    assert miscounted_steps(whole, short) == [STEPS]
+
+    for choose in (lambda step, batches: batches[1:], lambda step, batches: batches + batches[:1]):
+        assert miscounted_steps(whole, train_in_one_process("bf16", choose)) == list(range(1, STEPS + 1))
+
+
 def test_a_failure_shrinks_to_its_cause_and_what_that_needs():
     case = Case("trainer", 2, "zero2", "bf16", lora=True, device="cuda", condition="gil_pause", fault="kill")
     shortest = shrink(case, lambda one: one.has(parallel="zero2", fault="kill"))
@@ -58,10 +114,13 @@ def trace(first=1, last=STEPS, pid=10):
     ]
 
 
-def result(folder, reports=None, status=0, weight=1.0, names=("model-6.pt", "model-30.pt")):
+def result(folder, reports=None, status=0, weight=1.0, tally=1e-6, names=("model-6.pt", "model-30.pt")):
     folder.mkdir()
     for name in names:
-        torch.save({"weight": torch.tensor([0, weight])}, folder / name)
+        torch.save(
+            {"weight": torch.tensor([0, weight]), "tally.weight": torch.full((STEPS, 2), tally)},
+            folder / name,
+        )
     return Result(folder, [Record(status, reports or trace())])
 
 
@@ -72,6 +131,7 @@ def result(folder, reports=None, status=0, weight=1.0, names=("model-6.pt", "mod
         ("none", {"status": 8}, ["status"]),
         ("none", {"weight": 1.0001}, ["weights"]),
         ("none", {"weight": float("nan")}, ["weights"]),
+        ("none", {"tally": 1.1e-6}, ["weights"]),
         ("none", {"weight": 1}, ["weights"]),
         ("none", {"names": ["model-30.pt"]}, ["files"]),
         ("none", {"names": ["model-6.pt", "model-30.pt", "model.partial"]}, ["files"]),

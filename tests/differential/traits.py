@@ -14,6 +14,7 @@ TRAINERS = ("trainer", "patched_trainer")
 LIGHTNINGS = ("lightning", "patched_lightning")
 FRAMEWORKS = (*TRAINERS, "accelerate", *LIGHTNINGS, "fabric")
 SYNCHRONOUS = ("plain", "titan", *FRAMEWORKS)
+READS_FILES = ("webdataset", "litdata")
 ZERO = ("zero0", "zero1", "zero2", "zero3")
 PAUSES = ("storage_pause", "gil_pause", "sigstop")
 RESTARTS_ONE = ("kill", "kills", "hang")
@@ -28,7 +29,7 @@ def _trait(*values, of_stock_job=True):
 
 @dataclass(frozen=True)
 class Case:
-    """A job of two groups, and what happens to it."""
+    """A job, and what happens to it."""
 
     front_end: str = _trait(*SYNCHRONOUS, "diloco")
     ranks: int = _trait(1, 2)
@@ -64,6 +65,36 @@ class Case:
     """The script changes the forward once, in a way that no restarted group can receive. That group must stay out."""
     shuffle_buffer: bool = _trait(False, True)
     """The stream is Hugging Face's, and is shuffled by a buffer that its ``state_dict`` leaves out."""
+    groups: int = _trait(2, 3)
+    """With three, two survivors can share the work of an absent group."""
+    reader: str = _trait("torch", "torch", *READS_FILES, "torchdata", "one_buffer")
+    """The library that reads the data. "one_buffer" is torch's loader, with a collator that refills the same tensors."""
+    sets_epoch: bool = _trait(False, True)
+    """The order follows ``set_epoch``, which the script or its framework calls."""
+    penalty: bool = _trait(False, True, True)
+    """The loss of a step's last micro-batch has another term."""
+    holds_scheduler: bool = _trait(False, True)
+    """An object of the script holds the prepared scheduler, and is registered for other state."""
+    curriculum: bool = _trait(False, True)
+    """A callback switches the live dataset to other samples, early in the run."""
+    spelling: str = _trait("inline", "method", "property", "helper", "getattr", "main")
+    """How the script writes the four traits above: see ``spellings.py``. "main" also ends with ``sys.exit(main())``."""
+
+    @property
+    def world_size(self):
+        """That of the stock job."""
+        return self.groups * self.ranks
+
+    def needs_frameworks(self):
+        """Return whether the job runs in the frameworks' environment, which also has the data libraries."""
+        return self.front_end in FRAMEWORKS or self.reader in READS_FILES
+
+    def spelled_traits(self):
+        """Return the names of the traits whose code the spelling changes in this case."""
+        names = [name for name in ("penalty", "holds_scheduler", "curriculum") if getattr(self, name)]
+        if self.sets_epoch and (self.data == "map" or self.front_end in LIGHTNINGS):
+            names.append("sets_epoch")
+        return names
 
     def has(self, **traits):
         """Return whether each trait has the given value, or one of the given tuple."""
@@ -88,8 +119,9 @@ class Case:
         """Return whether the manual promises a reservation in place of the stock job's model."""
         return self.has(front_end="titan", batch="unset", fault=RESTARTS_ONE)
 
-    def is_possible(self):
-        return all(self.has(**needed) for given, needed in _NEEDS if self.has(**given))
+    def is_possible(self, trait=None):
+        """With ``trait``, check only the rules that name it."""
+        return all(self.has(**needed) for given, needed in _NEEDS_OF.get(trait, _NEEDS) if self.has(**given))
 
     def stock_job(self):
         """Return the case without the traits that only our run has."""
@@ -163,7 +195,26 @@ _NEEDS = [
     # A resumed stock job would lose that state too, and only a constant batch has the proof.
     ({"hidden_state": True}, {"fault": "kill", "condition": "none", "batch": "constant"}),
     ({"shuffle_buffer": True}, {"data": "stream", "front_end": ("plain", *FRAMEWORKS)}),
+    # The run has too few steps for three recoveries.
+    ({"fault": "kills"}, {"groups": 2}),
+    ({"reader": READS_FILES}, {"data": "stream", "shuffle_buffer": False}),
+    ({"reader": "webdataset"}, {"front_end": ("plain", *FRAMEWORKS)}),
+    # Accelerate replaces a loader by its own, which reads ahead.
+    ({"reader": ("litdata", "torchdata", "one_buffer")}, {"front_end": ("plain", *LIGHTNINGS, "fabric")}),
+    # litdata's order depends on the number of hosts, which it derives from the GPUs that a process can see.
+    ({"reader": "litdata"}, {"device": "cpu"}),
+    # Workers read ahead, and so does Lightning in a stream. The stock job would lose batches too.
+    ({"reader": "one_buffer"}, {"workers": 0}),
+    ({"reader": "one_buffer", "data": "stream"}, {"front_end": "plain"}),
+    ({"sets_epoch": True}, {"front_end": ("plain", *FRAMEWORKS), "shuffle_buffer": False}),
+    ({"sets_epoch": True, "data": "map"}, {"front_end": "plain"}),
+    ({"reader": READS_FILES}, {"sets_epoch": False}),
+    ({"penalty": True}, {"front_end": (*TRAINERS, *LIGHTNINGS), "accumulate": 2}),
+    ({"holds_scheduler": True}, {"front_end": ("plain", "accelerate")}),
+    # A worker has a copy of the dataset, which no callback reaches.
+    ({"curriculum": True}, {"front_end": ("plain", *FRAMEWORKS), "workers": 0}),
 ]
+_NEEDS_OF = {name: [row for row in _NEEDS if name in row[0] | row[1]] for name in VALUES}
 
 
 def draw(seed):
@@ -172,7 +223,7 @@ def draw(seed):
     for name, values in VALUES.items():
         for value in random.Random(f"{seed} {name}").sample(values, len(values)):
             traits[name] = value
-            if value == values[0] or Case(**traits).is_possible():
+            if value == values[0] or Case(**traits).is_possible(name):
                 break
     return Case(**traits)
 

@@ -1,8 +1,10 @@
 """For each front end, a module whose ``train(job)`` is the user's script: the stock one, or with ``job.is_ported`` its port."""
 
-GROUPS = 2
+BATCH = 8
+WIDTH = 8
 EPOCHS = 3
 STEPS = 30
 SAVE_EVERY = 6
 BEST_STEP = 18
 HOOK_STEP = 2
+CURRICULUM_STEP = 3

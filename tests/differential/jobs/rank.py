@@ -27,6 +27,10 @@ class Job:
         self.output = self.folder / "output"
         """What the script writes here is compared."""
         self.assets = Path(plan["assets"])
+        self.shards = plan["shards"] and Path(plan["shards"])
+        sys.path.append(str(self.assets))
+        self.spelled = importlib.import_module(f"script_{self.case.spelling}")
+        """See ``spellings.py``."""
         self.run_file = plan["run_file"]
         self.is_stock = "REPLICA_ID" not in os.environ
         self.is_ported = not self.is_stock and not self.case.front_end.startswith("patched_")
@@ -63,8 +67,8 @@ def _hold_gil_on_order(orders):
         ctypes.PyDLL(None).sleep(int(orders.recv(16)))
 
 
-def main():
-    job = Job(json.loads(Path(os.environ["PLAN"]).read_text()))
+def main(plan):
+    job = Job(plan)
     torch.backends.cudnn.enabled = False  # The fake CUDA has none.
     script = importlib.import_module(f"differential.jobs.with_{job.case.stock_job().front_end}")
     if job.is_stock:
@@ -75,7 +79,11 @@ def main():
     if job.is_stock:
         torch.distributed.barrier()
         assert "torchft_plus.manager" not in sys.modules, "the stock job has imported the product"
+    return 0
 
 
 if __name__ == "__main__":
-    main()
+    plan = json.loads(Path(os.environ["PLAN"]).read_text())
+    if plan["case"]["spelling"] == "main":
+        sys.exit(main(plan))
+    main(plan)

@@ -1,4 +1,4 @@
-"""The model and data of every front end but TorchTitan. No two batches are equal."""
+"""The model and optimizer of every front end but TorchTitan."""
 
 import itertools
 import os
@@ -7,68 +7,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from differential.jobs import BEST_STEP, EPOCHS, GROUPS, HOOK_STEP, STEPS
+from differential.jobs import BEST_STEP, HOOK_STEP, WIDTH, tally
 
-BATCH = 8
 RATE = 0.02
 EPSILON = 0.05
 """Adam's. It is as large as the gradients, so that their scale matters, and rounding errors do not become whole updates."""
 MOST_NORM = 1.0
-_WIDTH = 8
-
-
-class Samples(Dataset):
-    def __init__(self, count):
-        self._inputs = torch.randn(count, _WIDTH, generator=torch.Generator().manual_seed(count))
-
-    def __len__(self):
-        return len(self._inputs)
-
-    def __getitem__(self, index):
-        inputs = self._inputs[index]
-        return {"ids": index, "inputs": inputs, "labels": inputs[:4].argmax()}
-
-
-class Stream(IterableDataset):
-    def __init__(self, samples, rank, world_size):
-        self._samples = samples
-        self._indices = range(rank, len(samples), world_size)
-
-    def __iter__(self):
-        return (self._samples[index] for index in self._indices)
-
-
-def shuffled_stream(count, rank, world_size):
-    import datasets.distributed
-
-    samples = Samples(count)
-    ids = datasets.Dataset.from_dict({"ids": range(count)}).to_iterable_dataset(num_shards=4)
-    stream = ids.shuffle(seed=1, buffer_size=3 * BATCH).map(lambda row: samples[row["ids"]])
-    return datasets.distributed.split_dataset_by_node(stream, rank, world_size)
-
-
-def make_dataset(case, rank=0, world_size=1):
-    """Only a stream is split here. An epoch of other data ends with a short batch."""
-    of_rank = STEPS // EPOCHS * case.accumulate * BATCH
-    if case.shuffle_buffer:
-        return shuffled_stream(of_rank * GROUPS * case.ranks, rank, world_size)
-    if case.data == "stream":
-        return Stream(Samples(of_rank * GROUPS * case.ranks), rank, world_size)
-    return Samples((of_rank - 1) * GROUPS * case.ranks)
-
-
-def make_loader(case, rank=0, world_size=1, make_sampler=None):
-    dataset = make_dataset(case, rank, world_size)
-    order = {}
-    if case.data == "map":
-        order = {"sampler": make_sampler(dataset, world_size, rank)} if make_sampler else {"shuffle": True}
-    return DataLoader(dataset, BATCH, num_workers=case.workers, **order)
-
-
-def held_out():
-    return Samples(4 * BATCH)
 
 
 def score(loss, step):
@@ -80,8 +25,8 @@ class LowRank(nn.Module):
     def __init__(self, frozen):
         super().__init__()
         self.frozen = frozen.requires_grad_(False)
-        self.down = nn.Linear(_WIDTH, 2, bias=False)
-        self.up = nn.Linear(2, _WIDTH, bias=False)
+        self.down = nn.Linear(WIDTH, 2, bias=False)
+        self.up = nn.Linear(2, WIDTH, bias=False)
 
     def forward(self, inputs):
         return self.frozen(inputs) + self.up(self.down(inputs))
@@ -89,7 +34,7 @@ class LowRank(nn.Module):
 
 def deep_layers():
     """With these, the model has about as many tensors as Llama 3 8B."""
-    widths = [_WIDTH, *[64] * 143, _WIDTH]
+    widths = [WIDTH, *[64] * 143, WIDTH]
     return nn.Sequential(*(nn.Linear(*pair) for pair in itertools.pairwise(widths)))
 
 
@@ -99,21 +44,25 @@ class Classifier(nn.Module):
     def __init__(self, job, steps_done, adapter=LowRank):
         super().__init__()
         torch.manual_seed(0)
-        self.first = nn.Linear(_WIDTH, _WIDTH, bias=False)
+        self.first = nn.Linear(WIDTH, WIDTH, bias=False)
         if job.case.lora and adapter:
             self.first = adapter(self.first)
-        self.norm = nn.BatchNorm1d(_WIDTH) if job.case.buffers else nn.Identity()
-        self.head = nn.Linear(_WIDTH, 4)
+        self.norm = nn.BatchNorm1d(WIDTH) if job.case.buffers else nn.Identity()
+        self.head = nn.Linear(WIDTH, 4)
         self.deep = deep_layers() if job.counts_work else nn.Identity()
+        self.tally = tally.make_layer()
         self.temperature = 1.0
         self._hook, self._has_hidden_state = job.case.hook, job.case.hidden_state
-        self._report = lambda ids: job.report(steps_done() + 1, ids.tolist())
+        self._report = lambda samples: job.report(steps_done() + 1, samples)
+        self._steps_done = steps_done
 
     def forward(self, ids, inputs, labels):
+        samples = ids.tolist()
         if self.training:
-            self._report(ids)
+            self._report(samples)
         logits = self.head(self.deep(self.norm(self.first(inputs.to(self.head.weight.dtype)))).tanh())
-        return {"loss": nn.functional.cross_entropy(logits.float() / self.temperature, labels)}
+        loss = nn.functional.cross_entropy(logits.float() / self.temperature, labels)
+        return {"loss": loss + tally.term(self.tally, self._steps_done(), samples, like=logits)}
 
     def training_begins(self):
         """Call after DDP has wrapped the model, which must see a layer that it is to average later."""

@@ -4,6 +4,7 @@ import accelerate
 from accelerate_on_cpus import shard_on_cpus, use_deepspeed_on_cpus
 
 from differential.jobs import EPOCHS, SAVE_EVERY, recipe
+from differential.jobs.data import TrainingData
 from differential.traits import ZERO
 
 
@@ -61,15 +62,20 @@ def train(job):
     def steps_done():
         return accelerator.completed_steps if job.is_ported else own_count
 
+    data = TrainingData(job)
     inner = recipe.Classifier(job, steps_done)
     optimizer = recipe.make_optimizer(inner)
     model, optimizer, loader, scheduler = accelerator.prepare(
-        inner, optimizer, recipe.make_loader(case), recipe.make_scheduler(optimizer)
+        inner, optimizer, data.make_loader(), recipe.make_scheduler(optimizer)
     )
+    if case.holds_scheduler:
+        scheduler = job.spelled.SchedulerHolder(scheduler)
+        accelerator.register_for_checkpointing(scheduler)
     saved = [int(path.name.rpartition("-")[2]) for path in job.output.glob("checkpoint-*")]
     if saved and case.asks_to_resume:
         accelerator.load_state(job.output / f"checkpoint-{max(saved)}")
     inner.training_begins()
+    data.follow_curriculum(steps_done())
 
     def end_step():
         nonlocal own_count
@@ -79,6 +85,7 @@ def train(job):
         optimizer.zero_grad()
         own_count += 1
         inner.step_ended(steps_done())
+        data.follow_curriculum(steps_done())
         if steps_done() % SAVE_EVERY == 0:
             accelerator.save_state(job.output / f"checkpoint-{steps_done()}")
 

@@ -4,7 +4,8 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import default_collate
 
-from differential.jobs import GROUPS, SAVE_EVERY, STEPS, recipe, with_plain
+from differential.jobs import BATCH, SAVE_EVERY, STEPS, recipe, with_plain
+from differential.jobs.data import Samples
 
 INNER_STEPS = 2
 
@@ -57,8 +58,8 @@ def make_optimizers(model):
 
 
 def train_window(case, model, optimizer, syncs_done, rank):
-    shape = torch.Size([STEPS, GROUPS * case.ranks, INNER_STEPS, case.accumulate, recipe.BATCH])
-    samples = recipe.Samples(shape.numel())
+    shape = torch.Size([STEPS, case.world_size, INNER_STEPS, case.accumulate, BATCH])
+    samples = Samples(shape.numel())
     for batches in torch.arange(len(samples)).view(shape)[syncs_done, rank].tolist():
         optimizer.zero_grad()
         for batch in batches:

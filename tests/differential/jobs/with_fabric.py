@@ -6,6 +6,7 @@ import lightning
 from lightning.fabric.strategies import DDPStrategy
 
 from differential.jobs import EPOCHS, SAVE_EVERY, recipe
+from differential.jobs.data import TrainingData
 
 
 def train(job):
@@ -33,15 +34,17 @@ def loop(fabric, job, case):
     def steps_done():
         return fabric.strategy.completed_steps if job.is_ported else own_count
 
+    data = TrainingData(job)
     inner = recipe.Classifier(job, steps_done)
     model, optimizer = fabric.setup(inner, recipe.make_optimizer(inner))
     scheduler = recipe.make_scheduler(optimizer)
-    loader = fabric.setup_dataloaders(recipe.make_loader(case))
+    loader = fabric.setup_dataloaders(data.make_loader())
     state = {"state_dict": model, "optimizer": optimizer, "scheduler": scheduler}
     saved = [int(path.stem.rpartition("-")[2]) for path in job.output.glob("step-*.ckpt")]
     if saved and case.asks_to_resume:
         fabric.load(job.output / f"step-{max(saved)}.ckpt", state)
     inner.training_begins()
+    data.follow_curriculum(steps_done())
 
     def backward(batch):
         fabric.backward(model(**batch)["loss"] / case.accumulate)
@@ -54,6 +57,7 @@ def loop(fabric, job, case):
         scheduler.step()
         own_count += 1
         inner.step_ended(steps_done())
+        data.follow_curriculum(steps_done())
         if steps_done() % SAVE_EVERY == 0:
             fabric.save(job.output / f"step-{steps_done()}.ckpt", state)
 

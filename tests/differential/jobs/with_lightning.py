@@ -6,13 +6,15 @@ import lightning
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
-from differential.jobs import EPOCHS, SAVE_EVERY, recipe
+from differential.jobs import BATCH, EPOCHS, SAVE_EVERY, recipe
+from differential.jobs.data import TrainingData, held_out
 
 
 class Module(lightning.LightningModule):
     def __init__(self, job):
         super().__init__()
         self.case = job.case
+        self.data = TrainingData(job)
         self.net = recipe.Classifier(job, lambda: self.global_step)
 
     def configure_model(self):
@@ -24,10 +26,10 @@ class Module(lightning.LightningModule):
         return [optimizer], [{"scheduler": recipe.make_scheduler(optimizer), "interval": "step"}]
 
     def train_dataloader(self):
-        return recipe.make_loader(self.case, self.trainer.global_rank, self.trainer.world_size)
+        return self.data.make_loader(self.trainer.global_rank, self.trainer.world_size)
 
     def val_dataloader(self):
-        return DataLoader(recipe.held_out(), recipe.BATCH)
+        return DataLoader(held_out(), BATCH)
 
     def on_train_start(self):
         self.net.training_begins()
@@ -40,6 +42,23 @@ class Module(lightning.LightningModule):
 
     def validation_step(self, batch):
         self.log("score", recipe.score(self.net(**batch)["loss"], self.global_step), sync_dist=True)
+
+
+class Curriculum(lightning.Callback):
+    def on_train_start(self, trainer, module):
+        module.data.follow_curriculum(trainer.global_step)
+
+    def on_train_batch_end(self, trainer, module, *_):
+        module.data.follow_curriculum(trainer.global_step)
+
+
+def make_module(job):
+    kind = Module
+    if job.case.penalty:
+        kind = type("WithPenalty", (job.spelled.LightningPenalty, kind), {})
+    if job.case.sets_epoch:
+        kind = type("WithEpochs", (job.spelled.LightningEpochs, kind), {})
+    return kind(job)
 
 
 def make_strategy(job, ranks):
@@ -74,10 +93,10 @@ def train(job):
         accumulate_grad_batches=case.accumulate,
         gradient_clip_val=recipe.MOST_NORM,
         limit_val_batches=None if case.best_model else 0,
-        callbacks=savers,
+        callbacks=[*savers, Curriculum()] if case.curriculum else savers,
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(Module(job), ckpt_path="last" if case.asks_to_resume else None)
+    trainer.fit(make_module(job), ckpt_path="last" if case.asks_to_resume else None)
     trainer.save_checkpoint(job.output / "final.ckpt")

@@ -8,6 +8,7 @@ import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from differential.jobs import EPOCHS, SAVE_EVERY, STEPS, recipe
+from differential.jobs.data import TrainingData
 
 
 def train(job):
@@ -25,12 +26,17 @@ def stock(job, case):
         )
     optimizer = recipe.make_optimizer(model)
     scheduler = recipe.make_scheduler(optimizer)
-    loader = recipe.make_loader(case, dist.get_rank(), dist.get_world_size(), DistributedSampler)
+    if case.holds_scheduler:
+        scheduler = job.spelled.SchedulerHolder(scheduler)
+    data = TrainingData(job)
+    loader = data.make_loader(dist.get_rank(), dist.get_world_size(), DistributedSampler)
     inner.training_begins()
     for epoch in range(EPOCHS):
-        if case.data == "map":
+        if case.has(data="map", sets_epoch=True):
+            job.spelled.SamplerEpochs(loader).begin(epoch)
+        elif case.data == "map":
             loader.sampler.set_epoch(epoch)
-        if case.shuffle_buffer:
+        elif case.shuffle_buffer or case.sets_epoch:
             loader.dataset.set_epoch(epoch)
         for count, batch in enumerate(loader, 1):
             ends_step = count % case.accumulate == 0
@@ -40,6 +46,7 @@ def stock(job, case):
                 update(inner, optimizer, scheduler)
                 done += 1
                 inner.step_ended(done)
+                data.follow_curriculum(done)
                 if done % SAVE_EVERY == 0:
                     export(job, inner, done, dist.get_rank() == 0)
 
@@ -51,20 +58,28 @@ def ported(job, case):
     inner = build(job, manager.current_step)
     optimizer = recipe.make_optimizer(inner)
     scheduler = recipe.make_scheduler(optimizer)
-    data = functools.partial(recipe.make_loader, case, make_sampler=DistributedSampler)
+    data = TrainingData(job)
+    loader = functools.partial(data.make_loader, make_sampler=DistributedSampler)
     if case.data == "map":
-        data = data(dist.get_rank(), dist.get_world_size())
-    model, optimizer, loader = ft.prepare(manager, inner, optimizer, data, accumulate=case.accumulate)
+        loader = loader(dist.get_rank(), dist.get_world_size())
+    model, optimizer, loader = ft.prepare(manager, inner, optimizer, loader, accumulate=case.accumulate)
+    if case.holds_scheduler:
+        scheduler = job.spelled.SchedulerHolder(ft.prepare(manager, scheduler))
+        manager.state.register_values("best", scheduler.state_dict, scheduler.load_state_dict)
     if case.asks_to_resume:
         manager.load_checkpoint(job.folder / "checkpoints")
     inner.training_begins()
+    data.follow_curriculum(manager.current_step())
 
     def end_step():
         update(inner, optimizer, scheduler if manager.committed else None)
         inner.step_ended(manager.current_step())
+        data.follow_curriculum(manager.current_step())
         save_if_due(job, manager, inner)
 
-    for _ in loader.epochs(EPOCHS):
+    for epoch in loader.epochs(EPOCHS):
+        if case.has(data="map", sets_epoch=True):
+            job.spelled.SamplerEpochs(loader).begin(epoch)
         if case.batch == "constant":
             for step in loader.steps():
                 for batch in step:

@@ -20,6 +20,7 @@ elif "torchft_plus" not in sys.modules:
 
     utils.get_cuda_flash_attention_impl = lambda: None  # It would ask for FlashAttention 3 on the fake H100.
 
+import spmd_types
 import torchtitan.train
 import torchtitan.trainer
 from grain import ReadOptions
@@ -29,10 +30,14 @@ from torchtitan.components import data
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data.text_datasets import TextProcessor
 from torchtitan.config.transform import LoRATransform, apply_transforms
+from torchtitan.models.base.sharding import ShardingConfig
 from torchtitan.models.common.attention import VarlenInnerAttention
+from torchtitan.models.common.decoder import Decoder
+from torchtitan.models.common.decoder_sharding import dense_param_placement
+from torchtitan.models.common.linear import Linear
 from torchtitan.training_engine import TrainingEngine
 
-from differential.jobs import GROUPS, HOOK_STEP, SAVE_EVERY, STEPS
+from differential.jobs import HOOK_STEP, SAVE_EVERY, STEPS, tally
 
 _TOKENS = 16
 
@@ -70,7 +75,7 @@ def make_config(job):
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=texts)
     config.dataloader.read_options = ReadOptions(num_threads=2, prefetch_buffer_size=8)
     config.training.steps = STEPS
-    config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * GROUPS * case.ranks
+    config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * case.world_size
     config.training.mixed_precision_param = "bfloat16" if case.precision == "bf16" else "float32"
     config.training.disable_cuda_graphs = True
     shards = case.ranks if case.parallel == "fsdp2" else 1
@@ -106,9 +111,52 @@ def add_hooks(job):
     TrainingEngine.optim_step = changing_once
 
 
+class AddToLoss(torch.autograd.Function):
+    """Returns ``output``, whose backward treats ``term`` as a part of the loss. TorchTitan computes that outside the model."""
+
+    @staticmethod
+    def forward(context, output, term):
+        return output.clone()
+
+    @staticmethod
+    def backward(context, gradient):
+        return gradient, gradient.new_ones((), dtype=torch.float32)
+
+
+def add_tally():
+    """A micro-batch is one sample, whose number is the hash of its tokens."""
+    build = Decoder.__init__
+    compute = TrainingEngine._non_pp_forward_backward_microbatch
+
+    def building(model, config):
+        build(model, config)
+        model.tally = Linear.Config(
+            in_features=tally.COLUMNS,
+            out_features=STEPS,
+            param_init={"weight": torch.nn.init.zeros_},
+            sharding_config=ShardingConfig(
+                state_shardings={"weight": dense_param_placement(tp=spmd_types.R)}
+            ),
+        ).build()
+
+    def counting(engine, *, inputs, loss_kwargs, **named):
+        def add_term(model, arguments, output):
+            term = tally.term(
+                model.tally, engine.num_completed_steps, [hash(tuple(inputs.tolist()))], like=output
+            )
+            return AddToLoss.apply(output, term * _TOKENS / loss_kwargs["global_loss_token_counts"].sum())
+
+        with engine.model_parts[0].register_forward_hook(add_term, prepend=True):
+            return compute(engine, inputs=inputs, loss_kwargs=loss_kwargs, **named)
+
+    Decoder.__init__ = building
+    TrainingEngine._non_pp_forward_backward_microbatch = counting
+
+
 def train(job):
     job.report_start()
     add_hooks(job)
+    add_tally()
     # Rank 0 would sleep for two seconds at the end.
     torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda seconds: None)
     sys.modules[__name__].recipe = functools.partial(make_config, job)

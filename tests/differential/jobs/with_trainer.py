@@ -3,7 +3,8 @@
 import peft
 import transformers
 
-from differential.jobs import SAVE_EVERY, STEPS, recipe, with_accelerate
+from differential.jobs import BATCH, SAVE_EVERY, STEPS, recipe, with_accelerate
+from differential.jobs.data import TrainingData, held_out
 from differential.traits import ZERO
 
 
@@ -19,7 +20,7 @@ def make_arguments(job, case):
         str(job.output),
         use_cpu=with_accelerate.prepare_device(job),
         bf16=case.precision == "bf16",
-        per_device_train_batch_size=recipe.BATCH,
+        per_device_train_batch_size=BATCH,
         gradient_accumulation_steps=case.accumulate,
         dataloader_num_workers=case.workers,
         learning_rate=2 * recipe.RATE,
@@ -40,11 +41,13 @@ def train(job):
         from transformers import Trainer
 
     class Hooks(transformers.TrainerCallback):
-        def on_train_begin(self, *_, **__):
+        def on_train_begin(self, args, state, control, **_):
             inner.training_begins()
+            data.follow_curriculum(state.global_step)
 
         def on_step_end(self, args, state, control, **_):
             inner.step_ended(state.global_step)
+            data.follow_curriculum(state.global_step)
 
         def on_evaluate(self, args, state, control, metrics, **_):
             metrics["eval_loss"] = recipe.score(metrics["eval_loss"], state.global_step)
@@ -55,9 +58,13 @@ def train(job):
     model = inner = recipe.Classifier(job, lambda: trainer.state.global_step, adapter=None)
     if case.lora:
         model = peft.get_peft_model(
-            inner, peft.LoraConfig(r=2, lora_alpha=2, target_modules=["first", "head"])
+            inner,
+            peft.LoraConfig(r=2, lora_alpha=2, target_modules=["first", "head"], modules_to_save=["tally"]),
         )
-    data = {"train_dataset": recipe.make_dataset(case), "eval_dataset": recipe.held_out()}
-    trainer = Trainer(model, arguments, **data, callbacks=[Hooks()])
+    data = TrainingData(job)
+    kind = type("WithPenalty", (job.spelled.TrainerPenalty, Trainer), {}) if case.penalty else Trainer
+    trainer = kind(
+        model, arguments, train_dataset=data.make_dataset(), eval_dataset=held_out(), callbacks=[Hooks()]
+    )
     trainer.train(transformers.trainer_utils.get_last_checkpoint(job.output) if case.asks_to_resume else None)
     trainer.save_model(str(job.output / "final"))
