@@ -214,7 +214,8 @@ class Process:
             self.script.seed(rank)
             self._generators = generator_states()
         function = builder(self.script.build)
-        self.source = FunctionSource(manager, function, RANKS, "data", 0, lambda: 0, Reading(home=rank))
+        with self.running():
+            self.source = FunctionSource(manager, function, RANKS, "data", 0, lambda: 0, Reading(home=rank))
         self._cursors = Cursors(self.source)
 
     @contextmanager
