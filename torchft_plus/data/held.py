@@ -41,7 +41,7 @@ def held(batch: Any, depth: int = 0) -> Any:
     if kind in (list, tuple):
         return kind([item if type(item) in _SCALARS else held(item, depth + 1) for item in batch])
     if issubclass(kind, tuple) and hasattr(kind, "_make"):
-        return kind._make(held(item, depth + 1) for item in batch)
+        return batch._make(held(item, depth + 1) for item in batch)
     if issubclass(kind, dict | UserDict):
         result = copy.copy(batch)
         for key, item in batch.items():

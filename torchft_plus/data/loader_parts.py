@@ -80,8 +80,8 @@ def references_kept(owners: Iterable[Any], parts: Iterable[object]) -> Generator
     cells: list[tuple[CellType, object]] = []
     near: list[object] = []
     for owner in owners:
-        owner = owner.func if type(owner) is partial else owner  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
-        near.append(owner.__self__ if type(owner) is MethodType else owner)  # pyright: ignore[reportUnknownArgumentType]
+        owner = _unbound(owner)
+        near.append(owner)
         if type(owner) is FunctionType:
             holders.append(owner.__globals__)
             near += [owner.__globals__.get(name) for name in owner.__code__.co_names]
@@ -98,6 +98,12 @@ def references_kept(owners: Iterable[Any], parts: Iterable[object]) -> Generator
         for cell, value in cells:
             if id(value) in wanted:
                 cell.cell_contents = value
+
+
+def _unbound(owner: Any) -> Any:
+    """Return the function of a ``partial``, or the object of a method."""
+    name = {partial: "func", MethodType: "__self__"}.get(owner.__class__)
+    return owner if name is None else _unbound(getattr(owner, name))
 
 
 def summary(value: Any, depth: int = 2) -> object:
