@@ -13,6 +13,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from torchft_plus import CommittedDataLoader, CommittedStream, prepare
 from torchft_plus.titan.training.constant_batch import ShardReaders
+from torchft_plus.titan.training.data import GroupPlace, Share
+from torchft_plus.titan.training.loaders import ShareLoaders
+from torchft_plus.titan.training.reader import ShareReader
 
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}
 either_kind = pytest.mark.parametrize(
@@ -114,20 +117,31 @@ def test_loaders_that_the_script_keeps_stay_usable_with_the_workers_that_it_has_
 @either_kind
 def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, workers, options):
     table = SimpleNamespace(reader_state_every=16, batching=SimpleNamespace(is_constant=True))
+    share = Share(1, 2)
+    loaders = ShareLoaders(
+        lambda _: StatefulDataLoader(Stream(), 2, **options), share, GroupPlace(0, 1, 1), stands_in=True
+    )
     context = SimpleNamespace(
         manager=manager,
         plugin=SimpleNamespace(fault_tolerance=table),
         port=SimpleNamespace(
-            loader_state=lambda loader: loader, timed=iter, close_loader=lambda loader: None
+            loader=loaders.own,
+            loader_state=lambda loader: loader,
+            timed=iter,
+            close_loader=lambda loader: None,
+            may_reuse_memory=lambda loader: False,
         ),
-        build_loader=lambda share: StatefulDataLoader(Stream(), 2, **options),
+        share=share,
+        loaders=loaders,
         batches_per_step=1,
     )
-    readers = ShardReaders(context, lambda: 2)
+    own = ShareReader(context, loaders.own, share)
+    readers = ShardReaders(context, lambda: 2, own)
     for shard, position in (0, 2), (1, 0), (0, 0):
         assert readers.load(shard, position, 1)[0][0].tolist() == [2 * position, 2 * position + 1]
     assert len(workers()) == 2
     readers.step_begins([1])
     assert len(workers()) == 1
     readers.close()
+    own.stop()
     assert not workers()

@@ -106,7 +106,8 @@ def test_moving_a_slow_groups_shards_does_not_change_the_result(runs: Runs) -> N
     train(runs, "slow", steps, *options, groups=2, TITAN_SLOW_FROM=str(slow_from))
     moved = runs.events("replica_1", "shards_moved")[0]
     assert (moved["shards"], moved["source"]) == ([0, 1], ["replica_0"])
-    assert not runs.events("replica_1", "top_up") and not runs.events("replica_1", "samples_lost")
+    assert not runs.events("replica_1", "top_up")
+    assert not any(one.get("reservation") for one in runs.events("replica_1", "warning"))
     assert_same_training(runs, "slow", "calm")
 
 

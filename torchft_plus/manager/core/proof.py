@@ -189,7 +189,9 @@ def reads_other_data(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) ->
     return all(result.data != theirs.data for result in results)
 
 
-def _outcome_within_spread(results: Sequence[pb.TurnResult], gaps: Sequence[Gap], tolerance: float) -> Outcome:
+def _outcome_within_spread(
+    results: Sequence[pb.TurnResult], gaps: Sequence[Gap], tolerance: float
+) -> Outcome:
     spread = NOISE_FACTOR * max(gap.noise for gap in gaps)
     if spread > max(LEAST_TOLERANCE, tolerance) and any(result.drifts for result in results):
         return Outcome.DRIFTS

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch.distributed._composable.replicate import DDP
 from torch.distributed.checkpoint.stateful import Stateful
+from torch.utils.data import DataLoader
 
 from torchft_plus.manager.manager import Manager
 from torchft_plus.process.patching import replaced
@@ -117,7 +118,11 @@ class FaultTolerantMixin(_Stock):
         parallel_dims = super().init_distributed()
         # A user's trainer may use ``manager`` in any step, and a warm-up runs before there is one.
         self.ft_session.groups_formed(
-            self.device, trains=self._trains, compiles=self._compiles, may_warm_up=are_stock([self])
+            self.device,
+            trains=self._trains,
+            compiles=self._compiles,
+            pipeline_degree=parallel_dims.pp,
+            may_warm_up=are_stock([self]),
         )
         return parallel_dims
 
@@ -209,6 +214,9 @@ class _Port(StockPort):
 
     def loader_format(self) -> int:
         return getattr(self.loader, "num_workers", 0)
+
+    def may_reuse_memory(self, loader: Loader) -> bool:
+        return not (isinstance(loader, DataLoader) and loader.num_workers)
 
     def close_loader(self, loader: Loader) -> None:
         """Do nothing, because these loaders have only worker processes, which their reader ends."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import fields
 from itertools import islice, repeat
 from typing import Any
@@ -22,7 +22,11 @@ import torch.distributed as dist
 
 from torchft_plus.config.batch import BatchOptions, ShardOptions
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.data.batch_digest import Contents, contents_of
 from torchft_plus.data.constant_batch import ConstantBatch
+from torchft_plus.data.held import held
+from torchft_plus.data.reservations import DataReservations
+from torchft_plus.data.seeding import generators_kept
 from torchft_plus.data.terms import JobTerms
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
@@ -59,10 +63,19 @@ def shares_of_new_run(options: BatchOptions, micro_batches: int, groups: int) ->
 
 
 class ShardReaders:
-    """One of torchtitan's dataloaders for each share that this group reads. It is a ``Reader`` of the Manager."""
+    """One of torchtitan's dataloaders for each share that this group reads. It is a ``Reader`` of the Manager.
 
-    def __init__(self, context: Context, shares: Callable[[], int]) -> None:
-        self._context, self._shares = context, shares
+    Args:
+        context: The rank's context.
+        shares: Returns the number of shares.
+        own: The reader of the trainer's own dataloader, which stays open until the trainer closes it.
+    """
+
+    def __init__(self, context: Context, shares: Callable[[], int], own: ShareReader) -> None:
+        self._context = context
+        self._shares = shares
+        self._own = own
+        self.reservations = DataReservations(self._emit, context.port.loader)
         self._open: dict[int, ShareReader] = {}
         self._used: dict[int, ShareReader] = {}
         self._opening: tuple[int, ...] = ()
@@ -72,8 +85,24 @@ class ShardReaders:
     def step_begins(self, shares: Collection[int]) -> None:
         """Close the readers of the shares that are not in ``shares``."""
         for share in set(self._open).difference(shares):
-            self._open.pop(share).close()
+            if (reader := self._open.pop(share)) is not self._own:
+                reader.close()
         self._used = {}
+
+    def note_changes(self) -> None:
+        """Record what the trainer has done to its dataloader since the last step. Call before a step reads."""
+        changes = self._context.loaders.changes
+        assert changes is not None
+        position = min(self._context.all_positions.get(str(share), 0) for share in range(self._shares()))
+        with changes:
+            changes.date(position)
+        changes.batch_read(position - 1)
+
+    def is_own(self, share: int) -> bool:
+        """Return whether ``share`` is read from the trainer's own dataloader."""
+        if share in self._open:
+            return self._open[share] is self._own
+        return Share(share, self._shares()) == self._context.share
 
     def close(self) -> None:
         """Close all readers, except one that the helper thread is opening."""
@@ -83,15 +112,25 @@ class ShardReaders:
         """Open the reader of a share that another group still holds. Called on a helper thread."""
         self._opening = (share,)
         try:
-            self._reader(share).prepare(position)
+            # The trainer must not change a loader while this thread reads it.
+            changes = self._context.loaders.changes
+            self._reader(share, may_be_own=not (changes and changes.all)).prepare(position)
         finally:
             self._opening = ()
 
-    def _reader(self, share: int) -> ShareReader:
+    def _reader(self, share: int, may_be_own: bool = True) -> ShareReader:
         if share not in self._open:
-            loader = self._context.build_loader(Share(share, self._shares()))
-            self._open[share] = ShareReader(self._context, loader, str(share))
+            reader = self._own if may_be_own and self.is_own(share) else self._further_reader(share)
+            reader.reservations = self.reservations
+            self._open[share] = reader
         return self._open[share]
+
+    def _further_reader(self, index: int) -> ShareReader:
+        share = Share(index, self._shares())
+        return ShareReader(self._context, self._context.loaders.further(share), share, follows=True)
+
+    def _emit(self, kind: str, **named: Any) -> None:
+        self._context.manager.events.emit(kind, **named)
 
     def load(self, share: int, position: int, micro_batches: int) -> list[list[Batch]]:
         """Return consecutive micro-batches. Each is a list of batches: several with a pipeline."""
@@ -120,6 +159,7 @@ class _SharedBatch(ConstantBatch[list[Batch]]):
     def __init__(self, readers: ShardReaders, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, open_shard=readers.open_shard, **named)
         self._readers = readers
+        self._turns.is_repeatable = lambda: readers.reservations.is_repeatable
 
     def begin(self, plan: StepPlan, shares: int) -> None:
         """Close the readers that the step of ``plan`` does not need."""
@@ -129,6 +169,12 @@ class _SharedBatch(ConstantBatch[list[Batch]]):
     def counted(self) -> list[Batch]:
         """Return the batches that count in the running step."""
         return [batch for batches in self._counted for batch in batches]
+
+    def _read(self, shard: int) -> list[list[Batch]]:
+        """The trainer's own dataloader sees the global generators as the trainer left them, except under exact sums."""
+        if self._readers.is_own(shard) and self._turns.calls.exact is None:
+            return self._load_turn(shard, self._starts.get(str(shard), 0))
+        return super()._read(shard)
 
     def _load_turn(self, shard: int, start: int) -> list[list[Batch]]:
         return self._readers.load(shard, start, self._turns.parts)
@@ -146,7 +192,7 @@ class ConstantSteps(GradientSteps):
         port.accumulation_steps = 1
         groups = context.plugin.batch_groups if port.has_global_batch else self._full_shares
         self.shares = shares_of_new_run(self._options, self._full_shares, groups)
-        self._readers = ShardReaders(context, lambda: self.shares)
+        self._readers = ShardReaders(context, lambda: self.shares, reader)
         logger.info(
             "the global batch is constant: %d micro-batches, divided among the live groups", self._full_shares
         )
@@ -175,11 +221,16 @@ class ConstantSteps(GradientSteps):
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
         terms.add_end("the number of steps", self._port.total_steps)
         context.manager._observe(terms)  # pyright: ignore[reportPrivateUsage]
-        # An audit's batch must not depend on the number of shares, which a joiner does not know yet.
-        first = ShardReaders(context, lambda: self._full_shares)
-        [audited] = first.load(0, 0, 1)
-        first.close()
-        self._stand_in = audited[0]
+        if self._port.loader is not context.loaders.own:
+            self._reserve(
+                "the trainer has replaced its dataloader",
+                "the groups split the data and stand in for each other with the one that its config builds. Build the"
+                " whole loader in config.dataloader",
+            )
+        audited = self._read_audited()
+        self._stand_in = held(audited[0])
+        self._stand_in_contents: Contents | None = contents_of(self._stand_in)
+        """None once a change has been reported."""
         self._batch = _SharedBatch(
             self._readers,
             context.manager,
@@ -192,6 +243,31 @@ class ConstantSteps(GradientSteps):
             attach=False,
             **{field.name: getattr(self._options, field.name) for field in fields(ShardOptions)},
         )
+
+    def _read_audited(self) -> list[Batch]:
+        """An audit's batch must not depend on the number of shares, which a joiner does not know yet."""
+        share = Share(0, self._full_shares)
+        with generators_kept():
+            reader = ShareReader(self._context, self._context.loaders.further(share), share)
+            reader.seek(0)
+            batches = reader.batches.prefetch(self._context.batches_per_step)
+            reader.close()
+        return batches
+
+    def check_placeholders(self, batches: Sequence[Batch]) -> None:
+        """Give the verdict a reservation if ``train_step`` has changed its batches, because that has no effect."""
+        given = self._stand_in_contents
+        if given is not None and any(contents_of(batch) != given for batch in batches):
+            self._stand_in_contents = None
+            self._reserve(
+                "the trainer's train_step has changed its batches",
+                "it only gets placeholders, so the change has no effect. Make it in microbatch_generator or in the engine",
+            )
+
+    def _reserve(self, cause: str, effect: str) -> None:
+        text = f'{cause}, but with batch = "constant" {effect}'
+        logger.warning("%s", text)
+        self._context.warn(text, reservation=f"{cause}, which a constant batch does not follow")
 
     def _start_step(self) -> StepPlan:
         manager = self._context.manager
@@ -206,7 +282,11 @@ class ConstantSteps(GradientSteps):
         return repeat(self._stand_in, self._context.batches_per_step)
 
     def _finish_step(self) -> StepOutcome:
-        return self._batch.run(self._plan, lambda _: self._scalars(self._batch.counted()))
+        self._readers.note_changes()
+        outcome = self._batch.run(self._plan, lambda _: self._scalars(self._batch.counted()))
+        if outcome.contributed:
+            self._readers.reservations.contributed()
+        return outcome
 
     def _backward(self, batches: list[Batch], tokens: float) -> torch.Tensor:
         with self._context.computing():

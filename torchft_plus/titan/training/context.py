@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 
@@ -14,7 +14,8 @@ from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training.data import Batch, Share
-from torchft_plus.titan.training.port import Loader, TrainerPort
+from torchft_plus.titan.training.loaders import ShareLoaders
+from torchft_plus.titan.training.port import TrainerPort
 
 
 @dataclass(slots=True)
@@ -24,7 +25,7 @@ class Context:
     plugin: TitanConfig
     port: TrainerPort
     share: Share
-    build_loader: Callable[[Share], Loader]
+    loaders: ShareLoaders
     curves: Sequence[Curve]
     joined: Manager | None = None
     """The Manager, or None before training starts."""

@@ -27,6 +27,25 @@ class Share:
         return self.index * dp_world_size + dp_rank, self.size * dp_world_size
 
 
+@dataclass(frozen=True, slots=True)
+class GroupPlace:
+    """A rank's place in its group."""
+
+    rank: int
+    world_size: int
+    pipeline_degree: int
+
+    def in_stock_job(self, share: Share) -> tuple[int, int]:
+        """Return the rank and the world size of the stock job's process that reads ``share`` in this place.
+
+        torchtitan numbers its ranks by pipeline stage first, and by data-parallel rank within a stage.
+        """
+        stage_ranks = self.world_size // self.pipeline_degree
+        stage, within_stage = divmod(self.rank, stage_ranks)
+        rank = (stage * share.size + share.index) * stage_ranks + within_stage
+        return rank, share.size * self.world_size
+
+
 class CommittedBatches:
     """The batches of one rank's share. Batches of a step that was not committed are yielded again.
 

@@ -190,6 +190,10 @@ class TrainerPort(Protocol):
         """Return a value that differs between loaders whose states are not interchangeable."""
         ...
 
+    def may_reuse_memory(self, loader: Loader) -> bool:
+        """Return False if reading a batch of ``loader`` is known to leave the earlier ones as they are."""
+        ...
+
     def close_loader(self, loader: Loader) -> None:
         """Stop the threads of a loader that is no longer needed."""
         ...

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
-from torchft_plus.data.checked_reader import CheckedReader
-from torchft_plus.data.closing import stop_workers
+from torchft_plus.data.changes import Follower
+from torchft_plus.data.checked_reader import CheckedReader, Match
+from torchft_plus.data.closing import one_pass, stop_workers
+from torchft_plus.data.held import held
+from torchft_plus.data.identity import passed_to_workers
+from torchft_plus.data.reservations import DataReservations
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, CommittedBatches
+from torchft_plus.titan.training.data import Batch, CommittedBatches, Share
 from torchft_plus.titan.training.port import Loader
 
 
@@ -19,27 +24,42 @@ class ShareReader:
     Args:
         context: The rank's context.
         loader: torchtitan's dataloader for that share.
-        name: The name under which the Manager stores the share's position.
+        share: The share that ``loader`` was built for.
+        follows: Whether ``loader`` repeats what the trainer does to its own.
     """
 
-    def __init__(self, context: Context, loader: Loader, name: str) -> None:
-        self.name = name
-        self._context, self._loader = context, loader
+    def __init__(self, context: Context, loader: Loader, share: Share, follows: bool = False) -> None:
+        self.name = str(share.index)
+        """The name under which the Manager stores the share's position."""
+        self.reservations: DataReservations | None = None
+        """Set with a constant batch, where even another augmentation of the same samples breaks the promise."""
+        self._context = context
+        self._loader = loader
+        self._share = share
+        self._identity = context.loaders.identity(share)
+        changes = context.loaders.changes
+        self._unrecorded = changes if changes and loader is context.port.loader else nullcontext()
+        """Keeps what reading does to the trainer's loader out of the record of the trainer's changes."""
+        self._follower = Follower(changes, loader) if changes and follows else None
         options = context.plugin.fault_tolerance
         state_every = options.reader_state_every
         # A state is only as recent as the workers' last snapshot.
         if hasattr(loader, "snapshot_every_n_steps"):
             workers = cast(Any, loader)
-            workers.snapshot_every_n_steps = min(workers.snapshot_every_n_steps or state_every, state_every)
+            with self._unrecorded:
+                workers.snapshot_every_n_steps = min(
+                    workers.snapshot_every_n_steps or state_every, state_every
+                )
         self._checked = CheckedReader(
             loader,
-            name,
+            self.name,
             lambda kind, **fields: context.manager.events.emit(kind, **fields),
             saver=context.port.loader_state(loader),
             epochs=1,
             # With a constant batch another group may take the share over at any step, and needs a recent state.
             note_every=1 if options.batching.is_constant else state_every,
             state_every=state_every,
+            iterate=self._one_pass,
         )
         self.batches = CommittedBatches(self._load, context.port.timed)
 
@@ -68,7 +88,7 @@ class ShareReader:
         self.batches = CommittedBatches(self._load, self._context.port.timed)
         self._checked.adopt(manager.reader_states, bare=True)
         # Steps are committed meanwhile, and a position before the adopted state would be read from the start.
-        self._checked.seek(max(position, manager.positions.get(self.name, 0)))
+        self._read_to(max(position, manager.positions.get(self.name, 0)))
 
     def states(self, newest: bool = False) -> Mapping[str, ReaderState]:
         """See ``Reader``. With ``newest``, a state is shared even if none is due."""
@@ -76,20 +96,55 @@ class ShareReader:
 
     def stop(self) -> None:
         """End the running pass and the loader's worker processes."""
-        self._checked.close()
-        stop_workers(self._loader)
+        with self._unrecorded:
+            self._checked.close()
+            stop_workers(self._loader)
 
     def close(self) -> None:
         """Release the loader and its workers. This object is in a reference cycle, and torchtitan disables the collector."""
         self.stop()
         self._context.port.close_loader(self._loader)
-        del self.batches, self._checked, self._loader
+        del self.batches, self._checked, self._loader, self._follower
 
     def _load(self, position: int) -> Iterator[Batch]:
-        self._checked.seek(position)
+        self._read_to(position)
         if self._checked.position < position:
             raise ValueError(
                 f"data share {self.name} has only {self._checked.position} batches, but {position} were already committed:"
                 " use the dataset that the run started with"
             )
-        return (batch for batch, _ in self._checked)
+        return self._remaining()
+
+    def _remaining(self) -> Iterator[Batch]:
+        copies = self._context.port.may_reuse_memory(self._loader)
+        while True:
+            with self._unrecorded, self._identity:
+                read = next(self._checked, None)
+            if read is None:
+                return
+            yield held(read[0]) if copies else read[0]
+
+    def _read_to(self, position: int) -> None:
+        with self._unrecorded, self._identity, passed_to_workers(self._loader):
+            if self.reservations is None:
+                self._checked.seek(position)
+            elif self._checked.compared_seek(position) is not Match.ALL:
+                self.reservations.differs(self._share.index)
+
+    @contextmanager
+    def _one_pass(self, position: int) -> Generator[Iterator[Batch]]:
+        """Like the stock trainer, this calls no ``set_epoch``."""
+        self._follow(position)
+        with one_pass(self._loader) as batches:
+            yield batches if self._follower is None else self._following(batches, position)
+
+    def _following(self, batches: Iterator[Batch], start: int) -> Iterator[Batch]:
+        self._follow(start)
+        for position, batch in enumerate(batches, start + 1):
+            yield batch
+            self._follow(position)
+
+    def _follow(self, position: int) -> None:
+        doubtful = self._follower.advance(position) if self._follower else {}
+        if doubtful and self.reservations is not None:
+            self.reservations.cannot_follow(", ".join(doubtful))

@@ -7,7 +7,7 @@ the adapter's ``TrainerPort``. A ``StepMode`` defines how a step is coordinated 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NoReturn
@@ -37,8 +37,9 @@ from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckp
 from torchft_plus.titan.training.checkpoint_origin import data_ranks_of
 from torchft_plus.titan.training.constant_batch import ConstantSteps
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, Share
+from torchft_plus.titan.training.data import Batch, GroupPlace, Share
 from torchft_plus.titan.training.disk import Disk, by_leader
+from torchft_plus.titan.training.loaders import ShareLoaders
 from torchft_plus.titan.training.port import Loader, TrainerPort
 from torchft_plus.titan.training.reader import ShareReader
 from torchft_plus.titan.training.semi_sync import Windows
@@ -70,8 +71,8 @@ class Session:
         """This group's part of the data."""
         self.curves: list[Curve] = []
         """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
-        self.build_loader: Callable[[Share], Loader]
-        """Builds a dataloader like torchtitan's for a given share."""
+        self._place: GroupPlace
+        self._loaders: ShareLoaders | None = None
         self.relies_on_peers = False
         """Whether other groups hold the state, so that this one reads no checkpoint."""
         self._connect = connect_manager or (lambda: connect(plugin))
@@ -86,7 +87,13 @@ class Session:
     # --- set-up ------------------------------------------------------------------------------------------------------
 
     def groups_formed(
-        self, device: torch.device, *, trains: bool, compiles: bool, may_warm_up: bool = True
+        self,
+        device: torch.device,
+        *,
+        trains: bool,
+        compiles: bool,
+        pipeline_degree: int,
+        may_warm_up: bool = True,
     ) -> None:
         """Check whether peers hold the state. Call after the process groups are created and before the model is.
 
@@ -94,8 +101,10 @@ class Session:
             device: The device for collectives.
             trains: False if this process only writes a seed checkpoint.
             compiles: Whether the configuration asks for ``torch.compile``.
+            pipeline_degree: The number of ranks in a pipeline.
             may_warm_up: False if the trainer's step may need the Manager. Only a waiting standby warms up then.
         """
+        self._place = GroupPlace(dist.get_rank(), dist.get_world_size(), pipeline_degree)
         if (
             device.type != "cpu"
             and self.share.size > 1
@@ -124,17 +133,30 @@ class Session:
             rank, size = share.shift(dp_rank, dp_world_size)
             return build(dp_world_size=size, dp_rank=rank, **named)
 
-        self.build_loader = build_loader
-        return build_loader(self.share)
+        stands_in = self.plugin.fault_tolerance.batching.is_constant
+        self._loaders = ShareLoaders(build_loader, self.share, self._place, stands_in)
+        return self._loaders.own
+
+    def build_loader(self, share: Share) -> Loader:
+        """Build a further dataloader like torchtitan's."""
+        return self.context.loaders.further(share)
+
+    def _loaders_of(self, port: TrainerPort) -> ShareLoaders:
+        if self._loaders is not None:
+            return self._loaders
+        if self.plugin.fault_tolerance.batching.is_constant:
+            raise ConfigError(
+                'fault_tolerance.batch is "constant", but the trainer has not built its dataloader from its config, so'
+                " no group could build one for another: call config.dataloader.build."
+            )
+        return ShareLoaders(lambda share: port.loader, self.share, self._place, stands_in=False)
 
     def built(self, port: TrainerPort) -> None:
         """Take control of the finished trainer. A waiting standby, or a joiner that must compile, warms up first."""
         table = self.plugin.fault_tolerance
         self.port = port
-        self.context = context = Context(
-            self.plugin, port, self.share, lambda share: self.build_loader(share), self.curves
-        )
-        self.reader = ShareReader(context, port.loader, str(self.share.index))
+        self.context = context = Context(self.plugin, port, self.share, self._loaders_of(port), self.curves)
+        self.reader = ShareReader(context, port.loader, self.share)
         self._checkpoints = CommittedCheckpoints(port.checkpoints)
         self._disk = Disk(context, self._checkpoints)
         self._mode: StepMode
@@ -260,6 +282,11 @@ class Session:
             loss = compute()
         self.context.losses.append(loss.detach().clone())
         return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
+
+    def check_placeholders(self, batches: Sequence[Batch]) -> None:
+        """Call with the batches that a user's ``train_step`` has passed on, if they are not computed."""
+        if isinstance(self._mode, ConstantSteps):
+            self._mode.check_placeholders(batches)
 
     def backward_ended(self) -> None:
         """Finish the step with the other groups. Call after the last backward and before gradients are clipped."""

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.stateful import Stateful
-from torchtitan.components.data.loader import DataloaderExhaustedError
+from torchtitan.components.data.loader import DataloaderExhaustedError, GrainDataLoader
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common.aux_loss import AuxLoss
 
@@ -75,6 +75,10 @@ class Port(StockPort):
 
     def loader_format(self) -> str:
         return type(self.loader).__name__
+
+    def may_reuse_memory(self, loader: Loader) -> bool:
+        """Grain reads ahead in the stock job too."""
+        return type(loader) is not GrainDataLoader
 
     def close_loader(self, loader: Any) -> None:
         loader.close()

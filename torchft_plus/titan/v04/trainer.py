@@ -42,7 +42,10 @@ class FaultTolerantEngine(TrainingEngine):
         super().__init__(config, *arguments, **named)
         compiles = bool(self.model_config.local_compile_regions)
         self.ft_session.groups_formed(
-            self.device, trains=not config.create_seed_checkpoint, compiles=compiles
+            self.device,
+            trains=not config.create_seed_checkpoint,
+            compiles=compiles,
+            pipeline_degree=self.parallelism_context.pp,
         )
         # Overrides have been applied by now, and the trainer builds its dataloader next.
         config.dataloader = _sharded(config.dataloader, self.ft_session)
@@ -67,6 +70,8 @@ class FaultTolerantEngine(TrainingEngine):
         if not results:  # The stock method would have done these.
             self.garbage_collector.run(self.num_completed_steps + 1)
             self.optim.zero_grad()
+        if not results and not are_stock([self.ft_trainer]):
+            self.ft_session.check_placeholders([one for group in named["microbatch_groups"] for one in group])
         self.ft_session.backward_ended()
         return results[0]._replace(loss=self.loss) if results else ForwardBackwardResult(self.loss, [])
 

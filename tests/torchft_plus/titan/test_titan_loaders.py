@@ -1,0 +1,124 @@
+"""With a constant batch, each share has the batches that its rank's loader gives in the stock job, whoever reads it."""
+
+import itertools
+import os
+import random
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from torchft_plus.titan.training.constant_batch import ShardReaders
+from torchft_plus.titan.training.data import GroupPlace, Share
+from torchft_plus.titan.training.loaders import ShareLoaders
+from torchft_plus.titan.training.reader import ShareReader
+
+
+class Loader:
+    """Finds its own rank, and fills one tensor for every batch."""
+
+    noise = 0.0
+
+    def __init__(self):
+        self.rank = int(os.environ["RANK"])
+        self.buffer = torch.zeros(4)
+        self.position = 0
+        self.stage = 0
+        self.offset = 0
+
+    def set_level(self, level):
+        self.offset = 10 * level + self.rank
+
+    def __iter__(self):
+        while True:
+            self.position += 1
+            index = self.position * int(os.environ["WORLD_SIZE"]) + self.rank
+            yield self.buffer.copy_(
+                torch.tensor([index, self.stage, self.offset, self.noise * random.random()])
+            )
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+def curriculum(loader, step):
+    loader.stage = step // 2
+    if step in (1, 5):
+        loader.set_level(step)
+
+
+class Group:
+    """One of two groups. ``states`` are the reader states of the run."""
+
+    def __init__(self, index, states):
+        share = Share(index, 2)
+        loaders = ShareLoaders(lambda _: Loader(), share, GroupPlace(0, 1, 1), stands_in=True)
+        table = SimpleNamespace(reader_state_every=16, batching=SimpleNamespace(is_constant=True))
+        self.events = []
+        events = SimpleNamespace(emit=lambda kind, **fields: self.events.append(fields))
+        self.context = SimpleNamespace(
+            manager=SimpleNamespace(reader_states=states, events=events),
+            plugin=SimpleNamespace(fault_tolerance=table),
+            port=SimpleNamespace(
+                loader=loaders.own,
+                loader_state=lambda loader: loader,
+                timed=iter,
+                close_loader=lambda loader: None,
+                may_reuse_memory=lambda loader: True,
+            ),
+            share=share,
+            loaders=loaders,
+            batches_per_step=1,
+        )
+        self.readers = ShardReaders(self.context, lambda: 2, ShareReader(self.context, loaders.own, share))
+
+    def step(self, step, shares):
+        self.context.all_positions = {"0": 2 * step, "1": 2 * step}
+        self.readers.step_begins(shares)
+        curriculum(self.context.port.loader, step)
+        self.readers.note_changes()
+        batches = [batch for share in shares for [batch] in self.readers.load(share, 2 * step, 2)]
+        self.context.manager.reader_states.update(self.readers.states())
+        self.readers.reservations.contributed()
+        return [batch.tolist() for batch in batches]
+
+
+def run_with_a_death():
+    states = {}
+    survivor, victim = Group(0, states), Group(1, states)
+    steps = [survivor.step(step, [0]) + victim.step(step, [1]) for step in range(4)]
+    return survivor, steps + [survivor.step(step, [0, 1]) for step in range(4, 8)]
+
+
+def test_a_further_loader_follows_the_trainers_own(monkeypatch):
+    survivor, steps = run_with_a_death()
+    expected = [[] for _ in steps]
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    for rank in "01":
+        monkeypatch.setenv("RANK", rank)
+        loader = Loader()
+        for step, batches in enumerate(expected):
+            curriculum(loader, step)
+            batches += [batch.tolist() for batch in itertools.islice(loader, 2)]
+    assert steps == expected
+    assert survivor.context.port.loader.position == 16
+    assert not survivor.events
+
+
+def test_a_loader_that_does_not_repeat_its_batches_is_named_in_a_reservation(monkeypatch):
+    monkeypatch.setattr(Loader, "noise", 1.0)
+    survivor, _ = run_with_a_death()
+    [event] = survivor.events
+    assert "(Loader)" in event["reservation"]
+    assert not survivor.readers.reservations.is_repeatable
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_loader_sees_the_rank_that_torchtitans_mesh_gives_it(stages):
+    mesh = torch.arange(3 * 4).reshape(stages, 3, -1)
+    for group in range(3):
+        places = [GroupPlace(rank, 4, stages).in_stock_job(Share(group, 3)) for rank in range(4)]
+        assert places == [(rank, 12) for rank in mesh[:, group].flatten().tolist()]
