@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from torchft_plus.data.epoch_source import Split
-from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.step import Role, Step, Turns
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
@@ -159,7 +159,26 @@ class FrameworkLoader(StepLoader):
     ) -> None:
         self._hooks = hooks
         self._splits_turns, self._filler_epoch = splits_turns, -1
+        self._dealt: Sequence[int] = ()
+        """The quorum's numbers for this group's work in the running step."""
+        self._read_early: dict[int, list[Any]] = {}
+        """By shard, the turns that ``read_turns`` has read, until the step takes them."""
         super().__init__(manager, data, **options)
+
+    def read_turns(self) -> None:
+        """Read the batches of the step that was just yielded, for a loop that does so before its hooks run."""
+        assert self._turns is not None
+        proof = self._calls.proof
+        proven = [proof.shard] if proof is not None and proof.repeats else []
+        for shard in self._turns.by_shard([*self._dealt, *proven]):
+            self._open(shard)
+            with self._calls.computing():
+                self._read_early[shard] = self._read(shard)
+
+    def script_tells_epoch(self, part: object) -> bool:
+        """Return whether the script has called ``set_epoch`` on this part of its loader."""
+        source = self._chosen
+        return isinstance(source, FunctionSource) and source._loaders.changes.tells_epoch(part)  # pyright: ignore[reportPrivateUsage]
 
     def order_changed(self) -> None:
         """Build the loaders again, because the seed of their sampler has changed."""
@@ -180,7 +199,16 @@ class FrameworkLoader(StepLoader):
         return self._splits_turns()
 
     def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> FrameworkStep:
+        self._dealt = shards
+        self._read_early = {}
         return FrameworkStep(turns, shards, self.epoch, first_batch, self._hooks)
+
+    def _open(self, shard: int, position: int | None = None) -> None:
+        if shard not in self._read_early:
+            super()._open(shard, position)
+
+    def _read(self, shard: int) -> list[Any]:
+        return self._read_early.pop(shard) if shard in self._read_early else super()._read(shard)
 
     def _fill(self) -> list[Any]:
         """Return as many batches as a turn that counts has, because the framework counts them."""

@@ -8,6 +8,7 @@ from typing import Any
 
 import transformers
 from transformers.trainer_callback import CallbackHandler
+from transformers.trainer_utils import has_length
 
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.integrations.common.job import Job
@@ -55,12 +56,29 @@ class Callbacks(CallbackHandler):
         self._training = self._reporting = self._has_begun_step = False
         self.batches_per_epoch = 1
         """As Trainer counts them. For a stream without a length, it takes those of the whole run."""
+        self._step_epoch = 0
+        self._step_batches = 0
+        """The batches of ``_step_epoch``, with those of the running step that are known."""
 
     def epochs_done(self) -> float:
         """Return the value for ``state.epoch``."""
         loader = self._job.loader
         assert loader is not None
         return loader.epoch + loader.batches_done / self.batches_per_epoch
+
+    def _count_batches(self, event: str, loader: Any) -> None:
+        """A flat loop has drawn all batches of a step when it begins. Those of a turn are counted as they end."""
+        if event == "on_step_begin":
+            self._step_epoch = loader.epoch
+            self._step_batches = loader.batches_done
+        elif event in ("on_substep_end", "on_step_end") and self._has_begun_step:
+            self._step_batches += 1
+
+    def _epochs_after_step(self, loader: Any) -> float:
+        """Trainer does not know where a stream without a length ends, so its last step reaches no whole number."""
+        if loader.epoch == self._step_epoch or self._job.refused or has_length(loader):
+            return self.epochs_done()
+        return self._step_epoch + self._step_batches / self.batches_per_epoch
 
     def begin_step(self, args: Any, state: Any, control: Any) -> Any:
         """Run ``on_step_begin`` ahead of Trainer's call, which comes when the generators are seeded for a batch."""
@@ -79,8 +97,11 @@ class Callbacks(CallbackHandler):
 
     def _dispatch(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         job, manager = self._job, self._job.manager
+        if job.loader:
+            self._count_batches(event, job.loader)
         if event == "on_step_end" and job.loader:
-            state.global_step, state.epoch = manager.current_step(), self.epochs_done()
+            state.global_step = manager.current_step()
+            state.epoch = self._epochs_after_step(job.loader)
         state.is_world_process_zero = self._role.is_writer
         if job.refused and event in ("on_step_end", "on_epoch_end"):
             control.should_epoch_stop = True

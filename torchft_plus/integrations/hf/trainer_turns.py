@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from torchft_plus.integrations.common.job import Job
-from torchft_plus.integrations.common.turns import FrameworkStep
+from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep
 from torchft_plus.integrations.hf.gradient_reads import noting_gradient_reads
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
@@ -69,6 +69,8 @@ class TrainerTurns:
         """Begin a step, and return its first turn as ``get_batch_samples`` does. At the end of the epoch it is empty."""
         if (step := next(self._steps, None)) is None:
             return [], None
+        assert isinstance(self._job.loader, FrameworkLoader)
+        self._job.loader.read_turns()  # What on_step_begin does to the data counts from the next step on.
         step_begins()
         self.step, step.advice = step, f"Under Trainer, that loop calls training_step(). {_FIX}"
         step.let_fsdp_defer()

@@ -29,8 +29,6 @@ _KNOWN_ORDERS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__it
 class _AsLightning(Builder):
     """Lightning and Fabric tell only the sampler the epoch."""
 
-    yields_epoch_to_script = False
-
     def epoch_takers(self, loader: Any, is_older_run: bool) -> list[Any]:
         if is_older_run:
             of_dataset = [*map(id, epoch_takers(loader.dataset))] if isinstance(loader, DataLoader) else []
@@ -205,6 +203,8 @@ def fabric_loaders(fabric: Any, loader: Any, adds_sampler: bool) -> LoaderFuncti
 
 
 class _FabricLoaders(_AsLightning):
+    yields_epoch_to_script = False
+
     def __init__(self, fabric: Any, loader: Any, needs_sampler: bool) -> None:
         answers = [
             attribute(type(fabric), "global_rank", Identity.rank),

@@ -9,26 +9,28 @@ from typing import Any
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.integrations.pl.turns import Turns, takes_iterator
 
 
 class _OwnSampler:
-    """Stands for a sampler of the loader that this process reads. The loader itself passes Lightning's epoch on."""
+    """Stands for a sampler of the loader that this process reads."""
 
+    _trainer: Any
     _loader: StepLoader
     _path: tuple[str, ...]
 
-    def __init__(self, loader: StepLoader, *path: str) -> None:
-        vars(self).update(_loader=loader, _path=path)
+    def __init__(self, trainer: Any, loader: StepLoader, *path: str) -> None:
+        vars(self).update(_trainer=trainer, _loader=loader, _path=path)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
         if (self._path[-1], name) == ("sampler", "set_epoch"):
-            return self._loader.set_epoch
+            return self._set_epoch
         if (*self._path, name) == ("batch_sampler", "sampler"):
-            return _OwnSampler(self._loader, *self._path, name)
+            return _OwnSampler(self._trainer, self._loader, *self._path, name)
         return getattr(self._own(), name)
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -43,6 +45,20 @@ class _OwnSampler:
     @property
     def __class__(self) -> type:  # pyright: ignore[reportIncompatibleMethodOverride]
         return type(self._own())
+
+    def _set_epoch(self, epoch: int) -> None:
+        """The run's loader passes Lightning's epoch on when it begins to read, which is after the script's hooks.
+
+        It stops once the script has set an epoch itself. From then on all calls are forwarded, so that the last one counts.
+        """
+        loader, own = self._loader, self._own()
+        is_lightnings = epoch == self._trainer.current_epoch
+        if is_lightnings:
+            loader.set_epoch(epoch)
+        if own is loader or not isinstance(loader, FrameworkLoader):
+            return
+        if loader.script_tells_epoch(own) or (not is_lightnings and hasattr(own, "set_epoch")):
+            own.set_epoch(epoch)
 
     def _own(self) -> Any:
         """Without such a sampler, this is the run's loader."""
@@ -64,8 +80,8 @@ class TrainingLoader:
         """``training_step`` draws the batch, when Lightning has already counted it."""
         self._calls = package_of(trainer).calls
         self.batch_size = loader.batch_size
-        self.sampler = _OwnSampler(loader, "sampler")
-        self.batch_sampler = _OwnSampler(loader, "batch_sampler")
+        self.sampler = _OwnSampler(trainer, loader, "sampler")
+        self.batch_sampler = _OwnSampler(trainer, loader, "batch_sampler")
 
     @property
     def dataset(self) -> Any:
@@ -94,6 +110,8 @@ class TrainingLoader:
         epoch = trainer.current_epoch
         while self.locate():
             if epoch != (epoch := trainer.current_epoch):  # The hooks may set what depends on the epoch.
+                self.sampler.set_epoch(epoch)
+                self.batch_sampler.sampler.set_epoch(epoch)
                 self._calls._call_callback_hooks(trainer, "on_train_epoch_start")
                 self._calls._call_lightning_module_hook(trainer, "on_train_epoch_start")
             for batch, index in self._own_batches():
