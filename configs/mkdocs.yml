@@ -17,6 +17,7 @@ nav:
       - PyTorch: pytorch.md
       - Loops in detail: loops.md
       - Data: data.md
+      - Differences from the stock job: transparency.md
       - Frameworks: frameworks.md
       - Trainer: trainer.md
       - Accelerate: accelerate.md

@@ -1,0 +1,100 @@
+"""Without a failure, a script's objects receive the calls that they would in the stock job. See ``transparency/allowed.py``."""
+
+import copy
+import functools
+import itertools
+
+import pytest
+from contract_rig import ENVIRONMENT, HERE
+from transparency import allowed, compare, jobs
+from transparency.cases import DATA, GROUPS, Case
+from transparency.recording import ACCUMULATE, STEPS
+
+pytestmark = pytest.mark.timeout(900)
+
+IN_CI = [
+    Case("titan", "stream"),
+    Case("plain", "map", workers=1),
+    Case("function", "map"),
+    Case("function", "stream"),
+    Case("accelerate", "dispatched"),
+    Case("trainer", "stream", workers=1),
+    Case("patched_trainer", "map"),
+    Case("lightning", "stream"),
+    Case("patched_lightning", "map"),
+    Case("fabric", "map"),
+]
+CASES = [
+    Case(front_end, data, workers, ranks)
+    for front_end, kinds in DATA.items()
+    for data, (workers, ranks) in itertools.product(kinds, [(0, 1), (1, 1), (0, 2)])
+]
+PLANTED_IN = Case("function" if ENVIRONMENT == "own" else "lightning", "stream")
+
+
+def stock_record(shared, case):
+    case = case._replace(front_end=case.script)
+    return shared(("transparency", case), functools.partial(jobs.stock_record, case))
+
+
+@pytest.mark.e2e
+@pytest.mark.covering(1)
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(case, id=str(case), marks=() if case in IN_CI else pytest.mark.long)
+        for case in CASES
+        if case.environment == ENVIRONMENT
+    ],
+)
+def test_each_rank_has_the_record_of_the_stock_job(case, shared, tmp_path):
+    stock = stock_record(shared, case)
+    for rank in range(GROUPS * case.ranks):
+        assert len(calls_of("model.forward", stock[rank, "main"])) == STEPS * ACCUMULATE
+    assert ((0, "worker0") in stock) == bool(case.workers)
+    if found := allowed.others(case, stock, jobs.our_record(case, tmp_path)):
+        pytest.fail(f"the calls in {tmp_path} differ:\n{compare.describe(found)}", pytrace=False)
+
+
+def calls_of(name, calls):
+    return [call for call in calls if call["name"] == name]
+
+
+def changing(name, field, value):
+    return lambda calls: calls_of(name, calls)[-1].update({field: value})
+
+
+def read_everything_first(calls):
+    reads = [call for call in calls if call["name"].startswith(("stream.", "collator."))]
+    first = calls.index(calls_of("model.forward", calls)[0])
+    calls[first:] = sorted(calls[first:], key=lambda call: call not in reads)
+
+
+PLANTED = {
+    "a copy is read": changing("stream.__next__", "identity", "a copy"),
+    "another epoch": changing("stream.set_epoch", "arguments", [7]),
+    "a lost change": changing("stream.__next__", "stage", "earlier"),
+    "the group's size": changing("stream.__iter__", "environment", [0, 1]),
+    "a seeded stream": changing("stream.__next__", "generators", {}),
+    "a seeded private generator": changing("collator.__call__", "private_generator", 0.5),
+    "other weights": changing("model.forward", "weights", 0.0),
+    "a batch is collated twice": lambda calls: calls.append(calls_of("collator.__call__", calls)[0]),
+    "no set_epoch": lambda calls: calls.remove(calls_of("stream.set_epoch", calls)[-1]),
+    "reading far ahead": read_everything_first,
+}
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("name", PLANTED)
+def test_the_list_does_not_excuse_a_planted_difference(name, shared):
+    stock = stock_record(shared, PLANTED_IN)
+    changed = copy.deepcopy(stock)
+    assert not compare.differences(stock, changed)
+    PLANTED[name](changed[1, "main"])
+    assert allowed.others(PLANTED_IN, stock, changed)
+
+
+def test_the_manual_shows_the_list():
+    page = (HERE.parents[1] / "docs/transparency.md").read_text()
+    rows = [line for line in page.splitlines() if line.startswith("|")]
+    assert rows[2:] == [f"| {entry.what} | {entry.why} |" for entry in allowed.ALLOWED]
