@@ -114,7 +114,8 @@ class ForwardValues:
         """Call before a training forward."""
         if self._rank is None:
             return
-        self._follow_script()
+        if self.carried:
+            self._follow_script()
         if not self._turn_has_forward:
             row = self.rows.get(self._rank, {})
             if self._is_first_step and self._own_rank is None:
@@ -142,15 +143,17 @@ class ForwardValues:
     def results(self) -> Rows:
         """Return what this rank sends with the step. Call before each vote."""
         self.forward_ended()  # Under manual optimization, the step ends within the forward.
+        if not self.carried:
+            return {}
         if self._step_has_forward:
             self._follow_script()
-        return self._computed if self.carried else {}
+        return self._computed
 
     def step_ended(self, committed: Rows | None) -> None:
         """Take the results of all contributors, or None if this group has not committed the step."""
         self._rank = None
         self._is_disturbed |= committed is None
-        if committed is None or not (committed or any(self._computed.values())):
+        if committed is None or not (committed or (self.carried and self._computed)):
             return
         self.rows |= self._computed | committed
         self._carry_rows()
@@ -165,12 +168,12 @@ class ForwardValues:
         self._carry_rows()
         self._left = {}
 
-    def take_named(self) -> list[str]:
+    def take_named(self) -> set[str]:
         """Return the keys whose values may differ from the stock job's, each only once."""
         if self._is_disturbed:
             self._named |= self.drifting
-        new = sorted(self._named - self._reported)
-        self._reported.update(new)
+        new = self._named - self._reported
+        self._reported |= new
         return new
 
     def _carry_rows(self) -> None:
