@@ -36,21 +36,23 @@ def graph_tensors(output: object) -> Iterator[torch.Tensor]:
                 if len(seen) >= MAX_OBJECTS:
                     return
                 seen.add(id(value))
-                below.extend(_parts(value))
+                below += _parts(value)
         level = below
 
 
-def _parts(value: object) -> Iterator[object]:
+def _parts(value: object) -> list[object]:
+    parts: list[object] = []
     if isinstance(value, Mapping):
-        yield from cast("Mapping[Any, object]", value).values()
+        parts += cast("Mapping[Any, object]", value).values()
     elif isinstance(value, list | tuple | set | frozenset):
-        yield from cast("list[object]", value)
+        parts += cast("list[object]", value)
     attributes = getattr(value, "__dict__", None)
     if isinstance(attributes, dict):
-        yield from cast("dict[str, object]", attributes).values()
+        parts += cast("dict[str, object]", attributes).values()
     for kind in type(value).__mro__:
         slots = kind.__dict__.get("__slots__", ())
         for name in (slots,) if isinstance(slots, str) else slots:
             descriptor = kind.__dict__.get(name)
             if type(descriptor).__name__ == "member_descriptor":
-                yield getattr(value, name, None)
+                parts.append(getattr(value, name, None))
+    return parts
