@@ -25,7 +25,12 @@ def train(probe):
         from torchft_plus.integrations.accelerate import Accelerator
 
         accelerator = Accelerator(
-            **settings, **({} if options.get("release") else {"batch": options.get("batch", "constant")})
+            **settings,
+            **(
+                {}
+                if options.get("release")
+                else {"batch": options.get("batch", "constant"), "split_turns": True}
+            ),
         )
     torch.manual_seed(0)
     dropout = nn.Dropout(0.2 * options.get("noise", 0))

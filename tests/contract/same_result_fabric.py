@@ -69,7 +69,9 @@ def train(probe):
     if not probe.is_stock:
         from torchft_plus.integrations.fabric import FaultTolerantStrategy
 
-        strategy = FaultTolerantStrategy(accumulate=ACCUMULATE, batch=probe.options.get("batch"))
+        strategy = FaultTolerantStrategy(
+            accumulate=ACCUMULATE, batch=probe.options.get("batch"), split_turns=True
+        )
     logger, ranks = CSVLogger(probe.folder, version=0), int(os.environ["WORLD_SIZE"])
     fabric = lightning.Fabric(accelerator="cpu", devices=ranks, strategy=strategy, loggers=logger)
     model = fabric.launch(loop, probe)

@@ -139,12 +139,13 @@ def train(probe):
     lightning.seed_everything(3)
     module, counter, step = Module(probe), Counter(), options.get("save_at")
     saver = ModelCheckpoint(probe.folder / "checkpoints", "{step}", save_top_k=-1, every_n_train_steps=step)
+    split = {} if probe.is_stock or options.get("release") else {"split_turns": True}
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=ranks,
-        strategy=sharded(data_parallel_size=ranks, tensor_parallel_size=1)
+        strategy=sharded(data_parallel_size=ranks, tensor_parallel_size=1, **split)
         if options.get("fsdp")
-        else replicated(),
+        else replicated(**split),
         max_steps=33,
         accumulate_grad_batches=options.get("accumulate", 2),
         gradient_clip_val=0.5,

@@ -159,7 +159,8 @@ def train(probe):
     model = make_qlora(probe.folder) if options.get("qlora") else make_model(options)
     if "cpu_ram_efficient_loading" in sharding:
         model = load_on_first_rank(model, probe.folder)
-    trainer = Subclass(model, arguments, train_dataset=loader.dataset, callbacks=[Hooks(), counter])
+    split = {} if probe.is_stock or options.get("release") else {"split_turns": True}
+    trainer = Subclass(model, arguments, train_dataset=loader.dataset, callbacks=[Hooks(), counter], **split)
     probe.training_begins(lambda: trainer.manager)
     trainer.train(options.get("resume") and f"{options['resume']}/checkpoint-{options['resume_at']}")
     [counter] = [one for one in trainer.callback_handler.callbacks if isinstance(one, Counter)]

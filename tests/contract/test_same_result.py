@@ -49,7 +49,7 @@ def stock(shared):
 )
 def test_two_kills_change_nothing(tmp_path, stock, options):
     faults = [(*one[:3], min(one[3], options.get("accumulate", 2))) for one in TWO_KILLS]
-    run = Run(tmp_path, prepare=CONSTANT, faults=faults, **options)
+    run = Run(tmp_path, prepare=CONSTANT | {"split_turns": True}, faults=faults, **options)
     run.assert_equals(stock)
     run.assert_recovered()
     # Without buffers, the two batches of a map-style turn are dealt one by one.
@@ -81,7 +81,13 @@ def test_two_ranks_in_a_group(tmp_path, stock, options):
 @long
 def test_the_survivors_split_the_turn_of_a_group_that_is_down(tmp_path, stock):
     """The last step of an epoch has one batch in place of two, so some parts are empty."""
-    run = Run(tmp_path, prepare=CONSTANT | {"balance": False, "split_turns": True}, faults=TWO_KILLS[:1], tokens=1, float64=1)
+    run = Run(
+        tmp_path,
+        prepare=CONSTANT | {"balance": False, "split_turns": True},
+        faults=TWO_KILLS[:1],
+        tokens=1,
+        float64=1,
+    )
     run.assert_equals(stock)
     run.assert_recovered()
     absent = [row["batches"] for row in run.steps if row["groups"] == 2 and row["contributed"]]
