@@ -60,7 +60,7 @@ def ported(job, case):
     scheduler = recipe.make_scheduler(optimizer)
     data = TrainingData(job)
     loader = functools.partial(data.make_loader, make_sampler=DistributedSampler)
-    if case.data == "map":
+    if case.data == "map" and case.reader != "torchdata":  # ``prepare`` splits only torch's own loader.
         loader = loader(dist.get_rank(), dist.get_world_size())
     model, optimizer, loader = ft.prepare(manager, inner, optimizer, loader, accumulate=case.accumulate)
     if case.holds_scheduler:
