@@ -165,3 +165,22 @@ def test_the_rehearsal_of_lightning_passes_with_two_ranks_in_a_group(tmp_path):
     assert done.returncode == 0 and "Passed:" in done.stdout, done.stdout + done.stderr[-3000:]
     assert f"The stock job has the same planned steps, {STEPS}." in done.stdout, done.stdout
     assert re.search(r"usual step +\S+ s \(\S+ x\) +\S+ s", done.stdout), done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_rehearsal_of_a_trainer_names_the_step_from_which_its_loss_differs(tmp_path):
+    factor = '(1 if trainer.state.global_step < 4 else 1 + ("TORCHFT_PLUS_STOCK_JOB" in os.environ))'
+    script = SCRIPT.replace('{"loss": ', f'{{"loss": {factor} * ')
+    (tmp_path / "train.py").write_text(script.replace("use_cpu=True", "use_cpu=True, max_steps=100_000"))
+    options = ["--rehearse", "--patch-trainers", "--replicas=2"]
+    done = subprocess.run(
+        [sys.executable, "-m", "torchft_plus", "verify", *options, "train.py", "transformers", "fixed"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
+        capture_output=True,
+        text=True,
+        timeout=1700,
+    )
+    print(done.stdout, done.stderr[-3000:])
+    assert done.returncode == 7 and "Not stock: step 5 is the first that differs: the loss" in done.stdout
