@@ -38,8 +38,9 @@ class Model(nn.Module):
 
 
 class Locked(IterableDataset):
-    def __init__(self):
+    def __init__(self, is_open=True):
         self.lock = threading.Lock()
+        self.open_rows = (row for row in DATA) if is_open else None
 
     def __iter__(self):
         return iter(DATA)
@@ -196,6 +197,25 @@ def test_trainer_refuses_a_stream_that_is_not_split(manager, tmp_path):
 
     with pytest.raises(SettingsError, match="not split among the ranks"):
         make_trainer(manager, tmp_path, Model(), Unsplit).train()
+
+
+class SplitByOwnSampler(Trainer):
+    def get_train_dataloader(self):
+        return DataLoader(DATA, sampler=range(self.args.process_index, len(DATA), self.args.world_size))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"kind": SplitByOwnSampler}, {"data": Locked(is_open=False)}],
+    ids=["own sampler", "stream with a lock"],
+)
+def test_trainer_reads_every_sample_once(manager, tmp_path, options):
+    model, seen = Model(), []
+    model.register_forward_pre_hook(
+        lambda _, __, inputs: seen.append(inputs["x"][0, 0].item()), with_kwargs=True
+    )
+    make_trainer(manager, tmp_path, model, **options).train()
+    assert seen == [1, 3, 2, 4]
 
 
 class ByProcessGroup:

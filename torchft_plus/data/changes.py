@@ -2,7 +2,7 @@
 
 Nothing is predicted. A call of a method named ``set_...``, such as ``set_epoch``, is recorded as a call, so that each copy
 derives its own rank's values. Any other change shows as a difference in the attributes near the loader. What this misses
-cannot affect a run without failures, and a copy is compared with the batches that its rank has really read.
+affects only a copy, which is compared with the batches that its rank has really read.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from torchft_plus.data.loader_parts import MISSING, SCALARS, Path, contents, find, summary, walk
+from torchft_plus.data.loader_parts import MISSING, SCALARS, Path, contents, find, is_long, summary, walk
 
 _MAX_CHANGES = 4096
 """Of older changes, only the last of each attribute or method is kept."""
@@ -32,6 +32,7 @@ _MAX_LARGE_CHANGES = 8
 _MAX_SHARED_CHANGES = 64
 _MAX_WATCHED_ITEMS = 512
 """A container that grows beyond this holds samples."""
+_SAMPLED_ITEMS = 256
 _version = operator.attrgetter("_version")
 
 
@@ -165,7 +166,7 @@ class ScriptChanges:
         ]
         self.all = [replace(change, number=next(self._numbers)) for change in (*other, *earlier, *later)]
         for change in (*earlier, *later):
-            if change.kind is _Kind.ASSIGNMENT:
+            if change.is_small and change.path[-1] != "set_epoch":
                 _apply(change, find(self.loader, change.path[:-1]), change.value)
         return True
 
@@ -274,7 +275,7 @@ def _apply(change: _Change, target: Any, value: Any) -> None:
 
 
 class _Watched:
-    """A shallow picture of the parts of a loader. Taking and comparing it runs no Python code for each part."""
+    """A shallow picture of the parts of a loader. Taking and comparing it runs little Python code."""
 
     def __init__(self, parts: Mapping[Path, Any]) -> None:
         self._parts = parts
@@ -283,8 +284,10 @@ class _Watched:
             issubclass(type(part), DataLoader) and contents(part).get("num_workers")
             for part in parts.values()
         )
-        self._lists = {path: part for path, part in parts.items() if type(part) is list}
-        self._arrays = {path: part for path, part in parts.items() if type(part) is np.ndarray}
+        self._lists = {path: part for path, part in parts.items() if type(part) is list and not is_long(part)}
+        self._arrays = {
+            path: part for path, part in parts.items() if type(part) is np.ndarray or is_long(part)
+        }
         self._tensors = {path: part for path, part in parts.items() if type(part) is torch.Tensor}
         self._dicts = {
             path: contents(part)
@@ -329,11 +332,18 @@ class _Watched:
         return {path: summary(value) for path, value in {**values, **self._parts}.items()}
 
     def _numbers(self) -> list[object]:
-        return [*map(_bytes, self._arrays.values()), *map(_version, self._tensors.values())]
+        return [*map(_sample, self._arrays.values()), *map(_version, self._tensors.values())]
 
 
 _copy = operator.methodcaller("copy")
-_bytes = operator.methodcaller("tobytes")
+
+
+def _sample(values: Any) -> object:
+    """Return some evenly spread items of an array or a long list, which show a shuffle or a new length."""
+    kind: Any = type(values)
+    if kind is list:
+        return len(values), list(map(id, values[:: len(values) // _SAMPLED_ITEMS + 1]))
+    return values.flat[:: values.size // _SAMPLED_ITEMS + 1].tobytes()
 
 
 def _are_same(these: list[Any], those: list[Any]) -> bool:

@@ -265,7 +265,7 @@ class CheckedReader:
 
     def seek(self, position: int) -> None:
         """Make the batch after ``position`` the next one. ``self.position`` stays below it if the data is too short."""
-        if self.compared_seek(position) is Match.NONE:
+        if self.compared_seek(position) is Match.NONE and self.position == position:
             self._report_loss(self._epoch_start.position, position)
 
     def compared_seek(self, position: int) -> Match:
@@ -287,7 +287,7 @@ class CheckedReader:
                     return self._match
                 self._open(nearest)
         self._read_to(position, check, None)
-        return self._match if self.position == position else Match.ALL
+        return Match.NONE if check is not None and self.position < check[0] else self._match
 
     def plan_seek(self, position: int) -> Callable[[], bool]:
         """Begin a pass unless one is running, and return a function that reads it up to ``position`` on any thread.

@@ -55,6 +55,8 @@ class EpochSource(ABC):
     batch_size: int | None
     reservations: DataReservations
     repeated: RepeatedBatches
+    told_epochs: dict[int, int]
+    """By epoch, the number that the script has passed to ``set_epoch``, if that was another."""
     is_stream = False
     """Opening a share may have to read all that comes before the position."""
     is_read_once = False
@@ -247,6 +249,7 @@ class SplitSource(EpochSource):
         self._ordered: tuple[int, torch.Tensor | Order] | None = None
         """The epoch that was opened last, and its order."""
         self._reading = reading
+        self.told_epochs = {}
         self._reached = {reading.home: 0}
         """By share, the position up to which this process has read without a gap."""
         self._told_epoch: int | None = None
@@ -268,7 +271,7 @@ class SplitSource(EpochSource):
             self._loaders[share] = IndexLoader(split.dataset, split.options, self._reading.seeds_private)
         loader, identity = self._loaders[share], self._identity(share)
         with identity:
-            self._tell_epoch(epoch)
+            self._tell_epoch(self.told_epochs.get(epoch, epoch))
         order, start = self._order(epoch), self.batches_before(position)
         if compares and self._reached.get(share) != position:
             number = self.repeated.number_to_compare(share, epoch, start)
@@ -339,7 +342,7 @@ class SplitSource(EpochSource):
         if before > epoch and isinstance(order, Order):
             order.finish()  # Other shares still read it, and the sampler is about to change.
         if before != epoch:
-            order = self._draw_order(epoch)
+            order = self._draw_order(self.told_epochs.get(epoch, epoch))
             self._ordered = epoch, order
         return order
 

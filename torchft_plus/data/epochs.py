@@ -55,6 +55,8 @@ class EpochLoop(ABC):
         self._yields_nothing = False
         self._loop_epoch = 0
         """The epoch that the script's loop is in, or is about to begin."""
+        self._announced: int | None = None
+        """The epoch that ``epochs`` has yielded, until the script asks for its batches."""
         self._counts_epochs = True
         """The script does not set the epoch, so iterations are counted from 0."""
         self._draw: Draw | None = None
@@ -85,7 +87,13 @@ class EpochLoop(ABC):
         return self
 
     def set_epoch(self, epoch: int) -> None:
-        """Name the epoch of the next iteration. That iteration is empty if the run is already in a later epoch."""
+        """Name the epoch of the next iteration. That iteration is empty if the run is already in a later epoch.
+
+        Within ``epochs``, before the epoch's batches, the epoch is known. Another number then only chooses their order.
+        """
+        if self._announced is not None and epoch != self._announced:
+            self._source.told_epochs[self._announced] = epoch
+            return
         self._settle()
         self._loop_epoch, self._counts_epochs = max(self._loop_epoch, epoch), False
 
@@ -111,7 +119,7 @@ class EpochLoop(ABC):
                 return
             self._restore_held()
             self.set_epoch(epoch)
-            yield epoch
+            yield from self._announce(epoch)
             self._held.begun[self._inside] = -1
             self.set_epoch(epoch + 1)
 
@@ -142,6 +150,7 @@ class EpochLoop(ABC):
             DataLoopError: the loop of a job that resumes from a checkpoint starts at an earlier epoch.
             ValueError: the committed position belongs to other data.
         """
+        self._announced = None
         if self._yields_nothing:
             self._restore_held()  # The checkpoint includes the epoch's opening code.
             self._release_held()
@@ -200,6 +209,13 @@ class EpochLoop(ABC):
         """Key in ``HeldValues.begun`` for the epoch whose batch loop is running, or -1."""
         return f"{self._source.name}, inside"
 
+    def _announce(self, epoch: int) -> Iterator[int]:
+        self._announced = epoch
+        try:
+            yield epoch
+        finally:
+            self._announced = None
+
     def _committed(self) -> int:
         return self._source.committed(self._manager.positions)
 
@@ -229,7 +245,7 @@ class EpochLoop(ABC):
         self._held.hold(self._manager.state)
         self._yields_nothing, self._held.repeats_epoch_end = True, not last
         try:
-            yield epoch
+            yield from self._announce(epoch)
         finally:
             self._yields_nothing = self._held.repeats_epoch_end = False
             self._release_held()

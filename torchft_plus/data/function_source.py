@@ -82,6 +82,7 @@ class FunctionSource(EpochSource):
             manager,
         )
         self.reservations = self._loaders.reservations
+        self.told_epochs = self._loaders.told_epochs
         self.repeated = RepeatedBatches(self.reservations, self._load_again)
         first = self.own = self._loaders.own
         if isinstance(first, Iterator) or not hasattr(first, "__iter__"):
@@ -129,7 +130,12 @@ class FunctionSource(EpochSource):
             positions[self._ended] = epoch + 1
         if not self._is_older_run() and self._is_newer not in self._manager.positions:
             positions[self._is_newer] = 1
-        if self._stream and start == epoch * self.period and epoch:
+        if (
+            self._stream
+            and start == epoch * self.period
+            and epoch
+            and self._length(epoch - 1) != self._stored_length(epoch - 1)
+        ):
             positions[self._length_name(epoch - 1)] = self._length(epoch - 1)
         return positions
 
@@ -296,7 +302,18 @@ class FunctionSource(EpochSource):
         """Return how many batches of each virtual rank the run has taken from an earlier epoch."""
         positions = self._manager.positions
         last_epoch, last = divmod(positions.get(self.name, 0), self.period)
-        return positions.get(self._length_name(epoch), last if last_epoch == epoch else 0)
+        return positions.get(
+            self._length_name(epoch), last if last_epoch == epoch else self._stored_length(epoch)
+        )
+
+    def _stored_length(self, epoch: int) -> int:
+        """An epoch's length is stored only if it differs from that of the epoch before."""
+        prefix = self._length_name(0).removesuffix("0")
+        positions = self._manager.positions.items()
+        lengths = [
+            (int(name.removeprefix(prefix)), length) for name, length in positions if name.startswith(prefix)
+        ]
+        return max((one for one in lengths if one[0] <= epoch), default=(0, 0))[1]
 
 
 def _moved(reads: Generator[Read], distance: int) -> Iterator[Read]:

@@ -189,6 +189,8 @@ def _variable(environ: Any, name: str) -> str:
 def _is_initialized() -> bool:
     """A group of one rank may have no process group, where the stock job has one."""
     identity = current()
+    if sys._getframe(1).f_globals.get("__name__") == DataLoader.__module__:  # pyright: ignore[reportPrivateUsage]
+        return _stock_is_initialized()  # It would create a process group for a DataPipe.
     return _stock_is_initialized() or (identity is not None and identity.variables["WORLD_SIZE"] != "1")
 
 

@@ -67,7 +67,7 @@ class IndexRank:
     def first_batch(self, seed: int) -> list[Any]:
         """Return the first batch of the first epoch, or nothing if there is none."""
         with generators_kept():
-            self._begin(0, 0, seed)
+            self._begin(0, 0, seed, None)
         return [self.load(indices, seed, 0) for indices in itertools.islice(self._undrawn, 1)]
 
     def load(self, indices: list[int], seed: int, number: int) -> Any:
@@ -91,7 +91,7 @@ class IndexRank:
         if first < start:
             self._source.compared_to = epoch * EPOCH + first + 1
         with generators_kept():
-            self._begin(epoch, first, seed)
+            self._begin(epoch, first, seed, repeated)
         batches = self._undrawn
         if not is_undisturbed and (compared := list(itertools.islice(batches, 1))):
             repeated.compare(share, epoch, first, compared[0], self._by_index.has_workers)
@@ -125,7 +125,7 @@ class IndexRank:
         takers = self._loaders.builder.epoch_takers(given, self._loaders.is_older_run())
         return not forgets_epochs(given.batch_sampler, takers) or not self._entry.sets_sampler_epoch
 
-    def _begin(self, epoch: int, start: int, seed: int) -> None:
+    def _begin(self, epoch: int, start: int, seed: int, repeated: RepeatedBatches | None) -> None:
         """Bring the sampler to batch ``start`` of ``epoch``. This seeds the global generators."""
         loaders, given, entry = self._loaders, self._source.given, self._entry
         needs_history = self._needs_history()
@@ -141,25 +141,29 @@ class IndexRank:
                 loaders.tell_epoch(takers, sampled)
             else:
                 for taker in loaders.unshared(takers):
-                    taker.set_epoch(sampled)
-            if needs_history or sampled == epoch:
-                self._undrawn = self._sample(sampled, start if sampled == epoch else None)
+                    taker.set_epoch(loaders.told_epochs.get(sampled, sampled))
+            if sampled == epoch:
+                drawn = self._sample(epoch)
+                exhaust(itertools.islice(drawn, start))
+                self._undrawn = drawn if is_stock(given.batch_sampler) else one_by_one(drawn)
+            elif needs_history and repeated is not None:
+                for number, indices in enumerate(self._sample(sampled)):
+                    repeated.sampled(self._share, sampled, number, indices)
         self._epoch = epoch
 
-    def _sample(self, epoch: int, skipped: int | None) -> Iterator[list[int]]:
-        """Begin an epoch of the batch sampler as torch does, and skip this many batches, or for None all."""
+    def _sample(self, epoch: int) -> Iterator[list[int]]:
+        """Begin an epoch of the batch sampler as torch does."""
         given = self._source.given
         batches = map(list[int], given.batch_sampler)
-        if given.generator is not None and not (epoch > self._entry.epoch and given.persistent_workers):
+        starts_workers = not (epoch > self._entry.epoch and given.persistent_workers)
+        if given.generator is not None and starts_workers:
             # torch's loader draws its workers' seed here, from a generator that the sampler may share.
             torch.empty((), dtype=torch.int64).random_(generator=given.generator)
+        if given.num_workers and starts_workers and not self._loaders.is_older_run():
+            batches = map(list[int], given.batch_sampler)  # With workers, torch begins the sampler twice.
         if is_stock(given.batch_sampler):
-            drawn = self._following(lazily(batches, given.generator), epoch)
-            exhaust(itertools.islice(drawn, skipped))
-            return drawn
-        drawn = self._following(batches, epoch)
-        exhaust(itertools.islice(drawn, skipped))
-        return one_by_one(drawn)
+            batches = lazily(batches, given.generator)
+        return self._following(batches, epoch)
 
     def _following(self, batches: Iterator[list[int]], epoch: int) -> Iterator[list[int]]:
         for position in itertools.count(epoch * EPOCH):

@@ -6,10 +6,8 @@ import itertools
 import pickle
 import random
 from collections import deque
-from collections.abc import Container, Generator, Iterable
-from contextlib import contextmanager
-from functools import partial
-from types import CellType, FunctionType, MethodType, ModuleType
+from collections.abc import Container
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -23,24 +21,24 @@ SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
 _MAX_PARTS = 256
 _MAX_DEPTH = 6
 _MAX_ITEMS = 64
-"""A larger container holds samples."""
+"""A larger container holds samples, and is not searched."""
 _MAX_ATTRIBUTES = 256
-_MAX_ARRAY_BYTES = 1 << 14
+_MAX_ARRAY_BYTES = 1 << 27
 _RUNS_BY_ITSELF = ("logging", "threading", "queue", "multiprocessing", "concurrent")
 
 
 def walk(loader: object, left_out: Container[int]) -> dict[Path, Any]:
-    """Return the objects, small containers and arrays that ``loader`` leads to, nearest first. ``left_out`` has ids."""
+    """Return the objects, containers and arrays that ``loader`` leads to, nearest first. ``left_out`` has ids."""
     parts: dict[Path, Any] = {}
     seen: set[int] = set()
     queue = deque[tuple[Path, Any]]([((), loader)])
     while queue and len(parts) < _MAX_PARTS:
         path, part = queue.popleft()
-        if id(part) in seen or id(part) in left_out or not _is_part(part):
+        if id(part) in seen or id(part) in left_out or not is_part(part):
             continue
         seen.add(id(part))
         parts[path] = part
-        if len(path) < _MAX_DEPTH and not issubclass(type(part), torch.nn.Module):
+        if len(path) < _MAX_DEPTH and not (is_long(part) or issubclass(type(part), torch.nn.Module)):
             queue += [
                 ((*path, key), item) for key, item in contents(part).copy().items() if key != "_iterator"
             ]
@@ -67,45 +65,6 @@ def find(loader: object, path: Path) -> Any:
     return loader
 
 
-@contextmanager
-def references_kept(owners: Iterable[Any], parts: Iterable[object]) -> Generator[None]:
-    """Let the script's variables that refer to ``parts`` do so after the block, which builds a loader for another rank.
-
-    Args:
-        owners: objects whose attributes count, and functions whose global and enclosing variables do.
-        parts: the parts of the script's own loader.
-    """
-    wanted = {id(part) for part in parts if type(part) is not tuple}
-    holders: list[dict[Any, Any]] = []
-    cells: list[tuple[CellType, object]] = []
-    near: list[object] = []
-    for owner in owners:
-        owner = _unbound(owner)
-        near.append(owner)
-        if type(owner) is FunctionType:
-            holders.append(owner.__globals__)
-            near += [owner.__globals__.get(name) for name in owner.__code__.co_names]
-            cells += [(cell, cell.cell_contents) for cell in owner.__closure__ or () if cell != CellType()]
-    holders += [contents(one) for one in (*near, *(value for _, value in cells)) if _is_part(one)]
-    kept = [
-        (holder, key, value) for holder in holders for key, value in holder.items() if id(value) in wanted
-    ]
-    try:
-        yield
-    finally:
-        for holder, key, value in kept:
-            holder[key] = value
-        for cell, value in cells:
-            if id(value) in wanted:
-                cell.cell_contents = value
-
-
-def _unbound(owner: Any) -> Any:
-    """Return the function of a ``partial``, or the object of a method."""
-    name = {partial: "func", MethodType: "__self__"}.get(owner.__class__)
-    return owner if name is None else _unbound(getattr(owner, name))
-
-
 def summary(value: Any, depth: int = 2) -> object:
     """Return something small that differs if two ranks have different values. It is None for an empty value."""
     kind: Any = type(value)
@@ -125,10 +84,17 @@ def summary(value: Any, depth: int = 2) -> object:
     return kind, [summary(item, depth - 1) for item in list(itertools.islice(items, 16 if depth else 0))]
 
 
-def _is_part(value: Any) -> bool:
+def is_long(value: Any) -> bool:
+    """Return whether ``value`` is a list that is too long to look at every item."""
+    kind: Any = type(value)
+    return kind is list and len(value) > _MAX_ITEMS
+
+
+def is_part(value: Any) -> bool:
+    """Return whether ``walk`` lists ``value``."""
     kind: Any = type(value)
     if kind in (list, tuple, dict):
-        return len(value) <= _MAX_ITEMS
+        return kind is list or len(value) <= _MAX_ITEMS
     if kind is np.ndarray:
         return value.nbytes <= _MAX_ARRAY_BYTES
     if kind is torch.Tensor:

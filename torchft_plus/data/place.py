@@ -9,9 +9,10 @@ import torch.distributed as dist
 
 from lighthouse.common.events import EventLog
 from torchft_plus.config.batch import resolve_batch
+from torchft_plus.manager.job.place import GROUPS_ENV
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError
-from torchft_plus.process.scaling import starting_groups
+from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE, starting_groups
 
 
 def rank_in_group(rank: int | None, ranks: int | None) -> tuple[int, int]:
@@ -55,7 +56,14 @@ def home_group(manager: Manager, virtual_groups: int) -> int:
     """Return the virtual group whose batches this group computes while nothing has failed. A spare shares another's."""
     index = re.search(r"\d*$", manager.replica_id())
     assert index is not None
-    return int(index[0] or 0) % virtual_groups
+    group = int(index[0] or 0)
+    starting = os.environ.get(STARTING_GROUPS_VARIABLE) or os.environ.get(GROUPS_ENV, "")
+    if starting.isdecimal() and group < int(starting) < virtual_groups:
+        each, rest = divmod(virtual_groups, int(starting))
+        return group * each + min(
+            group, rest
+        )  # The first of the consecutive shards that the group begins with.
+    return group % virtual_groups
 
 
 def home_rank(manager: Manager) -> tuple[int, int]:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
-import numpy as np
-from torch.utils.data import BatchSampler, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus.data.changes import Follower, ScriptChanges
-from torchft_plus.data.closing import keeps_workers
 from torchft_plus.data.epoch_source import epoch_takers
 from torchft_plus.data.identity import Answer, Identity
-from torchft_plus.data.loader_parts import contents, references_kept, walk
+from torchft_plus.data.loader_parts import walk
+from torchft_plus.data.references import References
 from torchft_plus.data.reservations import DataReservations
 from torchft_plus.data.seeding import generators_kept, seed_all
+from torchft_plus.data.unread import Unread
 from torchft_plus.manager.settings import SettingsError
 
 LoaderFunction = Callable[[int, int], Any]
@@ -30,7 +30,7 @@ class Builder:
     """A ``LoaderFunction`` that also says how the stock loop reads a loader. The defaults are those of a plain loop.
 
     Args:
-        function: returns a loader whose sampler or stream no other loader reads.
+        function: builds a loader.
         answers: the framework's ways to ask for the rank and the world size.
     """
 
@@ -42,16 +42,35 @@ class Builder:
     def __init__(self, function: LoaderFunction, answers: Sequence[Answer] = ()) -> None:
         self._function = function
         self.answers = list(answers)
-        self.owners: list[object] = [function]
+        self.owners: list[object] = [] if getattr(function, "__self__", None) is self else [function]
         """The objects and functions in which building a loader may store references to its parts."""
         self._identities: dict[tuple[int, int], Identity] = {}
+        self._made_elsewhere: dict[int, Unread] = {}
 
     def __call__(self, rank: int, ranks: int) -> Any:
-        return self._function(rank, ranks)
+        loader = self._function(rank, ranks)
+        stream = stream_of(loader)
+        if id(stream) not in self._made_elsewhere:
+            return loader
+        unread = self._made_elsewhere[id(stream)].copy(stream)
+        if loader is stream:
+            return unread
+        loader = copy.copy(loader)
+        vars(loader).update(dataset=unread, _iterator=None)  # DataLoader does not let its dataset be set.
+        return loader
 
     def own(self, rank: int, ranks: int) -> Any:
         """Return the loader of this process's rank, which consists of the script's own objects."""
-        return self(rank, ranks)
+        before = References(self.owners)
+        loader = self._function(rank, ranks)
+        self.keep_unread(loader, before)
+        return loader
+
+    def keep_unread(self, loader: Any, before: References) -> None:
+        """If the stream of ``loader`` existed ``before`` that was built, other ranks would share it: give them copies."""
+        if (stream := stream_of(loader)) is not None and stream in before:
+            with suppress(Exception):  # Standing in is then a reservation.
+                self._made_elsewhere[id(stream)] = Unread(stream, self.shared())
 
     def identity(self, rank: int, ranks: int) -> Identity:
         """Return the block in which a rank's loaders are built and read."""
@@ -77,40 +96,10 @@ class Builder:
         return False
 
 
-class Unread:
-    """Remembers the parts of the script's loader as they are before it is read, because reading changes them.
-
-    Args:
-        loader: the script's loader.
-        shared: objects that a copy must not duplicate.
-
-    Raises:
-        Exception: whatever ``copy.deepcopy`` raises.
-    """
-
-    def __init__(self, loader: Any, shared: Iterable[object]) -> None:
-        self._shared = {id(part): part for part in shared}
-        for part in walk(loader, self._shared).values():
-            self._shared |= {id(item): item for item in contents(part).values() if _is_handle(item)}
-        self._kept: dict[int, Any] = self._memo(loader)
-        """By the id of a part of the script's, its unread copy. It also keeps the script's parts alive."""
-        self._loader = copy.deepcopy(loader, self._kept)
-
-    def copy(self, loader: Any, shared: Iterable[object] = ()) -> Any:
-        """Return a copy of ``loader``, in which the parts that it has in common with the script's loader are unread."""
-        new = dict[int, Any](self._shared)
-        copy.deepcopy(self._loader, new)
-        unread = {key: new[id(kept)] for key, kept in self._kept.items() if id(kept) in new}
-        return copy.deepcopy(loader, unread | self._memo(loader) | {id(part): part for part in shared})
-
-    def _memo(self, loader: Any) -> dict[int, Any]:
-        workers = {id(loader._iterator): None} if keeps_workers(loader) else {}  # They stay with the script.
-        return self._shared | workers
-
-
-def _is_handle(value: object) -> bool:
-    """Return whether ``value`` refers to a file or to memory that processes share."""
-    return type(value) is np.memmap or str(type(value).__module__).startswith("multiprocessing.")
+def stream_of(loader: Any) -> object:
+    """Return the ``IterableDataset`` that ``loader`` is or reads, or None."""
+    data = loader.dataset if issubclass(type(loader), DataLoader) else loader
+    return data if issubclass(type(data), IterableDataset) else None
 
 
 class RankLoaders:
@@ -144,8 +133,12 @@ class RankLoaders:
         self._shows_identity = shows_identity
         self.own = self._build(builder.own, home)
         self._own_is_taken = False
+        is_stream = not issubclass(type(self.own), DataLoader) or stream_of(self.own) is not None
+        self._may_hide_identity = is_stream and not builder.if_rank_is_unread
         self._own_epoch: int | None = None
         """The epoch that the parts of ``own`` were told last. Copies may share some of them."""
+        self.told_epochs: dict[int, int] = {}
+        """See ``EpochSource``."""
         self._own_told: set[int] = set()
         self.changes = ScriptChanges(self.own, [manager, *builder.shared()], self._identity(home))
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
@@ -153,7 +146,10 @@ class RankLoaders:
     def open(self, share: int) -> RankLoader:
         """Return an unread loader. It is the script's own if that belongs to ``share``, and was not handed out yet."""
         if share != self.home or self._own_is_taken:
-            return self.copy(share)
+            source = self.copy(share)
+            if share != self.home and stream_of(source.given) is stream_of(self.own) is not None:
+                self.reservations.is_shared()
+            return source
         self._own_is_taken = True
         return RankLoader(self, self.own, None)
 
@@ -180,7 +176,9 @@ class RankLoaders:
     @contextmanager
     def using(self, share: int) -> Generator[None]:
         """The block for any use of a loader of ``share``."""
-        with self.changes, self._identity(share):
+        # A stream of an older run has seen the group's ranks while it was read.
+        is_hidden = self._may_hide_identity and self.is_older_run()
+        with self.changes, nullcontext() if is_hidden else self._identity(share):
             yield
 
     def check_split(self, share: int) -> None:
@@ -213,6 +211,7 @@ class RankLoaders:
 
     def tell_epoch(self, takers: Iterable[Any], epoch: int) -> None:
         """Call ``set_epoch``. A part of the script's own loader gets each epoch once, however many loaders share it."""
+        epoch = self.told_epochs.get(epoch, epoch)
         if epoch != self._own_epoch:
             self._own_epoch = epoch
             self._own_told = set()
@@ -226,7 +225,8 @@ class RankLoaders:
         return self.builder.identity(share, self._ranks) if self._shows_identity else nullcontext()
 
     def _build_copy(self, share: int) -> Any:
-        with references_kept(self.builder.owners, walk(self.own, self.changes.shared).values()):
+        parts = [*walk(self.own, self.changes.shared).values(), *self.changes.shared.values()]
+        with References(self.builder.owners).kept(parts):
             return self._build(self.builder, share)
 
     def _build(self, function: LoaderFunction, share: int) -> Any:

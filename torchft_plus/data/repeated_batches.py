@@ -80,6 +80,15 @@ class RepeatedBatches:
             if is_other or known.indices != digest_of(indices):
                 reservations.differs(share)
 
+    def sampled(self, share: int, epoch: int, number: int, indices: list[Any]) -> None:
+        """Compare a batch of an earlier epoch, which is all the evidence if the rank has failed between two."""
+        known = self._known.get(share)
+        if known is None or (known.epoch, known.number) != (epoch, number):
+            return
+        # Only a process that has trained in that epoch knows what the script did to the sampler then.
+        if any(own.epoch == epoch for own, _ in self._own) and known.indices != digest_of(indices):
+            self._reservations.differs(share)
+
     def _has_changed(self, epoch: int, number: int) -> bool:
         """Return whether the script may have changed the dataset since that batch, so that no rank would repeat it."""
         for own, indices in self._own:

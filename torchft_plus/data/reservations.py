@@ -41,6 +41,12 @@ class DataReservations:
             "change in a method whose name begins with set_, and derive the rank's values there"
         )
 
+    def is_shared(self) -> None:
+        """Two ranks read one stream object."""
+        self._after_failure(
+            f"two virtual ranks read one object as {self.name}. Create the stream where its loader is built"
+        )
+
     def read_ahead(self, attribute: str) -> None:
         """The script has changed a stream whose next batch was read already, unlike in the stock job."""
         self._report(

@@ -5,11 +5,11 @@ Equal gradients show that too, but not with dropout, nor while one group compute
 
 from __future__ import annotations
 
-import contextlib
 import logging
+from collections import Counter
 from collections.abc import Mapping
 
-from torchft_plus.data.batch_digest import contents_of
+from torchft_plus.data.batch_digest import digest_of
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.training.outcome import StepOutcome
@@ -21,7 +21,7 @@ _WATCHED_STEPS = 4
 
 
 class SameBatches(StepObserver):
-    """Compares the batches of the first two shards in the first steps of a process.
+    """Compares the batches of the first two shards, and of those that this group computes, in the first steps of a process.
 
     The digests must be equal in two steps, and differ between those. Otherwise they may not show what the batches hold.
     """
@@ -29,21 +29,24 @@ class SameBatches(StepObserver):
     def __init__(self, job: JobServices, name: str) -> None:
         self._job, self._key = job, f"batches of {name}"
         self._steps_left = _WATCHED_STEPS if job.settings.group_rank == 0 else 0
-        self._common: set[str] = set()
+        self._common: set[int] = set()
+        self._own: dict[int, int] = {}
+        """The digests of the running step, by shard."""
 
     def read(self, shard: int, batch: object) -> None:
         """Call with the first batch of a shard in the running step."""
-        if self._steps_left and shard < 2:
-            with contextlib.suppress(RuntimeError, TypeError, ValueError):  # For example, a sparse tensor.
-                self._job.notes.offer(self._key, [shard, str(tuple(contents_of(batch)))])
+        if self._steps_left:
+            self._own[shard] = digest_of(batch)
+            if shard < 2:
+                self._job.notes.offer(self._key, [shard, self._own[shard]])
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         if not self._steps_left:
             return
         self._steps_left -= 1
-        digests: dict[int, str] = dict(self._job.notes.offered(self._key))
-        if len(digests) == 2 and digests[0] == digests[1]:
-            self._common.add(digests[0])
+        digests = Counter((dict[int, int](self._job.notes.offered(self._key)) | self._own).values())
+        self._own = {}
+        self._common.update(digest for digest, count in digests.most_common(1) if count > 1)
         if len(self._common) > 1:
             self._steps_left = 0
             text = (

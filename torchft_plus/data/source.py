@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple, Protocol
 
 from torchft_plus.data.closing import close_reader
+from torchft_plus.data.held import held
 
 
 class Read(NamedTuple):
@@ -35,6 +36,8 @@ class _Cursor(NamedTuple):
     ahead: list[Read]
     """That batch, if it has been taken from ``reader`` already."""
     reader: Iterator[Read]
+    last: tuple[int, Read] | None = None
+    """A copy of the batch before, with its position, if that may be asked for again."""
 
 
 class Cursors:
@@ -55,7 +58,9 @@ class Cursors:
 
     def seek(self, share: int, position: int) -> None:
         """Open ``share`` at ``position`` and read its first batch, unless it is there. That can take long for a stream."""
-        if not self.is_at(share, position):
+        if (cursor := self._open.get(share)) and cursor.last and cursor.last[0] == position:
+            self._open[share] = _Cursor(position, [cursor.last[1]], cursor.reader)
+        elif not self.is_at(share, position):
             self._close(share)
             reader = self._source.read(share, position)
             self._open[share] = _Cursor(position, list(itertools.islice(reader, 1)), reader)
@@ -74,6 +79,13 @@ class Cursors:
                     close_reader(cursor.reader)
                 break
         return reads
+
+    def may_repeat(self, share: int, position: int, read: Read) -> None:
+        """Keep the one batch that was just taken at ``position``, so that taking it again does not open ``share`` again."""
+        if share in self._open:
+            self._open[share] = self._open[share]._replace(
+                last=(position, read._replace(batch=held(read.batch)))
+            )
 
     def keep(self, shares: Collection[int] = ()) -> None:
         """Close all readers but those of ``shares``."""

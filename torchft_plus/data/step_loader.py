@@ -266,7 +266,7 @@ class StepLoader(EpochLoop):
                 'with batch="constant", or after loader.steps(), a step has a varying number of batches: write the loop as '
                 '`for step in loader.steps(): for batch in step: ...`, or keep this loop and pass batch="wait"'
             )
-        for draw in self._draws():
+        for number, draw in enumerate(self._draws()):
             if self._is_complete(draw):
                 raise self._too_many()
             self._seeded.close()
@@ -274,6 +274,8 @@ class StepLoader(EpochLoop):
             reads = self._cursors.take(self._share(self._group), draw.end, 1)
             if not reads:
                 raise self._no_batch(self._group, draw.end)
+            if not number:  # It may be a peek.
+                self._cursors.may_repeat(self._share(self._group), draw.end, reads[0])
             if self.batch == "wait":
                 self._seeded.enter_context(generators_kept())
                 seed_all(seed_of(self._seed, self._share(self._group), self.epoch, self.batches_done))
@@ -641,7 +643,9 @@ class StepLoader(EpochLoop):
                     self._filler = self._source.first_batch(self._share(0))
             else:
                 self._keep([])  # The loaders may share a dataset, whose epoch changes here.
+                told = self._source.told_epochs.pop(0, 0)  # A restarted group does not know it.
                 self._filler = self._source.first_batch(self._share(0))
+                self._source.told_epochs[0] = told
                 self._keep([])
         if not self._filler:
             raise self._no_batch(0, 0)

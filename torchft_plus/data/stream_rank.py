@@ -234,9 +234,7 @@ class StreamRank:
         is_next = epoch == (stream.first_epoch() if self._loader is None else self._loader.epoch + 1)
         with self._reading(epoch, repeats=bool(start) or not is_next):
             if not start and self._must_end_last_epoch(epoch):
-                self._seek(epoch - 1, stream.taken(epoch - 1))
-                assert self._checked is not None
-                next(self._checked, None)  # Its rank has read one batch ahead.
+                self._end_epoch(epoch - 1)
             self._seek(epoch, start)
 
     def behind(self, epoch: int, start: int) -> int | None:
@@ -332,6 +330,18 @@ class StreamRank:
         if match is not Match.ALL:
             stream.loaders.reservations.differs(self._share)
 
+    def _end_epoch(self, epoch: int) -> None:
+        """Read as far as the rank has in ``epoch``, which was one batch ahead."""
+        checked_epoch, checked = divmod(self._checked_position(), EPOCH)
+        if checked_epoch == epoch:
+            self._seek(epoch, checked)
+            assert self._checked is not None
+            exhaust(itertools.islice(self._checked, max(0, self._stream.taken(epoch) + 1 - checked)))
+
+    def _checked_position(self) -> int:
+        """Return up to where the groups know a fingerprint of the rank's batches."""
+        return self._stream.manager.reader_states.get(CheckedReader.check_name(self._name), [0])[0]
+
     def _shared_changes(self) -> str:
         return self._stream.manager.reader_states.get(self._name + _CHANGES, (0, ""))[1]
 
@@ -419,8 +429,7 @@ class StreamRank:
         follows_on = loader is not None
         if loader is None:
             loader = _Loader(stream.loaders.open(self._share), min(stream.first_epoch(), epoch))
-            checks = stream.manager.reader_states.get(CheckedReader.check_name(self._name), [0])
-            loader.source.compared_to = checks[0]
+            loader.source.compared_to = self._checked_position()
         for earlier in range(loader.epoch + 1, epoch) if stream.needs_history else ():
             if not follows_on:
                 set_states(stream.initial_generators())

@@ -7,6 +7,7 @@ import itertools
 import os
 import random
 from contextlib import contextmanager
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ import torch.distributed as dist
 from data_world import FakeManager
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
+from torchft_plus import prepare
 from torchft_plus.data.epoch_source import Reading
 from torchft_plus.data.function_source import FunctionSource
 from torchft_plus.data.rank_loaders import EPOCH, Builder
@@ -85,6 +87,47 @@ class InPlace(Script):
     def before_epoch(self, epoch):
         self.data.weights.fill_(1000 * epoch)
         self.data.options["shift"][0] = 10_000 * epoch
+
+
+class Setter(Script):
+    class Data(Script.Data):
+        def set_offset(self, offset):
+            self.offset = offset
+
+    def after_step(self, step):
+        if step in (20, 70):
+            self.data.set_offset(self.data.offset + 1000)
+
+
+class LongList(Script):
+    class Data(Script.Data):
+        def __iter__(self):
+            return iter(self.rows[self.rank :: RANKS])
+
+    def __init__(self):
+        self.parts = {}
+
+    def build(self, rank, ranks):
+        self.parts["data"] = data = self.Data(rank)
+        data.rows = list(ROWS)
+        return DataLoader(data)
+
+    def before_epoch(self, epoch):
+        self.parts["data"].rows[:] = random.Random(epoch).sample(ROWS, len(ROWS))
+
+
+class OneObject(Script):
+    class Data(IterableDataset):
+        def __iter__(self):
+            self.rest = list(ROWS[int(os.environ["RANK"]) :: RANKS])
+            while self.rest:
+                yield self.rest.pop()
+
+    def __init__(self):
+        self.data = self.Data()
+
+    def build(self, rank, ranks):
+        return DataLoader(self.data)
 
 
 class OwnEpochs(Script):
@@ -174,6 +217,11 @@ class SeedOfRank(Script):
         self.data.offset = 1000 * epoch + self.data.rank
 
 
+class SamplerOfRank(ChangedSampler):
+    def before_epoch(self, epoch):
+        self.data.offset = 1000 * epoch + self.data.rank
+
+
 class PrivateAugmentation(Script):
     class Data(list):
         def __getitem__(self, index):
@@ -188,7 +236,7 @@ class PrivateAugmentation(Script):
 def stock(kind, rank):
     """Return a rank's batches in a loop that reads one ahead, as those of Accelerate and Lightning do."""
     script, seen = kind(), []
-    with generators_kept():
+    with generators_kept(), mock.patch.dict(os.environ, RANK=str(rank)):
         script.seed(rank)
         loader = script.build(rank, RANKS)
         for epoch in range(EPOCHS):
@@ -274,7 +322,14 @@ EXACT = [
     GlobalDraws,
     PrivateDraws,
 ]
-EXACT += [OneBuffer, ChangedSampler, pytest.param(InWorkers, marks=pytest.mark.long)]
+EXACT += [
+    Setter,
+    LongList,
+    OneObject,
+    OneBuffer,
+    ChangedSampler,
+    pytest.param(InWorkers, marks=pytest.mark.long),
+]
 
 
 @pytest.mark.parametrize("kind", [*EXACT, SeedOfRank, PrivateAugmentation])
@@ -289,10 +344,11 @@ def test_an_absence_changes_no_batch(kind, absence):
 
 
 @pytest.mark.parametrize("absence", [range(45, 58), range(50, 53)], ids=str)
-@pytest.mark.parametrize("kind", [Unseeded, SeedOfRank, PrivateAugmentation])
+@pytest.mark.parametrize("kind", [Unseeded, SamplerOfRank, SeedOfRank, PrivateAugmentation])
 def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence):
+    name = type(kind().build(0, RANKS).dataset).__name__
     assert ours(kind, absence)[1] == {
-        "the training data (Data) may have given other batches than without a failure"
+        f"the training data ({name}) may have given other batches than without a failure"
     }
 
 
@@ -311,6 +367,33 @@ def test_a_stream_that_is_told_the_epoch_may_still_remember_the_earlier_ones():
             def set_epoch(self, epoch): ...
 
     assert ours(Told, range(65, 97), Builder) == ([stock(Told, 0), stock(Told, 1)], set())
+
+
+def test_a_peek_leaves_the_loop_with_the_stream_of_the_script(manager, monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    build = mock.Mock(wraps=Script().build)
+    _, loader = prepare(manager, torch.nn.Linear(1, 1), lambda *place: build(*place), batch="wait")
+    next(iter(loader)).add_(1)
+    assert next(iter(loader)).item() == 0 and build.call_count == 1
+
+
+@pytest.mark.parametrize("as_function", [False, True])
+def test_another_number_for_set_epoch_chooses_the_order_and_skips_no_epoch(manager, monkeypatch, as_function):
+    def build(*_):
+        return DataLoader(ROWS, len(ROWS), sampler=DistributedSampler(ROWS, 1, 0))
+
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    model, loader = prepare(
+        manager, torch.nn.Linear(1, 1), build if as_function else build(), batch="constant"
+    )
+    sampler = build().sampler
+    for epoch in loader.epochs(3):
+        loader.sampler.set_epoch(7 * epoch + 1)
+        sampler.set_epoch(7 * epoch + 1)
+        for batch in itertools.chain.from_iterable(loader.steps()):
+            assert batch.tolist() == list(sampler)
+            model(torch.ones(1)).sum().backward()
+    assert manager.current_step() == 3
 
 
 class Asking(IterableDataset):

@@ -57,9 +57,7 @@ class TrainerLoaders:
             splits_itself = loaders.identity(*self._home).rank_is_read and not isinstance(
                 getattr(unsplit, "sampler", None), DistributedSampler
             )
-            if can_split(unsplit) and not (
-                splits_itself and unsplit.dataset is not self._trainer.train_dataset
-            ):
+            if can_split(unsplit) and (not splits_itself or self._has_all_samples(unsplit)):
                 return None
             loaders.if_rank_is_unread = (
                 f"get_train_dataloader() returns a {type(unsplit).__name__} that is not split among the ranks, so it gives "
@@ -71,6 +69,11 @@ class TrainerLoaders:
     def build(self, rank: int, ranks: int) -> Any:
         """Return the loader of a virtual rank. It shares its sampler or stream with the script."""
         return self._run(lambda loader: self._loaders.prepare(loader, rank, ranks))
+
+    def _has_all_samples(self, loader: Any) -> bool:
+        return loader.dataset is self._trainer.train_dataset and len(loader.batch_sampler.sampler) == len(
+            loader.dataset
+        )
 
     def _own(self, rank: int, ranks: int) -> Any:
         """Use the result of the first call, if that was for this rank and can still be prepared."""

@@ -26,7 +26,9 @@ from torchft_plus.data.dealt import Dealt
 from torchft_plus.data.epoch_source import epoch_takers, split_of
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.identity import Answer, Identity, attribute
-from torchft_plus.data.rank_loaders import Builder, Unread
+from torchft_plus.data.loader_parts import walk
+from torchft_plus.data.rank_loaders import Builder
+from torchft_plus.data.unread import Unread
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.manager.settings import SettingsError
@@ -167,14 +169,12 @@ class VirtualLoaders(Builder):
     def _copy(self, rank: int, ranks: int) -> Any:
         loader = self._build(rank, ranks)
         _refuse_other_split(loader, rank, ranks)
-        self._keep(loader)
-        return self._unread.copy(loader, self.shared())
+        return self._unread.copy(loader, _shared_parts(loader))
 
     def prepare(self, loader: Any, rank: int, ranks: int, slice_fn: Callable[..., Any] | None = None) -> Any:
         """Return what Accelerate's ``prepare_data_loader`` would yield on ``rank``, without its collectives."""
         config, is_stream = self._config, isinstance(loader.dataset, IterableDataset)
         dispatches = is_stream if config.dispatch_batches is None else config.dispatch_batches
-        self._keep(loader)
         if type(getattr(loader, "batch_sampler", None)) is BatchSampler:
             # Accelerate replaces the sampler within it, and another rank may be reading it.
             loader = copy.copy(loader)
@@ -215,10 +215,14 @@ class VirtualLoaders(Builder):
                 self._seed.propose(generator.initial_seed())
 
     def _keep(self, loader: Any) -> None:
-        if isinstance(loader, DataLoader):
-            parts = [getattr(loader, name) for name in _SHARED_OPTIONS]
-            parts += [] if isinstance(loader.dataset, IterableDataset) else [loader.dataset]
-            self._kept |= {id(part): part for part in parts}
+        self._kept |= {id(part): part for part in _shared_parts(loader)}
+
+
+def _shared_parts(loader: Any) -> list[object]:
+    """Return the collators and map-style datasets of ``loader``, which may wrap torch's."""
+    inner = [part for part in walk(loader, ()).values() if isinstance(part, DataLoader)]
+    datasets = [one.dataset for one in inner if not isinstance(one.dataset, IterableDataset)]
+    return [*datasets, *(getattr(one, name, None) for one in inner for name in _SHARED_OPTIONS)]
 
 
 def _answers(shared: Iterable[object]) -> list[Answer]:

@@ -15,8 +15,10 @@ from torchft_plus.data.epoch_source import epoch_takers
 from torchft_plus.data.function_source import LoaderFunction
 from torchft_plus.data.identity import Identity, attribute, current
 from torchft_plus.data.place import home_rank
-from torchft_plus.data.rank_loaders import Builder, Unread
+from torchft_plus.data.rank_loaders import Builder
+from torchft_plus.data.references import References
 from torchft_plus.data.seeding import generator_states, restore_generators
+from torchft_plus.data.unread import Unread
 from torchft_plus.integrations.common.job import Job, can_be_split
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.pl.package import package_of
@@ -78,7 +80,6 @@ class VirtualLoaders(_AsLightning):
             SettingsError: the loader can neither be copied nor be built again.
         """
         given, trainer = self._given, self._trainer
-        self.owners += [trainer.lightning_module, trainer.datamodule]
         problem = (
             f"it is unknown how the training data, a {type(getattr(given, 'dataset', given)).__name__}, is split by "
             "rank: build its loader in train_dataloader(), and split it there by trainer.global_rank and trainer.world_size"
@@ -167,11 +168,15 @@ class VirtualLoaders(_AsLightning):
         place = self._home
         if resolve_batch({"batch": strategy._batch}, os.environ, "constant").batch == "elastic":
             place = strategy.manager.ranks.rank, strategy.manager.ranks.size  # The groups split the result.
+        self.owners = [self._trainer.lightning_module, self._trainer.datamodule]
+        before = References(self.owners)
         with self.identity(*place) as identity:
             given = request()
         self._given = self._only(given)
         self._depends_on_place = identity.is_read
         self._hook_splits = identity.rank_is_read
+        if self._depends_on_place:
+            self.keep_unread(self._given, before)
         return given
 
     def _only(self, given: Any) -> Any:
