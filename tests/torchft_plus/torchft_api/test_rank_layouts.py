@@ -58,3 +58,8 @@ def test_identical_gradients_are_reported_once_by_each_group_and_only_where_data
             if "read the same data" in text
         ]
         assert found == ([] if number % RANKS else list(expected.items()))
+
+
+def test_no_supported_layout_is_taken_for_a_loss_with_a_collective(results):
+    warnings = [(name, text) for one in results for name in RIGHT.keys() & one for text in one[name].warnings]
+    assert [(name, text) for name, text in warnings if "--replicas 1" in text] == []
