@@ -116,8 +116,7 @@ class FaultTolerantStrategy(_Replicated, _DDPStrategy):
     without work gets batches that do not count: in a stream without a length always ``accumulate_grad_batches`` of them,
     also in an epoch's short last step.
 
-    ``set_epoch`` of a map-style dataset is left to the script's hooks, as in Lightning. Those cannot reach each rank's own
-    stream or ``batch_sampler``, so theirs is called with the epoch, although Lightning would not call it.
+    ``set_epoch`` of a dataset is left to the script's hooks, as in Lightning.
 
     If ``last.ckpt`` is missing or damaged, ``ckpt_path="last"`` tries the other checkpoints of a ``ModelCheckpoint`` with
     ``save_last``, newest first. A ``CheckpointIO`` plugin, such as ``AsyncCheckpointIO``, writes its files in place.
