@@ -310,6 +310,15 @@ class TensorParallel(Script):
         return batch(step, group, 0)
 
 
+class Negatives(Script):
+    """Without a declaration, the gather makes its ranks look like parts of one model."""
+
+    def backward(self, net, step, seat):
+        rows = self.rows(step, seat.group, seat.rank)
+        dist.all_gather(parts := [torch.empty_like(rows) for _ in range(RANKS)], rows)
+        (losses(net, rows).mean() * torch.cat(parts).mean()).backward()
+
+
 class Drifting(Script):
     def after_step(self, model, step, seat):
         if step == 2:
@@ -621,6 +630,7 @@ REFUSED = {
     ),
     "partly loaded on rank 0": (LoadedOnRankZero(), 2, r"start with different '0\.weight'.*set_rank_local"),
     "reduced by hand": (ByHand(), 2, r"ranks of a group differ.*Wrap the model"),
+    "gathered negatives": (Negatives(True), 2, r"the ranks of a group differ.*set_rank_local"),
     "drifting": (Drifting(), 4, r"after step 3 the ranks of a group differ in '0\.bias':"),
     "drifting HSDP": (DriftingHsdp(True), 4, r"after step 3 the ranks of a group differ in '0\.bias':"),
     "drifting DDP": (DriftingDDP(True), 4, r"after step 3 the ranks of a group differ in 'module\.0\.bias':"),
