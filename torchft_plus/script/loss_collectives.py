@@ -177,7 +177,7 @@ class LossCollectives(StepObserver):
         if not any(word in name for word in _OPERATORS) or self._holds_parts():
             return
         frame = _script_frame()
-        if frame is None or not _is_on_default_group(arguments):
+        if frame is None or _counts_weight(frame) or not _is_on_default_group(arguments):
             return
         self.on_collective(frame)
         if self._thread != threading.get_ident():
@@ -298,8 +298,16 @@ def _script_frame() -> FrameType | None:
     return None
 
 
+def _counts_weight(frame: FrameType) -> bool:
+    """Return whether ``frame`` runs within ``ConstantBatch``'s ``count``, whose result is the gradient's weight."""
+    callers = ((module, caller.f_code.co_name) for module, caller in _frames(frame))
+    return ("torchft_plus.data.constant_batch", "weigh_ahead") in callers
+
+
 def _asker(reader: FrameType) -> str:
     """Describe the function that asks whether there are other ranks, directly or through helpers, if it names a collective."""
+    if _counts_weight(reader):
+        return ""
     frames = [frame for module, frame in _frames(reader) if module != dist.distributed_c10d.__name__]
     for frame in frames[:3]:
         if str(frame.f_globals.get("__name__")).startswith(_FORWARDERS + _NOT_THE_SCRIPT):
