@@ -24,7 +24,7 @@ USED = {
         "_build_kwargs _call_callback_hooks _call_lightning_module_hook _call_strategy_hook "
         "_checkpoint_connector _ckpt_path _combined_loader_states_to_load _configure_launcher _data_connector "
         "_data_fetcher _data_source _ddp_kwargs _enable_version_counter _ensure_setup _executor "
-        "_forward_cache _forward_redirection _get_distributed_sampler _iterator _layer_sync "
+        "_forward_cache _forward_redirection _get_distributed_sampler _layer_sync "
         "_loaded_checkpoint _module_mode _num_ready_batches_reached _on_before_batch_transfer "
         "_prepare_dataloader _requires_distributed_sampler _save_distributed_checkpoint _select_ckpt_path "
         "_should_accumulate _should_check_val_fx _tensor_parallel_size _val_check_time_interval"
