@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import nn
 
+_OF_TORCH = frozenset(vars(nn.Module()))
 _OF_MODULES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 _OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
@@ -14,9 +15,10 @@ _OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 def hooks_of_module(module: nn.Module) -> Iterator[object]:
     """Yield the hooks of ``module`` itself, and the methods that were replaced on the instance."""
     yield from _hooks(module, _OF_MODULES)
-    yield from (
-        value for name, value in list(vars(module).items()) if callable(value) and hasattr(type(module), name)
-    )
+    own = vars(module)
+    for name in own.keys() - _OF_TORCH:
+        if callable(own[name]) and hasattr(type(module), name):
+            yield own[name]
 
 
 def hooks_of_tensor(tensor: torch.Tensor) -> Iterator[object]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import numbers
 from collections import deque
@@ -59,12 +60,17 @@ def marks_of(
 
 def is_of_script(module: nn.Module) -> bool:
     """Return whether a class of ``module`` is no library's. FSDP2 puts a class of its own in front."""
-    return not all(is_library(kind.__module__) for kind in type(module).__mro__)
+    return not all(map(is_library, _packages(type(module))))
 
 
 def keeps_only_statistics(module: nn.Module) -> bool:
     """Return whether ``module`` is a metric or a layer of TorchTitan, whose counts no later forward reads."""
-    return any(kind.__module__.startswith(("torchmetrics.", "torchtitan.")) for kind in type(module).__mro__)
+    return bool(_packages(type(module)) & {"torchmetrics", "torchtitan"})
+
+
+@functools.lru_cache(1024)
+def _packages(kind: type) -> frozenset[str]:
+    return frozenset(base.__module__.partition(".")[0] for base in kind.__mro__[:-1])
 
 
 def _marks(key: str, value: Any) -> Iterator[tuple[str, object]]:
