@@ -48,6 +48,8 @@ class Identity:
         self._answers = (*_COMMON_ANSWERS, *answers)
         self._asked = mmap.mmap(-1, 2)
         """One byte for the rank and one for the size, which forked workers can set too."""
+        self.of_group = {name: _of_group(name) for name in _VARIABLES}
+        """The real variables, or None for one that is not set."""
         self.variables = {"RANK": str(rank), "WORLD_SIZE": str(world_size)}
 
     def rank(self) -> int:
@@ -162,7 +164,8 @@ def _keep_in_child() -> None:
     _Process.lock = threading.Lock()
     if identity := current():
         _Thread.entered = (identity,)
-        os.environ.update(identity.variables)
+        for name, value in identity.variables.items():
+            _stock_set_variable(os.environ, name, value)
 
 
 def _of_default_group(name: str, variable: str) -> Answer:
@@ -182,8 +185,25 @@ def _of_default_group(name: str, variable: str) -> Answer:
 
 def _variable(environ: Any, name: str) -> str:
     if name in _VARIABLES and (identity := current()):
-        return str(_VARIABLES[name](identity))
+        caller = sys._getframe(1).f_code.co_qualname  # pyright: ignore[reportPrivateUsage]
+        return identity.variables[name] if caller in _COPY_ALL else str(_VARIABLES[name](identity))
     return _stock_variable(environ, name)
+
+
+def _set_variable(environ: Any, name: str, value: str) -> None:
+    """Code that saves the environment and restores it must not make the virtual rank the real one."""
+    identity = current()
+    is_virtual = identity is not None and identity.variables.get(name) == value
+    real = identity.of_group[name] if identity is not None and is_virtual else value
+    if real is not None:
+        _stock_set_variable(environ, name, real)
+
+
+def _of_group(name: str) -> str | None:
+    try:
+        return _stock_variable(os.environ, name)
+    except KeyError:
+        return None
 
 
 def _is_initialized() -> bool:
@@ -200,6 +220,9 @@ def _barrier(*args: Any, **kwargs: Any) -> Any:
 
 _VARIABLES = {"RANK": Identity.rank, "WORLD_SIZE": Identity.world_size}
 _stock_variable: Callable[[Any, str], str] = type(os.environ).__getitem__
+_stock_set_variable: Callable[[Any, str, str], None] = type(os.environ).__setitem__
+_COPY_ALL = ("_Environ.copy", "ItemsView.__iter__")
+"""These read every variable, which does not show that the rank matters."""
 _stock_is_initialized = dist.is_initialized
 _stock_barrier: Callable[..., Any] = vars(dist)["barrier"]
 _COMMON_ANSWERS = (
@@ -208,5 +231,6 @@ _COMMON_ANSWERS = (
     Answer(dist, "is_initialized", _is_initialized),
     Answer(dist, "barrier", _barrier),
     Answer(type(os.environ), "__getitem__", _variable),
+    Answer(type(os.environ), "__setitem__", _set_variable),
 )
 os.register_at_fork(after_in_child=_keep_in_child)

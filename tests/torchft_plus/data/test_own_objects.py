@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sa
 from torchft_plus import prepare
 from torchft_plus.data.epoch_source import Reading
 from torchft_plus.data.function_source import FunctionSource
+from torchft_plus.data.identity import Identity
 from torchft_plus.data.rank_loaders import EPOCH, Builder
 from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators, seed_all, seed_of
 from torchft_plus.data.source import Cursors
@@ -411,6 +412,15 @@ def test_a_loader_and_its_workers_see_the_virtual_rank(start, monkeypatch):
     source = FunctionSource(FakeManager(0, {}, knows=True), build, 5, "data", 0, lambda: 0, Reading())
     assert [read.batch for read in source.read(3, 0)] == [[3, 5], [3, 5]]
     assert os.environ["RANK"] == "0"
+
+
+def test_code_that_restores_the_environment_leaves_the_rank_of_the_group(monkeypatch):
+    """datasets does so when it prepares a split, and a Manager may read these variables afterwards."""
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.delenv("WORLD_SIZE", raising=False)
+    with Identity(3, 5), mock.patch.dict(os.environ, OTHER="1"):
+        assert os.environ.copy()["RANK"] == "3"
+    assert os.environ["RANK"] == "0" and "WORLD_SIZE" not in os.environ
 
 
 def test_a_run_of_0_4_keeps_the_seeds_of_its_stream():
