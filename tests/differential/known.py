@@ -25,7 +25,14 @@ class Known:
     may_fail: tuple[str, ...] = ()
 
 
-KNOWN: list[Known] = []
+KNOWN: list[Known] = [
+    Known(
+        "a plain loop reads a stream one batch ahead, so a change to it takes effect late",
+        {"front_end": "plain", "data": "stream", "curriculum": True},
+        fails="samples",
+        may_fail=("weights",),
+    ),
+]
 
 
 def known_for(case):
