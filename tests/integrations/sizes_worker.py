@@ -42,6 +42,8 @@ class Module(L.LightningModule):
     def __init__(self):
         super().__init__()
         self.net = nn.Linear(4, 4)
+        if HABIT == "frozen SyncBatchNorm":  # It needs a GPU to compute statistics.
+            self.net = nn.Sequential(self.net, nn.SyncBatchNorm(4).eval())
 
     def setup(self, stage):
         trainer = self.trainer
@@ -75,6 +77,19 @@ class Module(L.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.1)
 
 
+class StoredSize(Module):
+    def training_step(self, points):
+        self.world_size = int(os.environ["WORLD_SIZE"])
+        keys = self.all_gather(points).view(-1, 4) if self.world_size > 1 else points
+        return (self.net(points) @ keys.T).logsumexp(1).mean()
+
+
+class LateMean(Module):
+    def on_train_batch_end(self, *args):
+        dist.all_reduce(center := self.net.bias.detach().clone())
+        RESULT["center"] = (center / self.trainer.world_size).tolist()
+
+
 def lightning():
     L.Trainer(
         **PLACE,
@@ -85,7 +100,7 @@ def lightning():
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
-    ).fit(module := Module())
+    ).fit(module := {"stored size": StoredSize, "late mean": LateMean}.get(HABIT, Module)())
     return module
 
 

@@ -70,3 +70,23 @@ def test_data_that_setup_splits_by_rank_is_a_reservation(tmp_path):
     for ours in results(tmp_path, "lightning", "shard", 2, 1, patched=True):
         [text] = ours["reservations"]
         assert "setup() in sizes_worker.py uses the rank within its group" in text
+
+
+@pytest.mark.parametrize(
+    ("habit", "message"),
+    [
+        long("stored size", "training_step() in sizes_worker.py seems to skip a gather"),
+        long("late mean", "on_train_batch_end() in sizes_worker.py uses the world size"),
+    ],
+)
+def test_a_collective_that_cannot_be_followed_is_a_reservation(tmp_path, habit, message):
+    for ours in results(tmp_path, "lightning", habit, 2, 1, patched=True):
+        [text] = ours["reservations"]
+        assert message in text
+
+
+@pytest.mark.long
+def test_one_group_may_have_a_sync_batch_norm(tmp_path):
+    [ours] = results(tmp_path, "lightning", "frozen SyncBatchNorm", 1, 2, patched=True)
+    assert (ours.get("refusal"), ours["reservations"]) == (None, [])
+    assert all(ours["weights"][-4:]), "the layer's bias starts at zero"

@@ -196,6 +196,7 @@ class FaultTolerantMixin(HubUploads):
             lambda: self._save_checkpoint(self.model, None), self._get_decisions, self._set_decisions
         )
         job = self._job = Job(self._given_manager, hooks)
+        job.loss_collectives.trainer = self
         if self._own_split:  # Such a trainer treats its group as the job, and so must its subclasses.
             SIZES.disable(type(self).__name__, job.storage.warn)
             job.loss_collectives.stop()

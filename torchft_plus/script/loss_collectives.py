@@ -38,6 +38,7 @@ from torchft_plus.reduce.backward import untraced
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.script.collective_calls import COLLECTIVE_CALLS
 from torchft_plus.script.holdings import Declarations
+from torchft_plus.script.skipped_collectives import collectives_after, guarded_gather
 from torchft_plus.script.value_flow import ValueFlow, divisors_in, graph_of, sources_in
 
 logger = logging.getLogger(__name__)
@@ -46,8 +47,6 @@ _CERTAIN = "the loss depends on a collective that covers only one group"
 _POSSIBLE = "the loss may depend on a collective that covers only one group"
 _WATCHED_STEPS = 2
 _OPERATORS = ("allreduce", "allgather", "reduce_scatter")
-_FUNCTIONS = ("allreduce", "allgather", "gatherlayer")
-"""Parts of the names by which scripts call them, in lower case and without underscores."""
 _FORWARDERS = (
     "torch.",
     "accelerate.",
@@ -94,24 +93,27 @@ class LossCollectives(StepObserver):
         self._holds_parts = holds_parts
         self.refuses = False
         """Whether a certain finding ends a run that has only just begun."""
-        self.on_collective: Callable[[FrameType], None] = lambda _: None
-        """Gets the script's frame for each collective that it runs in the watched steps."""
+        self.on_collective: Callable[[FrameType, bool], None] = lambda frame, is_followed: None
+        """Gets the script's frame for each collective in the watched steps, and whether its result is followed."""
+        self.trainer: object = None
+        """An object outside the models whose methods and modules compute the loss."""
         self._steps_left = _WATCHED_STEPS
         self._flow = ValueFlow()
         self._watching = ExitStack()
         self._thread: int | None = None
         """The training thread while a forward is watched."""
-        self._has_collectives = False
+        self._followed: set[str] = set()
+        """Which of "gather" and "reduction" have run in a watched forward."""
         self._accepted: set[str] = set()
         """The collectives by whose result the group's gradient is weighted, which makes the loss right."""
-        self._asker = ""
-        """A function that names a collective, and has learned that this group has no other rank."""
+        self._skipped: dict[str, str] = {}
+        """For each of these kinds, a function that names it after learning that this group has no other rank."""
         self._finding: tuple[str, str] | None = None
         """The running step's warning and reservation."""
 
     def accept(self, weight: object) -> None:
         """Say that the gradient is weighted by ``weight``, so that the loss may be divided by it."""
-        if self._has_collectives:
+        if self._followed:
             self._accepted |= self._flow.sources_of([weight])
 
     @untraced
@@ -128,7 +130,7 @@ class LossCollectives(StepObserver):
     def stop(self) -> None:
         """End the watch for good. Idempotent."""
         self._steps_left = 0
-        self._has_collectives = False
+        self._followed.clear()
         self._watching.close()
         COLLECTIVE_CALLS.remove(self._collective_begins)
 
@@ -179,16 +181,21 @@ class LossCollectives(StepObserver):
         frame = _script_frame()
         if frame is None or _counts_weight(frame) or not _is_on_default_group(arguments):
             return
-        self.on_collective(frame)
-        if self._thread != threading.get_ident():
+        is_followed = self._thread == threading.get_ident()
+        self.on_collective(frame, is_followed)
+        if not is_followed:
             return
-        self._has_collectives = True
-        source = f"the {'gather' if 'gather' in name else 'reduction'} in {_place(frame)}"
+        kind = "gather" if "gather" in name else "reduction"
+        self._followed.add(kind)
+        source = f"the {kind} in {_place(frame)}"
         if "gather" in name and self.refuses:
             room, given = (sum(tensor.numel() for tensor in tree_leaves(part)) for part in arguments[:2])
             if given and room == given * self._manager.ranks.size * stock_groups():
                 self.stop()
-                raise SettingsError(_explained(f"{source} expects a tensor from every rank of the job"))
+                raise SettingsError(
+                    f"{source} expects a tensor from every rank of the job, but collectives cover one group here. If "
+                    f"its result is only logged, size it with torch.distributed.get_world_size(). Otherwise {ONE_GROUP}"
+                )
         if name == "allgather_" and self._manager.ranks.size == 1:
             self._flow.follow_into_lists(tree_leaves(arguments[1]), source)
         for tensor in tree_leaves(arguments[0]):
@@ -204,7 +211,7 @@ class LossCollectives(StepObserver):
 
         def world(owner: type) -> object:
             if not torch.compiler.is_compiling() and self._thread == threading.get_ident():
-                self._asker = self._asker or _asker(sys._getframe(1))
+                self._skipped = _skipped_after(sys._getframe(1)) | self._skipped
             return stock.fget(owner)
 
         return stock.getter(world)
@@ -221,38 +228,65 @@ class LossCollectives(StepObserver):
         return run_backward
 
     def _judge(self, losses: Iterable[object]) -> None:
-        if not self._has_collectives:
-            if self._asker and ("gather" in self._asker or self._weights() <= {1.0}):
-                self._finding = f"{self._asker}, so it is unknown whether the loss needs it", _POSSIBLE
+        if skipped := self._skipped_collective():
+            self._finding = (
+                f"{skipped} in a group of one rank, so it is unknown whether the loss needs it",
+                _POSSIBLE,
+            )
+        if not self._followed:
             return
         nodes = graph_of(losses)
-        self._accepted |= self._sources_of(self._weights() - {1.0})
+        self._accepted |= self._sources_of((weight, math.inf) for weight in self._weights() - {1.0})
         if sources := (self._flow.sources_of(losses) | sources_in(nodes)) - self._accepted:
             problem = f"the loss depends on {min(sources)}"
             if self.refuses and self._manager.current_step() < _WATCHED_STEPS:
                 self.stop()
                 raise SettingsError(_explained(problem))
             self._finding = problem, _CERTAIN
-        elif self._flow.numbers:
-            divisors = set(divisors_in(nodes)) - {1.0}
-            if sources := self._sources_of(divisors) - self._accepted:
-                self._finding = (
-                    f"the loss is divided by a number that equals the result of {min(sources)}",
-                    _POSSIBLE,
-                )
+        elif sources := self._flow.compiled - self._accepted:
+            self._finding = f"compiled code may use the result of {min(sources)}", _POSSIBLE
+        elif self._flow.numbers and (sources := self._sources_of(divisors_in(nodes)) - self._accepted):
+            self._finding = (
+                f"the loss is divided by a number that equals the result of {min(sources)}",
+                _POSSIBLE,
+            )
+
+    def _skipped_collective(self) -> str:
+        """Describe a collective that the forward would probably have run with more ranks."""
+        if self._manager.ranks.size > 1:
+            return ""
+        if "gather" not in self._followed:
+            if place := self._skipped.get("gather"):
+                return f"{place} seems to skip a gather"
+            if code := guarded_gather(self._loss_owners(), frameworks_show_job=self.refuses):
+                return f"{code.co_name}() in {os.path.basename(code.co_filename)} seems to skip a gather"
+        if "reduction" in self._skipped and "reduction" not in self._followed and self._weights() <= {1.0}:
+            return f"{self._skipped['reduction']} seems to skip a reduction"
+        return ""
+
+    def _loss_owners(self) -> list[object]:
+        held = getattr(self.trainer, "__dict__", {}).values()
+        roots = [model for model, _ in self._declared.models]
+        roots += [value for value in held if isinstance(value, nn.Module)]
+        return [self.trainer, *(module for root in roots for module in root.modules())]
 
     def _weights(self) -> set[float]:
         reducers = (part for part in self._manager.attached if isinstance(part, GradientReducer))
         return {self._manager._weight, *(reducer.contribution.unit or 1.0 for reducer in reducers)}
 
-    def _sources_of(self, values: set[float]) -> set[str]:
-        """Return the collectives whose result, or its mean over the ranks, is among ``values``."""
+    def _sources_of(self, uses: Iterable[tuple[float, float]]) -> set[str]:
+        """Return the collectives whose result, or its mean over the ranks, was known before a use of that value.
+
+        Args:
+            uses: values, each with autograd's sequence number at its use.
+        """
         ranks = self._manager.ranks.size
         sizes = {1, ranks, ranks * stock_groups()}
         return {
             source
-            for number, sources in self._flow.numbers
-            if any(math.isclose(number, value * size, rel_tol=1e-6) for value in values for size in sizes)
+            for value, used_at in uses
+            for number, known_at, sources in self._flow.numbers
+            if known_at <= used_at and any(math.isclose(number, value * size, rel_tol=1e-6) for size in sizes)
             for source in sources
         }
 
@@ -304,19 +338,19 @@ def _counts_weight(frame: FrameType) -> bool:
     return ("torchft_plus.data.constant_batch", "weigh_ahead") in callers
 
 
-def _asker(reader: FrameType) -> str:
-    """Describe the function that asks whether there are other ranks, directly or through helpers, if it names a collective."""
-    if _counts_weight(reader):
-        return ""
-    frames = [frame for module, frame in _frames(reader) if module != dist.distributed_c10d.__name__]
-    for frame in frames[:3]:
-        if str(frame.f_globals.get("__name__")).startswith(_FORWARDERS + _NOT_THE_SCRIPT):
+def _skipped_after(reader: FrameType) -> dict[str, str]:
+    """Return the collectives that a function names after it has asked for the size, directly or through helpers."""
+    frames = list(_frames(reader))
+    callers = [(module, frame) for module, frame in frames if module != dist.distributed_c10d.__name__]
+    asks_for_rank = any(frame.f_code.co_name == "get_rank" for _, frame in frames[:5])
+    if asks_for_rank or _counts_weight(reader):
+        return {}
+    skipped: dict[str, str] = {}
+    for module, frame in callers[:3]:
+        if module.startswith(_FORWARDERS + _NOT_THE_SCRIPT):
             break
-        for name in frame.f_code.co_names:
-            if any(word in name.lower().replace("_", "") for word in _FUNCTIONS):
-                kind = "gather" if "gather" in name.lower() else "reduction"
-                return f"{_place(frame)} seems to skip a {kind} in a group of one rank"
-    return ""
+        skipped = dict.fromkeys(collectives_after(frame.f_code, frame.f_lasti), _place(frame)) | skipped
+    return skipped
 
 
 def _place(frame: FrameType) -> str:

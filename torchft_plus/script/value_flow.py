@@ -4,7 +4,7 @@ A followed tensor has another class for a while, which passes its sources on to 
 in the autograd graph. Other tensors are not affected. A Python number cannot be followed, so it is recognized by its value.
 """
 
-# Autograd's nodes and the switch for tensor subclasses have private names.
+# Autograd's nodes, the compiler's state and the switch for tensor subclasses have private names.
 # pyright: reportPrivateUsage=false
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar
 
 import torch
+from torch._dynamo.eval_frame import skip_code
+from torch._dynamo.symbolic_convert import InstructionTranslator
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -31,8 +33,10 @@ class ValueFlow:
     def __init__(self) -> None:
         self._sources: Any = WeakIdKeyDictionary()
         self._when_joined: Any = WeakIdKeyDictionary()
-        self.numbers: list[tuple[float, set[str]]] = []
-        """The Python numbers that were taken from followed tensors since ``resume``, each with its sources."""
+        self.numbers: list[tuple[float, int, set[str]]] = []
+        """The Python numbers taken from followed tensors since ``resume``, with autograd's sequence number and sources."""
+        self.compiled: set[str] = set()
+        """The sources that may have entered code in which nothing can be followed."""
 
     def resume(self) -> None:
         """Follow the known tensors again."""
@@ -69,6 +73,10 @@ class ValueFlow:
         tensors = (value for value in values if isinstance(value, torch.Tensor))
         return {source for tensor in tensors for source in self._sources.get(tensor, ())}
 
+    def enters_compiled_code(self) -> None:
+        """Note that some followed tensor is used in a graph that must not be broken."""
+        self.compiled |= self.sources_of(list(self._sources))
+
     def computed(self, name: str, inputs: list[Any], result: object) -> None:
         """Pass the sources of ``inputs`` on to the result of torch's function ``name``."""
         if name.endswith("_like") or name.startswith("new_"):
@@ -83,7 +91,8 @@ class ValueFlow:
         outputs = inputs[:1] if name == "__setitem__" else tree_leaves(result)
         if name in _TO_NUMBERS and len(outputs) <= _MOST_NUMBERS:
             numbers = [abs(number) for number in outputs]
-            self.numbers += [(number, sources) for number in {*numbers, sum(numbers)}]
+            now = torch.autograd._get_sequence_nr()
+            self.numbers += [(number, now, sources) for number in {*numbers, sum(numbers)}]
         for output in outputs:
             if isinstance(output, torch.Tensor):
                 self.follow(output, sources)
@@ -93,24 +102,42 @@ class _Followed(torch.Tensor):
     flow: ClassVar[ValueFlow]
 
     @classmethod
-    @untraced
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        named: dict[str, Any] = kwargs or {}
-        inputs = tree_leaves((args, named))
-        followed = [value for value in inputs if type(value) is cls]
-        if not followed:  # It is within a slice, or in a container of the script's.
+        if torch.compiler.is_dynamo_compiling() and _enters_full_graph():
             with torch._C.DisableTorchFunctionSubclass():
-                return func(*args, **named)
-        name = getattr(func, "__name__", "")
-        _set_class(followed, torch.Tensor)  # So the class reaches no copy, file or message.
-        try:
-            result = func(*args, **named)
-        finally:
-            if name != "backward":  # The flow has been paused there.
-                _set_class(followed, cls)
-        if name in _TO_NUMBERS or not _is_our_call():
-            cls.flow.computed(name, inputs, result)
-        return result
+                return func(*args, **(kwargs or {}))
+        return _call_and_follow(func, args, kwargs or {})
+
+
+skip_code(_Followed.__torch_function__.__code__)  # It is traced only as a part of the script's functions.
+
+
+@torch.compiler.assume_constant_result  # pyright: ignore[reportUnknownMemberType]
+def _enters_full_graph() -> bool:
+    """Runs while compiling. Following a value breaks the graph, which ``fullgraph=True`` makes an error."""
+    is_full = InstructionTranslator.current_tx().one_graph
+    if is_full:
+        _Followed.flow.enters_compiled_code()
+    return is_full
+
+
+@untraced
+def _call_and_follow(func: Any, args: Any, named: dict[str, Any]) -> Any:
+    inputs = tree_leaves((args, named))
+    followed = [value for value in inputs if type(value) is _Followed]
+    if not followed:  # It is within a slice, or in a container of the script's.
+        with torch._C.DisableTorchFunctionSubclass():
+            return func(*args, **named)
+    name = getattr(func, "__name__", "")
+    _set_class(followed, torch.Tensor)  # So the class reaches no copy, file or message.
+    try:
+        result = func(*args, **named)
+    finally:
+        if name != "backward":  # The flow has been paused there.
+            _set_class(followed, _Followed)
+    if name in _TO_NUMBERS or not _is_our_call():
+        _Followed.flow.computed(name, inputs, result)
+    return result
 
 
 def _set_class(tensors: Iterable[Any], kind: type) -> None:
@@ -121,7 +148,7 @@ def _set_class(tensors: Iterable[Any], kind: type) -> None:
 def _is_our_call() -> bool:
     """Our copies of a followed buffer never reach a loss, and must stay plain tensors."""
     frame = sys._getframe(2)
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("torch."):
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(("torch.", __name__)):
         frame = frame.f_back
     return str(frame.f_globals.get("__name__")).startswith("torchft_plus.")
 
@@ -143,11 +170,17 @@ def sources_in(nodes: Iterable[Any]) -> set[str]:
     return {source for node in nodes for source in node.metadata.get(_KEY, ())}
 
 
-def divisors_in(nodes: Iterable[Any]) -> Iterator[float]:
-    """Yield the Python numbers by which ``nodes`` divide, and the reciprocals of those by which they multiply."""
+def divisors_in(nodes: Iterable[Any]) -> Iterator[tuple[float, int]]:
+    """Yield the Python numbers by which ``nodes`` divide, also through a reciprocal, each with its sequence number.
+
+    A whole factor is left out, because its reciprocal often equals a logged accuracy.
+    """
     for node in nodes:
-        if node.name() in ("DivBackward0", "MulBackward0") and (number := constant_of(node)):
-            yield abs(number if node.name() == "DivBackward0" else 1 / number)
+        if node.name() in ("DivBackward0", "MulBackward0") and (number := abs(constant_of(node) or 0)):
+            if node.name() == "DivBackward0" and number != 1:
+                yield number, node._sequence_nr()
+            elif number % 1:
+                yield 1 / number, node._sequence_nr()
 
 
 def constant_of(node: Any) -> float | None:

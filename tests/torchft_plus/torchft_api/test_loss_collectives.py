@@ -77,6 +77,64 @@ def guarded(model, y, manager):
     return y.sum()
 
 
+def guarded_and_logged(model, y, manager):
+    print(reduced())
+    return guarded(model, y, manager)
+
+
+def divided(y, tokens):
+    return y.sum() / tokens
+
+
+def compiled(model, y, manager):
+    return torch.compile(lambda y, tokens: y.sum() / tokens, backend="eager")(y, reduced())
+
+
+def full_graph(model, y, manager):
+    return torch.compile(divided, backend="eager", fullgraph=True)(y, reduced())
+
+
+def weighted_full_graph(model, y, manager):
+    manager.set_weight(tokens := reduced())
+    return torch.compile(lambda y: y.sum() / tokens, backend="eager", fullgraph=True)(y)
+
+
+def equal_by_chance(model, y, manager):
+    loss = (y / 8).sum()
+    print("correct", reduced(8.0).item(), "accuracy", reduced(0.5).item())
+    return loss * 2
+
+
+def asks_for_rank(model, y, manager):
+    if dist.get_rank() == 0 and not model.training:
+        dist.all_reduce(y)
+    return y.sum()
+
+
+def reduces_after_backward(model, y, manager):
+    loss = y.sum() / get_world_size()
+    if not model.training:
+        loss.backward()
+        dist.all_reduce(loss)
+    return loss
+
+
+class StoredSize(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.world_size = dist.get_world_size()
+
+    def forward(self, x):
+        return self.keys(super().forward(x))
+
+    def keys(self, y):
+        return torch.cat(differentiable.all_gather(y)) if self.world_size > 1 else y
+
+
+class GathersInValidation(nn.Linear):
+    validation_step = StoredSize.keys
+
+
 def logged(model, y, manager):
     count = torch.tensor(7.0)
     loss = y.sum() / count
@@ -106,9 +164,9 @@ def own_group(model, y, manager):
 def train(monkeypatch):
     """``train(loss_of)`` runs three steps as one of two groups, and returns the warnings with their reservations."""
 
-    def train(loss_of, groups=2, is_local=False):
+    def train(loss_of, groups=2, is_local=False, kind=nn.Linear):
         monkeypatch.setenv("NUM_REPLICA_GROUPS", str(groups))
-        model, found = nn.Linear(2, 2), []
+        model, found = kind(2, 2), []
         model.register_buffer("queue", torch.ones(3, 2))
         job_of(manager).warn = lambda text, reservation="": found.append((text, reservation))
         if is_local:
@@ -133,7 +191,17 @@ def train(monkeypatch):
 
 @pytest.mark.parametrize(
     "loss_of",
-    [negatives, own_part_put_back, with_gradients, by_functional, into_views, recomputed, queue, normalizer],
+    [
+        negatives,
+        own_part_put_back,
+        with_gradients,
+        by_functional,
+        into_views,
+        recomputed,
+        queue,
+        normalizer,
+        compiled,
+    ],
 )
 def test_a_loss_that_depends_on_a_collective_is_a_reservation(train, loss_of):
     [(text, reservation)] = train(loss_of)
@@ -141,13 +209,34 @@ def test_a_loss_that_depends_on_a_collective_is_a_reservation(train, loss_of):
     assert reservation.startswith("the loss depends on")
 
 
-@pytest.mark.parametrize("loss_of", [number, guarded])
+@pytest.mark.parametrize("loss_of", [number, guarded, guarded_and_logged, full_graph])
 def test_a_likely_dependence_is_a_reservation(train, loss_of):
     [(_, reservation)] = train(loss_of)
     assert reservation.startswith("the loss may depend on")
 
 
-@pytest.mark.parametrize("loss_of", [logged, saved, weighted, own_group])
+def test_a_gather_that_a_stored_size_skips_is_a_reservation(train):
+    [(text, reservation)] = train(lambda model, y, manager: y.sum(), kind=StoredSize)
+    assert text.startswith("keys() in") and reservation.startswith("the loss may depend on")
+
+
+def test_a_skipped_gather_outside_the_forward_is_not_reported(train):
+    assert train(lambda model, y, manager: y.sum(), kind=GathersInValidation) == []
+
+
+@pytest.mark.parametrize(
+    "loss_of",
+    [
+        logged,
+        saved,
+        weighted,
+        own_group,
+        weighted_full_graph,
+        equal_by_chance,
+        asks_for_rank,
+        reduces_after_backward,
+    ],
+)
 def test_other_collectives_are_not_reported(train, loss_of):
     assert train(loss_of) == []
 

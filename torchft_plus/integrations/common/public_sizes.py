@@ -54,7 +54,13 @@ class PublicSizes:
         self._groups = 0
         """The groups of the stock job, or 0 before the first use."""
         self._scope = _Scope()
-        self._users: dict[str, list[CodeType]] = {"size": [], "rank": [], "devices": [], "collective": []}
+        self._users: dict[str, list[CodeType]] = {
+            "size": [],
+            "rank": [],
+            "devices": [],
+            "collective": [],
+            "unfollowed": [],
+        }
         """The script's functions that have computed with each of these."""
         self._warn: Callable[[str, str], None] | None = None
         """None until training begins."""
@@ -102,9 +108,9 @@ class PublicSizes:
             self._add(kind, frame.f_code)
         return True
 
-    def note_collective(self, frame: FrameType) -> None:
-        """Record that the script runs a collective in ``frame``."""
-        self._add("collective", frame.f_code)
+    def note_collective(self, frame: FrameType, is_followed: bool) -> None:
+        """Record the script's collective in ``frame``. Unless its result is followed, it may change the model unnoticed."""
+        self._add("collective" if is_followed else "unfollowed", frame.f_code)
 
     def training_begins(self, groups: int, warn: Callable[[str, str], None]) -> None:
         """Adopt the run's number of groups, which a checkpoint may have changed, and report through ``warn`` from now on."""
@@ -152,12 +158,12 @@ class PublicSizes:
                 f"method that builds its loader, or {ONE_GROUP}",
                 "data may have been split by the rank within a group",
             )
-        for code in self._users["collective"]:
+        for code in self._users["collective"] + self._users["unfollowed"]:
             if code in self._users["size"]:
                 self._warn(
-                    f"{_name(code)} uses the world size of the whole job, and a collective that covers one group. To log "
+                    f"{_name(code)} uses the world size of the whole job, and a collective that covers one group. To take "
                     "a mean of its result, divide by torch.distributed.get_world_size()",
-                    "",
+                    _OTHER_SIZE if code in self._users["unfollowed"] else "",
                 )
 
 

@@ -82,7 +82,9 @@ class _Evaluation:
             output = loop()
         if self._form is None or name not in output.metrics:
             return output
-        if self._form.by_tokens and (loss := self._mean_loss(output.num_samples)) is not None:
+        if self._form.by_tokens:
+            if (loss := self._mean_loss(output.num_samples)) is None:
+                return output  # The stock job has no complete round, so the group's own mean is kept.
             output.metrics[name] = loss
         if self._form.by_world_size:
             output.metrics[name] *= self._groups
