@@ -53,7 +53,7 @@ class ForwardChanges(StepObserver):
             text = (
                 f"the model's forward changes {listed(keys)}, and this process has not run the same forwards as one rank "
                 "of the stock job. If the loss depends on earlier forwards in this way, keep the value in a persistent "
-                "buffer. If it is only logged, the model is not affected"
+                "buffer. If it is only logged, or overwritten before it is read, the model is not affected"
             )
             logger.warning("%s", text)
             job_of(self._manager).warn(

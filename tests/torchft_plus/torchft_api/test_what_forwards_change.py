@@ -143,6 +143,45 @@ def test_an_effect_that_a_resumed_job_may_lack_is_named(effect, tmp_path, reserv
     assert "'is_ready'" in reservations()
 
 
+def test_a_flag_travels_although_lightning_puts_forward_back_on_the_instance(tmp_path, reservations):
+    def change(net, rows):
+        net.forward = net.forward
+        once(EFFECTS["weights"])(net)
+
+    torch.testing.assert_close(resumed(tmp_path, change), stock(change, 1, 9))
+
+
+def test_a_flag_travels_although_a_submodule_has_filled_a_cache_earlier(tmp_path, reservations):
+    def fill(net, rows):
+        if not torch.is_tensor(net.inner.mask):
+            EFFECTS["tensor"](net)
+
+    def between(net, step):
+        if step >= 3:
+            once(EFFECTS["weights"])(net)
+
+    torch.testing.assert_close(resumed(tmp_path, fill, between), stock(fill, 1, 9, between))
+
+
+def test_a_set_up_that_changes_the_weights_again_is_named(tmp_path, reservations):
+    resumed(tmp_path, once(lambda net: [EFFECTS[name](net) for name in ("gradient hook", "weights")]))
+    assert "'is_ready'" in reservations()
+
+
+def test_a_tensor_that_a_resumed_job_computes_from_another_batch_is_named(tmp_path, reservations):
+    def calibrate(net, rows):
+        if not net.is_ready:
+            net.mean, net.is_ready = rows.mean(0), True
+        rows -= net.mean
+
+    resumed(tmp_path, calibrate)
+    assert "'is_ready'" in reservations()
+
+
+def remember(net, rows):
+    net.hidden = getattr(net, "hidden", rows).detach() * net.weight
+
+
 def reset(net, step):
     if step == 4:
         net.normalizer = 5.0
@@ -176,6 +215,7 @@ def test_a_restart_changes_nothing(change, options, reservations, monkeypatch):
     ("name", "change"),
     [
         ("normalizer", lambda net, rows: setattr(net, "normalizer", net.normalizer + rows.abs().mean())),
+        ("hidden", remember),
         ("calls", lambda net, rows: net.calls.add_(1)),
         ("_count", lambda net, rows: setattr(net, "_count", getattr(net, "_count", 0) + 1)),
     ],

@@ -16,7 +16,7 @@ import logging
 import numbers
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any, cast
@@ -93,7 +93,7 @@ class _Changes:
 
 
 class _Start:
-    """One module as it was when training began."""
+    """One module as it was when training began, or at a later search."""
 
     def __init__(self, module: nn.Module) -> None:
         self.scalars = dict(_scalars(module))
@@ -124,6 +124,8 @@ class ChangedAttributes:
         self._has_begun = False
         self._roots_at_start = 0
         self._starts: dict[str, _Start] = {}
+        self._recent: dict[str, _Start] = {}
+        """The modules at a recent search. An object that changed before it belongs to no later flag."""
         self._required_grad: dict[str, bool] = {}
         self._initial: dict[str, str] = {}
         """The run's initial value of each attribute that is known to have changed."""
@@ -149,6 +151,10 @@ class ChangedAttributes:
         self._flags = Flags()
         self._restored_flags: list[str] = []
         """The booleans that a checkpoint has set, until the first step."""
+        self._repeated_flags: list[str] = []
+        """A checkpoint's tied attributes, whose code runs again, until the first step."""
+        self._resumed_weights: list[complex] = []
+        """If there are any, the sums of the weights before that code."""
         self._is_first_forward = False
         """Whether the next forward is the first of the run."""
         self._before_first: tuple[dict[str, str | None], list[torch.Tensor]] | None = None
@@ -186,10 +192,11 @@ class ChangedAttributes:
         self._roots_at_start = len(self._roots)
         for path, module in self._modules.items():
             if path not in self._starts:
-                self._starts[path] = _Start(module)
+                self._starts[path] = self._recent[path] = _Start(module)
         for key, parameter in self._parameters.items():
             self._required_grad.setdefault(key, parameter.requires_grad)
         self._flags.hooks = self._hooks()
+        self._resumed_weights = self._guarded_weights()
         loaded, self._loaded = self._loaded, _Changes()
         for key, (was, now) in loaded.changed.items():
             own, before = self._read(key), self._before_load.get(key)
@@ -271,7 +278,18 @@ class ChangedAttributes:
         self.forward_ended()  # Under manual optimization, the step ends within the forward.
         if self._last_look is not None:
             self._learn()
+            if self._steps == 1 or self._steps > CLOSE_STEPS:  # Most caches are filled in the first step.
+                self._recent = {path: _Start(self._modules[path]) for path in self._starts}
+        if self._repeated_flags and self._guarded_weights() != self._resumed_weights:
+            self._warn(
+                self._repeated_flags,
+                "their code has to run again, and it may have changed the weights a second time",
+            )
+        self._repeated_flags = []
         self._trained_modes = {number: root.training for number, root in enumerate(self._roots)}
+
+    def _guarded_weights(self) -> list[complex]:
+        return [one.item() for one in sums_of(self._parameters.values())] if self._repeated_flags else []
 
     def step_finished(self, *, in_sync: bool) -> None:
         """Call after the vote."""
@@ -332,7 +350,7 @@ class ChangedAttributes:
         tied = self._flags.tied
         return _Changes(
             changed,
-            sorted(withheld - tied.keys()),
+            sorted(self._beside_other_objects(values)),
             sorted(self._restless | self.forwards.carried),
             not self._evaluating(),
             tied,
@@ -395,12 +413,12 @@ class ChangedAttributes:
         return Counter(path for path, hook in found if not is_library_code(hook))
 
     def _has_other_objects(self, key: str) -> bool:
-        """Return whether an object has changed in or below the module of ``key``, and not by every forward."""
+        """Return whether an object has just changed in or below the module of ``key``, and not by every forward."""
         prefix = key.rpartition(".")[0] + "."
         busy = {drifting.rpartition(".")[0] for drifting in self.forwards.drifting}
         return not all(
             keeps_only_statistics(self._modules[path]) or start.has_same_objects(self._modules[path])
-            for path, start in self._starts.items()
+            for path, start in self._recent.items()
             if f"{path}.".startswith(prefix) and path not in busy
         )
 
@@ -417,7 +435,10 @@ class ChangedAttributes:
             if not self._modes_aside.get(id(root), root.training) and self._trained_modes.get(number, True)
         }
 
-    def _withheld(self, keys: Iterable[str]) -> set[str]:
+    def _withheld(self, keys: Collection[str]) -> set[str]:
+        return self._beside_other_objects(keys) | (self._flags.tied.keys() & keys)
+
+    def _beside_other_objects(self, keys: Iterable[str]) -> set[str]:
         """Return the attributes that may describe an object which does not travel, such as the length of a cache."""
         paths = {key: key.rpartition(".")[0] for key in keys if self._is_plain(key)}
         altered = {
@@ -425,7 +446,7 @@ class ChangedAttributes:
             for path in set(paths.values()) & self._starts.keys()
             if not self._starts[path].has_same_objects(self._modules[path])
         }
-        return {key for key, path in paths.items() if path in altered or key in self._flags.tied}
+        return {key for key, path in paths.items() if path in altered}
 
     # --- receiving ---
 
@@ -443,7 +464,7 @@ class ChangedAttributes:
         changes = _Changes.from_text(text)
         self._restless.update(changes.restless)
         self._warn(
-            changes.withheld,
+            [key for key in changes.withheld if from_checkpoint or key not in changes.tied],
             "their modules have also changed a tensor or an object that is not registered, which they may describe",
         )
         if not self._has_begun:
@@ -456,7 +477,9 @@ class ChangedAttributes:
         ]
         self._flags.receive(changes.tied, changes.guarded, changes.changed)
         self.forwards.receive(changes.of_ranks)
+        self._repeated_flags = list(changes.tied) if from_checkpoint else []
         if self._has_begun:
+            self._resumed_weights = self._guarded_weights()
             self._take_over(changes)
         else:
             self._load(changes)

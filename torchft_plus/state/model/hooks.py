@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from types import MethodType
 
 import torch
 from torch import nn
@@ -17,8 +18,11 @@ def hooks_of_module(module: nn.Module) -> Iterator[object]:
     yield from _hooks(module, _OF_MODULES)
     own = vars(module)
     for name in own.keys() - _OF_TORCH:
-        if callable(own[name]) and hasattr(type(module), name):
-            yield own[name]
+        if callable(method := own[name]) and hasattr(type(module), name):
+            # Lightning replaces ``forward`` for each call, and then leaves the original on the instance.
+            is_bound = isinstance(method, MethodType) and method.__self__ is module
+            if not (is_bound and own[name].__func__ is getattr(type(module), name)):
+                yield method
 
 
 def hooks_of_tensor(tensor: torch.Tensor) -> Iterator[object]:

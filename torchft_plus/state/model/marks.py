@@ -54,7 +54,7 @@ def marks_of(
                 held[name] = buffer
         for name, value in held.items():
             if not name.startswith(OF_DEEPSPEED):
-                marks.update(_marks(f"{path}.{name}", value))
+                marks.update(_marks(f"{path}.{name}", value, is_script))
     return marks
 
 
@@ -73,7 +73,7 @@ def _packages(kind: type) -> frozenset[str]:
     return frozenset(base.__module__.partition(".")[0] for base in kind.__mro__[:-1])
 
 
-def _marks(key: str, value: Any) -> Iterator[tuple[str, object]]:
+def _marks(key: str, value: Any, is_script: bool) -> Iterator[tuple[str, object]]:
     if isinstance(value, numbers.Number):
         yield key, repr(value)
         return
@@ -83,12 +83,19 @@ def _marks(key: str, value: Any) -> Iterator[tuple[str, object]]:
     tensors = [
         item
         for item in (value, *(item for _, item in items))
-        # A tensor that belongs to a graph cannot be used after that graph's backward.
-        if isinstance(item, torch.Tensor) and not item.requires_grad and (item.dim() or not is_list)
+        if isinstance(item, torch.Tensor) and (item.dim() or not is_list)
+        # The script's next forward may detach an activation and use it, like the hidden state of an RNN.
+        if not item.requires_grad or (is_script and _is_activation(item))
     ]
     if tensors:
         versions = [(id(one), 0 if one.is_inference() else one._version) for one in tensors]  # pyright: ignore[reportPrivateUsage]
         yield key, _Tensors(versions, tensors)
+
+
+def _is_activation(tensor: torch.Tensor) -> bool:
+    """Parameters are none, and neither are the views that FSDP1 puts in their place."""
+    base = tensor._base  # pyright: ignore[reportPrivateUsage]
+    return not (tensor if base is None else base).is_leaf
 
 
 def _items(value: Any) -> Iterable[tuple[object, Any]]:

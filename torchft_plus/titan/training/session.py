@@ -219,7 +219,7 @@ class Session:
             if (saved := self._saved) is not None:
                 manager.restore_head(Head(saved.step, saved.quorum_id), saved.positions, self._saved_readers)
                 manager._loop.norms.set_values(saved.norms)  # pyright: ignore[reportPrivateUsage]
-                attributes_of(manager.state).receive(self._saved_attributes)
+                attributes_of(manager.state).receive(self._saved_attributes, from_checkpoint=True)
             self._mode.metrics.join({} if saved is None else saved.metrics)
 
     @property
