@@ -31,7 +31,8 @@ class DataReservations:
         """A batch is not the one that its rank has read, or would have."""
         self._after_failure(
             f"{self.name} does not repeat the batches of virtual rank {share}. Its dataset, sampler or collator has a "
-            "random generator or another state of its own, or has no seed, or the script has changed it"
+            "random generator or another state of its own, or has no seed, or the script has changed it. If it "
+            "iterates over a set of strings, set PYTHONHASHSEED"
         )
 
     def cannot_follow(self, attribute: str) -> None:
