@@ -14,7 +14,8 @@ pytestmark = pytest.mark.titan
 @pytest.mark.parametrize(("module", "warms_up"), [("torchtitan.trainer", True), ("my_package", False)])
 def test_a_users_trainer_runs_no_step_before_it_has_a_manager(monkeypatch, module, warms_up):
     monkeypatch.setattr(session, "by_leader", lambda decide, device: True)  # Peers hold the state.
-    base = type("Trainer", (), {"__module__": module, "init_distributed": lambda self: None})
+    monkeypatch.setattr(session, "dist", SimpleNamespace(get_rank=lambda: 0, get_world_size=lambda: 1))
+    base = type("Trainer", (), {"__module__": module, "init_distributed": lambda self: SimpleNamespace(pp=1)})
     trainer = object.__new__(type("Trainer", (FaultTolerantMixin, base), {"__module__": "torchft_plus"}))
     trainer.ft_session = session.Session(SimpleNamespace(replica_index=0, group_size=2))
     trainer.device, trainer._trains, trainer._compiles = torch.device("cpu"), True, True
