@@ -41,7 +41,9 @@ def one_by_one(drawn: Iterator[T]) -> Iterator[T]:
     return _later(drawn, [], generator_states(), 1)
 
 
-def _later(drawn: Iterator[T], own: list[torch.Generator], states: tuple[Any, ...], count: int) -> Iterator[T]:
+def _later(
+    drawn: Iterator[T], own: list[torch.Generator], states: tuple[Any, ...], count: int
+) -> Iterator[T]:
     while True:
         with generators_kept(*own):
             restore_generators(states)

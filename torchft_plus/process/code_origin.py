@@ -44,8 +44,10 @@ def origins(code: Any) -> set[str]:
         return origins(code.func)
     if kind is FunctionType:  # functools.wraps overwrites __module__, but not the globals.
         own = code.__globals__.get("__name__") or ""
+    elif isinstance(code, type):
+        own = code.__module__
     else:
-        own = (code if isinstance(code, type) else kind).__module__
+        own = kind.__module__
     wrapped = getattr(code, "__dict__", {}).get("__wrapped__")
     return {own} | origins(wrapped) if callable(wrapped) else {own}
 

@@ -219,9 +219,7 @@ class DiLoCo:
                 scheduler
                 for scheduler in schedulers_of(schedule.optimizers)
                 if is_plain(scheduler.state_dict())
-                or not (
-                    self._manager.state.holds(scheduler) or following(declared, [vars(scheduler)])
-                )
+                or not (self._manager.state.holds(scheduler) or following(declared, [vars(scheduler)]))
             ]
         )
 

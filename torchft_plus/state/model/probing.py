@@ -22,7 +22,10 @@ def following(sources: Iterable[Source], tables: Sequence[dict[str, Any]]) -> li
     saved = {source: _saved(source) for source in sources if source.callables}
     steady = [source for source in saved if _saved(source) == saved[source]]
     numbers = [
-        (table, name, value) for table in tables for name, value in table.items() if type(value) in (int, float)
+        (table, name, value)
+        for table in tables
+        for name, value in table.items()
+        if type(value) in (int, float)
     ]
     try:
         for table, name, value in numbers:
