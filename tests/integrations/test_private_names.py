@@ -47,8 +47,9 @@ OUR_HOOKS = {
     "_committed",
     "_count",
     "_fill",
-    "_needs_whole_turns",
+    "_open",
     "_path_to_stage",
+    "_read",
     "_stored_positions",
 }
 """Methods that override those of our own classes."""

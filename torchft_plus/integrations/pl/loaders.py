@@ -249,7 +249,7 @@ def _shared_parts(loader: Any) -> list[object]:
     """Return all but the samplers, generators and stream of a loader, which advance when it is read."""
     if not isinstance(loader, DataLoader):
         return []
-    options = [loader.collate_fn, loader.worker_init_fn, loader.multiprocessing_context]
+    options: list[object] = [loader.collate_fn, loader.worker_init_fn, loader.multiprocessing_context]
     return [loader.dataset, *options] if _is_map(loader) else options
 
 
