@@ -19,6 +19,7 @@ from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.reduction import Reduction
 from torchft_plus.script.holdings import Declarations
 from torchft_plus.script.training_loop import WrappedModel
+from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 
 
@@ -26,6 +27,7 @@ class PlainManager:
     """Only stores what is attached. The test begins and finishes the step itself."""
 
     def __init__(self) -> None:
+        self.state = StateRegistry()
         self.reductions: list[Reduction] = []
         self.models: list[WrappedModel] = []
         self.backward = BackwardWatch(self.backward_ended)
