@@ -1,4 +1,4 @@
-"""A script that uses the world size or a collective gets the stock job's result, or is told that it does not."""
+"""Scripts that use the world size or a collective must match the stock job, or end with an error or a reservation."""
 
 import pytest
 from framework_runs import HERE, run

@@ -35,7 +35,7 @@ class Builder:
     """
 
     yields_epoch_to_script = True
-    """A part whose ``set_epoch`` the script calls itself is told nothing else."""
+    """If True, the loop does not call ``set_epoch`` on a sampler or dataset on which the script calls it."""
     if_rank_is_unread = ""
     """The error for a loader that gives a batch without having asked for its rank. Empty if it need not ask."""
 

@@ -82,7 +82,7 @@ class Stream:
         self.threads = Threads.UNKNOWN
         self.draws = Draws()
         self.remembers_epochs = False
-        """A new loader has given other batches than a used one, although it was told the epoch."""
+        """True if the stream keeps state between epochs, so that ``set_epoch`` alone does not restore its order."""
         self.trained_since: int | None = None
         """The position of the first batch that this process has read for a step."""
         self.at_set_up = get_states()

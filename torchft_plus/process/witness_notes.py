@@ -1,4 +1,4 @@
-"""What the witness in each rank is told, and what it reports, when a job is compared with its stock job."""
+"""Settings and results of the recorder that runs in each rank to compare a job with its stock job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""With a constant batch, each share has the batches that its rank's loader gives in the stock job, whoever reads it."""
+"""With a constant batch, each virtual rank gets the same batches as in the stock job, whichever group loads them."""
 
 import itertools
 import os
