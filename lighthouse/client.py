@@ -115,7 +115,7 @@ class Dialer:
     """
 
     now_s = staticmethod(time.monotonic)
-    uniform = staticmethod(random.uniform)
+    uniform = staticmethod(random.SystemRandom().uniform)  # The global generator belongs to the script.
 
     def __init__(self, address: str, security: Security) -> None:
         if not address.startswith(IN_FILE):

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import json
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -142,6 +143,7 @@ def test_a_restarted_lighthouse_restores_the_running_quorum(
     a, b = start(members, address, "ab")
     settle([a, b], "ab")
     quorum = a.quorum
+    of_script = random.getstate()
     first.shutdown()
     for member in (a, b):
         member.wait_for(lambda m: m.connections[-1:] == [False])
@@ -151,6 +153,7 @@ def test_a_restarted_lighthouse_restores_the_running_quorum(
         for member in (a, b):
             member.wait_for(lambda m: m.connections[-1:] == [True])
         wait_until(lambda: fetch_status(address).jobs[0].HasField("quorum"))
+        assert random.getstate() == of_script, "reconnecting has drawn from the global generator"
         assert a.quorum == b.quorum == quorum
         assert len(a.words) == len(b.words) == 1, "nobody was revoked, no round"
         c = start(members, second.address(), "c")[0]
