@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -89,6 +89,7 @@ class ScriptChanges:
         self._threads_before = 0
         self._watched = self._watch()
         self.initial = self._watched.summaries()
+        self._copy: _WatchedCopy | None = None
 
     def __enter__(self) -> None:
         if not self._busy:
@@ -102,7 +103,16 @@ class ScriptChanges:
                 self.has_threads = True
             if not self._watched.remember():
                 self._watched = self._watch()
+            if self._copy is not None and not self._copy.watched.remember():
+                self.watch_copy(self._copy.parts, self._copy.report)
         self._busy.remove(threading.get_ident())
+
+    def watch_copy(self, parts: list[Any], report: Callable[[], None]) -> None:
+        """Call ``report`` whenever the script changes these parts of a copy. This replaces the earlier watch."""
+        found = walk(parts, {*self.shared, *self._watched.paths})
+        # Two objects can share their attributes, as Accelerate's states do.
+        unshared = {path: part for path, part in found.items() if not self._watched.covers(part)}
+        self._copy = _WatchedCopy(parts, _Watched(unshared), report)
 
     def tells_epoch(self, part: object = None) -> bool:
         """Return whether the script has called ``set_epoch`` of ``part``, or for None of any part."""
@@ -195,6 +205,8 @@ class ScriptChanges:
         return _Watched(parts)
 
     def _collect(self) -> None:
+        if self._copy is not None and self._copy.watched.differences():
+            self._copy.report()
         if differences := self._watched.differences():
             for kind, path, value in differences:
                 self._add(kind, path, _kept(value))
@@ -326,6 +338,10 @@ class _Watched:
                 found.append((_Kind.IN_PLACE, path, self._parts[path]))
         return found
 
+    def covers(self, part: object) -> bool:
+        """Return whether the picture includes the attributes of ``part``."""
+        return not is_long(part) and id(contents(part)) in map(id, self._dicts.values())
+
     def summaries(self) -> dict[Path, object]:
         """Return a ``summary`` of every value that can change."""
         values = {(*path, key): value for path, held in self._dicts.items() for key, value in held.items()}
@@ -333,6 +349,12 @@ class _Watched:
 
     def _numbers(self) -> list[object]:
         return [*map(_sample, self._arrays.values()), *map(_version, self._tensors.values())]
+
+
+class _WatchedCopy(NamedTuple):
+    parts: list[Any]
+    watched: _Watched
+    report: Callable[[], None]
 
 
 _copy = operator.methodcaller("copy")

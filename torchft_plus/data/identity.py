@@ -13,7 +13,7 @@ import multiprocessing
 import os
 import sys
 import threading
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
@@ -185,9 +185,12 @@ def _of_default_group(name: str, variable: str) -> Answer:
 
 def _variable(environ: Any, name: str) -> str:
     if name in _VARIABLES and (identity := current()):
-        caller = sys._getframe(1).f_code.co_qualname  # pyright: ignore[reportPrivateUsage]
-        return identity.variables[name] if caller in _COPY_ALL else str(_VARIABLES[name](identity))
+        return identity.variables[name] if name is _LISTED[name] else str(_VARIABLES[name](identity))
     return _stock_variable(environ, name)
+
+
+def _names(environ: Any) -> Iterator[str]:
+    return (_LISTED.get(name, name) for name in _stock_names(environ))
 
 
 def _set_variable(environ: Any, name: str, value: str) -> None:
@@ -221,8 +224,9 @@ def _barrier(*args: Any, **kwargs: Any) -> Any:
 _VARIABLES = {"RANK": Identity.rank, "WORLD_SIZE": Identity.world_size}
 _stock_variable: Callable[[Any, str], str] = type(os.environ).__getitem__
 _stock_set_variable: Callable[[Any, str, str], None] = type(os.environ).__setitem__
-_COPY_ALL = ("_Environ.copy", "ItemsView.__iter__")
-"""These read every variable, which does not show that the rank matters."""
+_stock_names: Callable[[Any], Iterator[str]] = type(os.environ).__iter__
+_LISTED = {name: name.encode().decode() for name in _VARIABLES}
+"""Equal strings that only an iteration yields. Code that reads every variable does not show that the rank matters."""
 _stock_is_initialized = dist.is_initialized
 _stock_barrier: Callable[..., Any] = vars(dist)["barrier"]
 _COMMON_ANSWERS = (
@@ -231,6 +235,7 @@ _COMMON_ANSWERS = (
     Answer(dist, "is_initialized", _is_initialized),
     Answer(dist, "barrier", _barrier),
     Answer(type(os.environ), "__getitem__", _variable),
+    Answer(type(os.environ), "__iter__", _names),
     Answer(type(os.environ), "__setitem__", _set_variable),
 )
 os.register_at_fork(after_in_child=_keep_in_child)

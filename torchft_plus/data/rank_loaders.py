@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
@@ -13,7 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from torchft_plus.data.changes import Follower, ScriptChanges
 from torchft_plus.data.epoch_source import epoch_takers
 from torchft_plus.data.identity import Answer, Identity
-from torchft_plus.data.loader_parts import walk
+from torchft_plus.data.loader_parts import Path, find, walk
 from torchft_plus.data.references import References
 from torchft_plus.data.reservations import DataReservations
 from torchft_plus.data.seeding import generators_kept, seed_all
@@ -140,6 +140,8 @@ class RankLoaders:
         self.told_epochs: dict[int, int] = {}
         """See ``EpochSource``."""
         self._own_told: set[int] = set()
+        self._rebound: set[Path] = set()
+        """The parts of ``own`` that have lost a reference while a copy was built. It may now lead to the last copy."""
         self.changes = ScriptChanges(self.own, [manager, *builder.shared()], self._identity(home))
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
 
@@ -225,14 +227,24 @@ class RankLoaders:
         return self.builder.identity(share, self._ranks) if self._shows_identity else nullcontext()
 
     def _build_copy(self, share: int) -> Any:
-        parts = [*walk(self.own, self.changes.shared).values(), *self.changes.shared.values()]
-        with References(self.builder.owners).kept(parts):
-            return self._build(self.builder, share)
+        own = walk(self.own, self.changes.shared)
+        before = _reference_counts(own)
+        with References(self.builder.owners).kept([*own.values(), *self.changes.shared.values()]):
+            loader = self._build(self.builder, share)
+        self._rebound |= {path for path, count in _reference_counts(own).items() if count < before[path]}
+        if self._rebound and self.builder.owners:
+            parts = [find(loader, path) for path in self._rebound]
+            self.changes.watch_copy(parts, self.reservations.copy_was_changed)
+        return loader
 
     def _build(self, function: LoaderFunction, share: int) -> Any:
         with generators_kept(), self._identity(share):
             seed_all(self._build_seed)
             return function(share, self._ranks)
+
+
+def _reference_counts(parts: Mapping[Path, Any]) -> dict[Path, int]:
+    return {path: sys.getrefcount(part) for path, part in parts.items() if type(part) is not tuple}
 
 
 class RankLoader:

@@ -48,6 +48,14 @@ class DataReservations:
             f"two virtual ranks read one object as {self.name}. Create the stream where its loader is built"
         )
 
+    def copy_was_changed(self) -> None:
+        """The script has changed another rank's loader, through a variable that building it has rebound."""
+        self._report(
+            f"the script has changed a copy of {self.name} instead of its own. The code that builds the loader also runs "
+            "for other ranks, and overwrites the variables that it sets. Make the change through the loader's dataset attribute",
+            f"a change of {self.name} may have had no effect",
+        )
+
     def read_ahead(self, attribute: str) -> None:
         """The script has changed a stream whose next batch was read already, unlike in the stock job."""
         self._report(

@@ -6,6 +6,7 @@ The oracle is a loop over torch's own loaders. The processes take turns in this 
 import itertools
 import os
 import random
+import types
 from contextlib import contextmanager
 from unittest import mock
 
@@ -197,6 +198,33 @@ class ChangedSampler(Script):
         self.data.offset = 1000 * epoch
 
 
+class InHelper(ChangedSampler):
+    def __init__(self):
+        self.helpers = helpers = types.ModuleType("helpers")
+        exec("def keep(sampler):\n    global data\n    data = sampler\n    return data", vars(helpers))
+        data = self.Data
+        self.build = lambda rank, _: DataLoader(range(9999), sampler=helpers.keep(data(rank)))
+
+    def before_epoch(self, epoch):
+        self.helpers.data.offset = 1000 * epoch
+
+
+class KeptInClass(ChangedSampler):
+    def __init__(self):
+        self.holder = type("Holder", (), {})
+
+    def build(self, rank, ranks):
+        self.holder.data = self.Data(rank)
+        return DataLoader(range(9999), sampler=self.holder.data)
+
+    def before_epoch(self, epoch): ...
+
+
+class ChangedInClass(KeptInClass):
+    def before_epoch(self, epoch):
+        self.holder.data.offset = 1000 * epoch
+
+
 class InWorkers(GlobalDraws):
     def build(self, rank, ranks):
         return DataLoader(self.Data(rank), num_workers=1)
@@ -329,6 +357,8 @@ EXACT += [
     OneObject,
     OneBuffer,
     ChangedSampler,
+    InHelper,
+    KeptInClass,
     pytest.param(InWorkers, marks=pytest.mark.long),
 ]
 
@@ -351,6 +381,11 @@ def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence)
     assert ours(kind, absence)[1] == {
         f"the training data ({name}) may have given other batches than without a failure"
     }
+
+
+@pytest.mark.parametrize("absence", [NEVER, range(45, 58)], ids=str)
+def test_a_change_through_a_variable_that_was_not_restored_is_a_reservation(absence):
+    assert "a change of the training data (range) may have had no effect" in ours(ChangedInClass, absence)[1]
 
 
 def test_a_plain_loop_does_not_overrule_the_epoch_that_the_script_sets():
@@ -421,6 +456,16 @@ def test_code_that_restores_the_environment_leaves_the_rank_of_the_group(monkeyp
     with Identity(3, 5), mock.patch.dict(os.environ, OTHER="1"):
         assert os.environ.copy()["RANK"] == "3"
     assert os.environ["RANK"] == "0" and "WORLD_SIZE" not in os.environ
+
+
+@pytest.mark.parametrize("copy", [dict, lambda given: given.copy(), lambda given: dict(given.items())])
+def test_copying_the_environment_does_not_count_as_a_split_by_rank(copy, monkeypatch):
+    monkeypatch.setenv("RANK", "0")
+    with Identity(3, 5) as identity:
+        assert copy(os.environ)["RANK"] == "3"
+        assert not identity.is_read
+        assert os.getenv("RANK") == "3"
+        assert identity.rank_is_read
 
 
 def test_a_run_of_0_4_keeps_the_seeds_of_its_stream():
