@@ -43,9 +43,8 @@ class _AfterTraining(_Base):
             return super().predict(*args, **kwargs)
 
     def _evaluating(self) -> AbstractContextManager[None]:
-        from torchft_plus.integrations.hf.evaluation_loss import (
-            evaluating,
-        )  # It imports transformers.trainer.
+        # This imports transformers.trainer, which is being patched when this module is loaded.
+        from torchft_plus.integrations.hf.evaluation_loss import evaluating
 
         return evaluating(self, SIZES.groups)
 

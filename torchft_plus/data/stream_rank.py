@@ -290,9 +290,8 @@ class StreamRank:
             if name not in shared or shared[name][0] <= base + state.position
         }
         draws, name = self._stream.draws, self._name + _GENERATORS
-        version = (
-            base + len(draws.all) + len(draws.in_reads)
-        )  # A state is sent again only with a new position.
+        # A state is sent again only with a new position.
+        version = base + len(draws.all) + len(draws.in_reads)
         if self._began is not None and draws.all and shared.get(name, [-1])[0] < version:
             text = to_json({"states": packed(draws.of(self._began[1])), "in_reads": sorted(draws.in_reads)})
             states[name] = ReaderState(version, text or "")
@@ -391,9 +390,8 @@ class StreamRank:
             return self._iterate(self._loader, epoch, start)
 
         if self._checked is not None and self._loader is not None:
-            if (
-                self._loader.epoch < epoch and stream.needs_history
-            ):  # Another group may have ended that epoch.
+            # Another group may have ended the last epoch.
+            if self._loader.epoch < epoch and stream.needs_history:
                 rest = stream.taken(self._loader.epoch) - self._checked.position
                 exhaust(itertools.islice(self._checked, rest + 1 if rest > 0 else 0))
             self._checked.close()

@@ -105,9 +105,8 @@ class VirtualLoaders(_AsLightning):
         return None
 
     def own(self, rank: int, ranks: int) -> Any:
-        if (
-            self._depends_on_place and (rank, ranks) != self._home
-        ):  # A checkpoint has another number of ranks.
+        # A checkpoint may have another number of ranks.
+        if self._depends_on_place and (rank, ranks) != self._home:
             self._given = self._request()
             self._home = rank, ranks
             self._remember()
@@ -153,9 +152,8 @@ class VirtualLoaders(_AsLightning):
     def _prepared(self, loader: Any, rank: int, ranks: int) -> Any:
         if _is_map(loader):
             stage = self._package.pytorch("trainer.states.RunningStage").TRAINING
-            with Identity(
-                rank, ranks
-            ):  # Lightning's own questions do not show that the script splits the data.
+            # Lightning's own questions do not show that the script splits the data.
+            with Identity(rank, ranks):
                 loader = self._trainer._data_connector._prepare_dataloader(
                     _moved(loader, rank, ranks), True, stage
                 )
