@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -106,8 +107,8 @@ class Callbacks(CallbackHandler):
         if job.refused and event in ("on_step_end", "on_epoch_end"):
             control.should_epoch_stop = True
             return control
-        reporters = [callback for callback in self.callbacks if _reports(callback)]
-        others = [callback for callback in self.callbacks if not _reports(callback)]
+        reporters = [callback for callback in self.callbacks if _reports(type(callback))]
+        others = [callback for callback in self.callbacks if not _reports(type(callback))]
         # Any group may become the writer later, so all of them set their callbacks up and close them.
         is_set_up = event in ("on_init_end", "on_train_begin", "on_train_end")
         with nullcontext() if is_set_up else self._role.asked_by(type(args)):
@@ -140,9 +141,10 @@ class Callbacks(CallbackHandler):
         return CallbackHandler.call_event(part, event, *args, **kwargs)
 
 
-def _reports(callback: object) -> bool:
-    """Return whether ``callback`` is a progress bar or one of the ``report_to`` loggers."""
-    return isinstance(callback, transformers.ProgressCallback | transformers.PrinterCallback) or any(
+@functools.cache
+def _reports(callback: type) -> bool:
+    """Return whether this class is a progress bar or one of the ``report_to`` loggers."""
+    return issubclass(callback, transformers.ProgressCallback | transformers.PrinterCallback) or any(
         kind.__module__.startswith(("transformers.integrations", "transformers.utils.notebook"))
-        for kind in type(callback).__mro__
+        for kind in callback.__mro__
     )
