@@ -12,6 +12,7 @@ from same_result_rig import read_lines
 from transparency.cases import GROUPS
 
 _HERE = Path(__file__).parent
+_RANK = _HERE / "rank.py"
 _DEADLINE_S = 400
 
 
@@ -21,11 +22,11 @@ def stock_record(case, folder):
     return _run(case, folder, [*torchrun, *_script(case, folder)])
 
 
-def our_record(case, folder):
+def our_record(case, folder, script=_RANK):
     keys = {
         "launch.replicas": GROUPS,
         "launch.ranks_per_replica": case.ranks,
-        "launch.command": ["python", *_script(case, folder)],
+        "launch.command": ["python", *_script(case, folder, script)],
         "launch.folder": str(folder / "run"),
         "launch.patch_trainers": case.is_patched,
         "launch.max_restarts": 0,
@@ -45,8 +46,8 @@ def read_record(folder):
     return record
 
 
-def _script(case, folder):
-    return [str(_HERE / "rank.py"), json.dumps({"case": case, "folder": str(folder)})]
+def _script(case, folder, script=_RANK):
+    return [str(script), json.dumps({"case": case, "folder": str(folder)})]
 
 
 def _run(case, folder, arguments):
