@@ -25,10 +25,11 @@ class Known:
     may_fail: tuple[str, ...] = ()
 
 
+_READ_AHEAD = ("torch", "webdataset", "torchdata", "one_buffer")
 KNOWN: list[Known] = [
     Known(
         "a plain loop reads a stream one batch ahead, so a change to it takes effect late",
-        {"front_end": "plain", "data": "stream", "curriculum": True},
+        {"front_end": "plain", "data": "stream", "curriculum": True, "reader": _READ_AHEAD},
         fails="samples",
         may_fail=("weights",),
     ),

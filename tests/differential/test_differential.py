@@ -58,6 +58,22 @@ def test_a_job_leaves_what_the_stock_job_leaves(seed, player, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "words",
+    [
+        "front_end=lightning data=stream reader=litdata accumulate=2 fault=stop_in_hang asks_to_resume=False",
+        "front_end=plain data=stream reader=litdata fault=kill",
+        "front_end=fabric ranks=2 accumulate=2 reader=torchdata batch=unset fault=stop_in_hang asks_to_resume=False",
+        "front_end=plain ranks=2 batch=wait fault=kill asks_to_resume=False",
+        "front_end=lightning batch=wait fault=kill asks_to_resume=False",
+        "front_end=patched_trainer fault=stop_in_hang asks_to_resume=False",
+    ],
+)
+def test_a_curriculum_reaches_the_same_batches_as_in_the_stock_job(words, player, tmp_path):
+    assert not player.compare(parse([*words.split(), "curriculum=True"]), tmp_path), describe(tmp_path)
+
+
+@pytest.mark.long
 def test_a_paused_group_survives_when_its_peer_frees_the_buffers_that_its_kernel_reads(player, tmp_path):
     words = (
         "front_end=trainer device=cuda ranks=2 condition=gil_pause paused=each_group moment=save pause_s=8"

@@ -37,6 +37,7 @@ class AcrossEpochs(EpochSource):
         self.samples = source.samples
         self.dataset, self.batch_size = source.dataset, source.batch_size
         self.reservations = source.reservations
+        self.changes = source.changes
         self.told_epochs = source.told_epochs
         self.repeated = source.repeated
         self._moved: dict[int, tuple[int, list[Any]]] = {}

@@ -33,6 +33,7 @@ _MAX_SHARED_CHANGES = 64
 _MAX_WATCHED_ITEMS = 512
 """A container that grows beyond this holds samples."""
 _SAMPLED_ITEMS = 256
+_PARTS_OF_SCRIPT = frozenset({"dataset", "sampler", "batch_sampler", "collate_fn"})
 _version = operator.attrgetter("_version")
 
 
@@ -84,6 +85,8 @@ class ScriptChanges:
         self._numbers = itertools.count()
         self._set_up: int | None = None
         """Changes with a lower number were made before this process's first step ended. None until it has."""
+        self._first_in_training = 0
+        """Changes with a lower number were made before this process's first step began."""
         self._busy: list[int] = []
         """For each open block, its thread."""
         self._threads_before = 0
@@ -152,25 +155,52 @@ class ScriptChanges:
             change.is_small for change in later
         ):
             return []
-        return [
-            [change.position, change.kind.name, change.path, change.value, str(self.initial.get(change.path))]
-            for change in later
-        ]
+        return list(map(self._as_values, later))
 
-    def adopt(self, shared: list[Any], position: int, starts_epoch: bool) -> bool:
+    def training_begins(self) -> None:
+        """Call when this process's first step begins."""
+        with self:
+            self._first_in_training = next(self._numbers)
+
+    def during_training(self) -> list[Any] | None:
+        """Return the changes to the dataset, samplers and collator since then, or None if some are not plain values."""
+        with self:
+            made = [
+                change
+                for change in self.all
+                if change.number >= self._first_in_training and change.path[-1:] != ("set_epoch",)
+                if not _PARTS_OF_SCRIPT.isdisjoint(change.path)
+            ]
+        if any(self.has_threads or not change.is_small for change in made):
+            return None
+        return list(map(self._as_values, _folded(made, _MAX_SHARED_CHANGES)))
+
+    def restore(self, made: list[Any]) -> bool:
+        """Repeat the result of ``during_training`` on the script's loader. Return False if that began with other values."""
+        if not self._began_alike(made) or any(
+            find(self.loader, path[:-1]) is MISSING for _, _, path, *_ in made
+        ):
+            return False
+        with self, self._identity:
+            for _, kind, path, value, _ in made:
+                self._add(_Kind[kind], path, value)
+                _apply(self.all[-1], find(self.loader, path[:-1]), value)
+        return True
+
+    def adopt(self, shared: list[Any], position: int, starts_epoch: bool, is_ahead: bool) -> bool:
         """Before the first read, which is at ``position``, take over the result of another process's ``to_share``.
 
         The script's own loader gets the last values, as it would have without the restart. Return False, and change nothing,
-        if this script began with other values.
+        if this script began with other values. With ``is_ahead``, the rank had read the batch at ``position`` already.
         """
-        if any(str(self.initial.get(path)) != initial for _, _, path, _, initial in shared):
+        if not self._began_alike(shared):
             return False
         earlier = [_Change(0, _Kind[kind], path, value, at) for at, kind, path, value, _ in shared]
         paths = {change.path for change in earlier}
         first_new = 0 if starts_epoch else next(self._numbers) if self._set_up is None else self._set_up
         other = [replace(change, position=0) for change in self.all if change.path not in paths]
         later = [
-            replace(change, position=position + (not starts_epoch))  # The rank had read one batch ahead.
+            replace(change, position=position + is_ahead)
             for change in self.all
             if change.path in paths and change.number >= first_new
         ]
@@ -191,6 +221,18 @@ class ScriptChanges:
             kept = tuple(map(_kept, args)), {name: _kept(value) for name, value in kwargs.items()}
             self._add(_Kind.CALL, (*path, method.__name__), kept)
             return method(part, *args, **kwargs)
+
+    def _as_values(self, change: _Change) -> list[Any]:
+        return [
+            change.position,
+            change.kind.name,
+            change.path,
+            change.value,
+            str(self.initial.get(change.path)),
+        ]
+
+    def _began_alike(self, changes: list[Any]) -> bool:
+        return all(str(self.initial.get(path)) == initial for _, _, path, _, initial in changes)
 
     def _watch(self) -> _Watched:
         parts = walk(self.loader, self.shared)

@@ -55,6 +55,8 @@ class EpochSource(ABC):
     batch_size: int | None
     reservations: DataReservations
     repeated: RepeatedBatches
+    changes: ScriptChanges | None
+    """What the script does to its own loader. None if nothing needs that."""
     told_epochs: dict[int, int]
     """By epoch, the number that the script has passed to ``set_epoch``, if that was another."""
     is_stream = False
@@ -201,6 +203,8 @@ class Reading:
     """The global generators are seeded for each batch of a stream too."""
     seeds_private: bool = False
     """See ``IndexLoader``."""
+    carries_changes: bool = False
+    """See ``CarriedChanges``."""
 
 
 class SplitSource(EpochSource):
@@ -253,7 +257,11 @@ class SplitSource(EpochSource):
         self._reached = {reading.home: 0}
         """By share, the position up to which this process has read without a gap."""
         self._told_epoch: int | None = None
-        self._calls = ScriptChanges(split.dataset, ()) if epoch_takers(split.dataset) else None
+        parts = {"dataset": split.dataset, "collate_fn": split.options.get("collate_fn")}
+        self.changes = (
+            ScriptChanges(parts, ()) if reading.carries_changes or epoch_takers(split.dataset) else None
+        )
+        self._unrecorded = self.changes or nullcontext()
         self.reservations = DataReservations(emit, split.dataset)
         self.repeated = RepeatedBatches(self.reservations, self._load_again)
         IndexLoader(split.dataset, split.options)  # This checks the options.
@@ -288,7 +296,7 @@ class SplitSource(EpochSource):
             )
         with closing(loaded):
             for number, chosen in enumerate(indices, start):
-                with identity:
+                with identity, self._unrecorded:
                     batch = next(loaded)
                 position = self._reached[share] = plan.after_batch(position)
                 if compares and self.repeated.is_due(number):
@@ -299,17 +307,17 @@ class SplitSource(EpochSource):
         return Identity(share, self.ranks) if self._reading.shows_identity else nullcontext()
 
     def _tell_epoch(self, epoch: int) -> None:
-        if self._calls is None or epoch == self._told_epoch or not self._sets_dataset_epoch():
+        if self.changes is None or epoch == self._told_epoch or not self._sets_dataset_epoch():
             return
         self._told_epoch = epoch
-        with self._calls:
-            if not self._calls.tells_epoch():
+        with self.changes:
+            if not any(map(self.changes.tells_epoch, epoch_takers(self.dataset))):
                 set_epoch(self.dataset, epoch)
 
     def _load_again(self, share: int, number: int, indices: list[Any]) -> Any:
         assert self._ordered is not None
         loader = IndexLoader(self.dataset, self._split.options, self._reading.seeds_private)
-        with closing(loader), self._identity(share):
+        with closing(loader), self._identity(share), self._unrecorded:
             return loader.load_one(indices, self._seed(), share, self._ordered[0], number)
 
     def committed(self, positions: Mapping[str, int]) -> int:

@@ -82,6 +82,7 @@ class FunctionSource(EpochSource):
             manager,
         )
         self.reservations = self._loaders.reservations
+        self.changes = self._loaders.changes
         self.told_epochs = self._loaders.told_epochs
         self.repeated = RepeatedBatches(self.reservations, self._load_again)
         first = self.own = self._loaders.own
@@ -253,7 +254,8 @@ class FunctionSource(EpochSource):
         (epoch, first), start = self._place(position), position % self.period
         count = self.batches - start if first < start and self.batches is not None else None
         if self.is_stream:
-            return with_ends(_at_most(count, self._stream_of(share).batches(epoch, first)), position)
+            certain = (self.batches or 0) - start - 1 if self._loaders.has_exact_length else 0
+            return with_ends(_at_most(count, self._stream_of(share).batches(epoch, first)), position, certain)
         stop = None if count is None else first + count
         reads = self._indexed_of(share, epoch).read(epoch, first, stop, self._seed(), self.repeated)
         return _moved(reads, position - first)

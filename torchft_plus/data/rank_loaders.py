@@ -133,6 +133,8 @@ class RankLoaders:
         self._shows_identity = shows_identity
         self.own = self._build(builder.own, home)
         self._own_is_taken = False
+        self.has_exact_length = _has_exact_length(self.own)
+        """Whether the loaders are streams whose end is known without reading ahead."""
         is_stream = not issubclass(type(self.own), DataLoader) or stream_of(self.own) is not None
         self._may_hide_identity = is_stream and not builder.if_rank_is_unread
         self._own_epoch: int | None = None
@@ -157,7 +159,9 @@ class RankLoaders:
 
     def adopt(self, shared: list[Any], position: int) -> None:
         """See ``ScriptChanges.adopt``. Only a copy can then be read as it was before those changes."""
-        self._own_is_taken |= self.changes.adopt(shared, position, starts_epoch=not position % EPOCH)
+        starts_epoch = not position % EPOCH
+        is_ahead = not (starts_epoch or self.has_exact_length)
+        self._own_is_taken |= self.changes.adopt(shared, position, starts_epoch, is_ahead)
 
     def copy(self, share: int) -> RankLoader:
         """Return a new loader, which follows the script's own."""
@@ -241,6 +245,14 @@ class RankLoaders:
         with generators_kept(), self._identity(share):
             seed_all(self._build_seed)
             return function(share, self._ranks)
+
+
+def _has_exact_length(loader: Any) -> bool:
+    """Many streams overstate their length, so only litdata's is trusted. With workers, the stock job reads ahead too."""
+    litdata: Any = sys.modules.get("litdata")
+    if litdata is None or type(loader) is not litdata.StreamingDataLoader or loader.num_workers:
+        return False
+    return type(loader.dataset) is litdata.StreamingDataset and bool(loader.dataset.drop_last)
 
 
 def _reference_counts(parts: Mapping[Path, Any]) -> dict[Path, int]:

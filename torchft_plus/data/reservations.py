@@ -56,6 +56,19 @@ class DataReservations:
             f"a change of {self.name} may have had no effect",
         )
 
+    def restarted_after_changes(self, are_restored: bool) -> None:
+        """This process has got the state of an autosave or a donor, whose script had changed the data."""
+        effect = (
+            "It continues with the values that came with its state. That is right unless the ranks had different ones, or code at "
+            "the start of an epoch adds to them"
+            if are_restored
+            else "Those changes cannot be restored. That is right only if the script repeats them before it reads a batch"
+        )
+        self._report(
+            f"the script had changed {self.name} in steps that this process has missed. {effect}",
+            f"the changes to {self.name} may differ since a restart",
+        )
+
     def read_ahead(self, attribute: str) -> None:
         """The script has changed a stream whose next batch was read already, unlike in the stock job."""
         self._report(

@@ -97,9 +97,15 @@ class Cursors:
             close_reader(cursor.reader)
 
 
-def with_ends(batches: Iterator[Any], position: int) -> Iterator[Read]:
-    """Yield the rest of an epoch, where each batch advances ``position`` by one. Reads one batch ahead."""
+def with_ends(batches: Iterator[Any], position: int, certain: int = 0) -> Iterator[Read]:
+    """Yield the rest of an epoch, where each batch advances ``position`` by one.
+
+    This reads one batch ahead, except in the first ``certain`` batches, which are known not to be the last.
+    """
     try:
+        for batch in itertools.islice(batches, max(certain, 0)):
+            position += 1
+            yield Read(batch, position, False)
         ahead = list(itertools.islice(batches, 1))
         while ahead:
             batch, ahead, position = ahead[0], list(itertools.islice(batches, 1)), position + 1

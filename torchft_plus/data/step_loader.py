@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
 from torchft_plus.data.across_epochs import AcrossEpochs
+from torchft_plus.data.carried_changes import CarriedChanges
 from torchft_plus.data.closing import close_with
 from torchft_plus.data.comparisons import Comparisons
 from torchft_plus.data.entry import Entry
@@ -28,6 +29,7 @@ from torchft_plus.data.same_batches import SameBatches
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.source import Cursors, Read
 from torchft_plus.data.step import Step, Turns
+from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.job.services import job_of
@@ -39,6 +41,7 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.reduce.contribution import BufferRole
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.turn_sums import ScriptSums
+from torchft_plus.state.model.registry import attributes_of
 
 logger = logging.getLogger(__name__)
 
@@ -177,6 +180,13 @@ class StepLoader(EpochLoop):
         close_with(manager, self._close_readers)
         if self._chosen.is_stream:
             manager.add_reader(follower)
+        elif self._carries_changes:
+            changes = CarriedChanges(
+                attributes_of(manager.state), name, lambda: self._chosen, self.batch == "wait"
+            )
+            if (autosave := autosave_of(manager)) is not None:
+                autosave.save_within(changes.autosaving)
+            manager._observe(changes)  # pyright: ignore[reportPrivateUsage]
         self._absent: float = 0
         self._has_drawn = False
         """The last step began with a draw, and was not a further step for the same batch."""
@@ -339,6 +349,7 @@ class StepLoader(EpochLoop):
             shows_identity=self._ranks == self._manager.ranks.size,
             seeds_streams=is_exact or not self._follows_script,
             seeds_private=is_exact,
+            carries_changes=self._carries_changes,
         )
         if isinstance(data, Split):
             seeds_batches = self.batch != "elastic"
@@ -567,6 +578,10 @@ class StepLoader(EpochLoop):
     def _home(self) -> int:
         """The virtual rank that this process plays while nothing has failed."""
         return self._share(home_group(self._manager, self._groups) if self._group is None else self._group)
+
+    @property
+    def _carries_changes(self) -> bool:
+        return self.batch == "wait" or autosave_of(self._manager) is not None
 
     def _close_readers(self) -> None:
         self._cursors.keep()

@@ -478,7 +478,7 @@ class StreamRank:
     def _changed_within_epoch(self, attribute: str) -> None:
         loaders = self._stream.loaders
         runs_ahead = loaders.changes.has_threads or getattr(loaders.own, "num_workers", 0)
-        if not (runs_ahead or loaders.builder.reads_ahead(loaders.own)):
+        if not (runs_ahead or loaders.has_exact_length or loaders.builder.reads_ahead(loaders.own)):
             loaders.reservations.read_ahead(attribute)
 
     def _generators_at(self, epoch: int, follows_on: bool) -> States:

@@ -106,7 +106,7 @@ ALLOWED = [
         _is_seeded,
     ),
     Allowed(
-        "All batches of a step are read before its first forward. A plain loop reads one more batch of a stream,"
+        "All batches of a step are read before its first forward. A stream is read one batch further,"
         " and a sampler is drawn one batch ahead.",
         "The groups must know how many batches a step has, and whether it ends the epoch.",
         _is_read_ahead,

@@ -6,13 +6,15 @@ import subprocess
 import threading
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
-from checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
+import torch
+from checkpoint_jobs import lone_job, lone_manager, plain_weights, run_all, steps_in
 
 from lighthouse.calls import LighthouseUnreachable
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus import SettingsError
+from torchft_plus import SettingsError, prepare
 from torchft_plus.manager.job import autosave, autosave_guards, folder_save
 from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.folder import RankFolder
@@ -233,3 +235,59 @@ def test_training_outlives_its_object_store_but_does_not_start_without_it(bucket
     assert len(reports) == 1 and "a checkpoint could not be written" in reports[0]
     with pytest.raises(SettingsError, match="the autosave folder cannot be read"), lone_job():
         pass
+
+
+class Levels(torch.utils.data.Dataset):
+    def __init__(self):
+        self.level = 0
+        self.reads = 0
+
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return torch.tensor([100.0 * self.level + index])
+
+
+def train_levels(steps, as_function, change):
+    """Call ``change`` after step 2, and autosave the last step but one. Return the samples and the reports."""
+    data = Levels()
+    seen = []
+    with lone_manager() as manager:
+        manager.events.emit = emit = mock.Mock(wraps=manager.events.emit)
+        plain = torch.utils.data.DataLoader(data)
+        given = (lambda *_: plain) if as_function else plain
+        model, loader = prepare(manager, torch.nn.Linear(1, 1), given, batch="constant", virtual_groups=1)
+        for step in loader.steps(steps):
+            if step.number == steps - 2:
+                autosave_of(manager).hasten()
+            for batch in step:
+                model(batch).sum().backward()
+            seen.append(int(batch))
+            if manager.current_step() == 2:
+                change(data)
+        settle()
+    return seen, "".join(call.kwargs["text"] for call in emit.mock_calls if call.kwargs.get("reservation"))
+
+
+@pytest.mark.parametrize("as_function", [False, True])
+@pytest.mark.parametrize(
+    ("values", "level", "report"),
+    [
+        ({}, 0, ""),
+        ({"level": 1}, 100, "came with its state"),
+        ({"level": 1, "table": [1]}, 0, "cannot be restored"),
+    ],
+)
+def test_an_autosave_restores_or_reports_the_changes_to_a_dataset(
+    values, level, report, as_function, folder, apart
+):
+    def change(data):
+        vars(data).update(values)
+
+    train_levels(3, as_function, change)
+    seen, reports = train_levels(5, as_function, change)
+    assert seen == [level + 2, level + 3, level + 4]
+    assert report in reports and ("(Levels)" in reports) == bool(report)
+    assert train_levels(6, as_function, change)[0] == [level + 4, level + 5]

@@ -16,7 +16,7 @@ import logging
 import numbers
 import weakref
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any, cast
@@ -65,6 +65,7 @@ class _Changes:
     guarded: list[str] = field(default_factory=list[str])
     """See ``Flags`` for these two."""
     of_ranks: Rows = field(default_factory=Rows)
+    of_loaders: dict[str, str] = field(default_factory=dict[str, str])
 
     def to_text(self) -> str:
         """Return JSON, or an empty string if there is nothing to tell."""
@@ -87,7 +88,9 @@ class _Changes:
             withheld = [str(key) for key in found["withheld"]]
             restless = [str(key) for key in found["restless"]]
             guarded = [str(path) for path in found.get("guarded", ())]
-            return _Changes(changed, withheld, restless, bool(found["has_modes"]), tied, guarded, of_ranks)
+            of_loaders = {name: str(one) for name, one in found.get("of_loaders", {}).items()}
+            has_modes = bool(found["has_modes"])
+            return _Changes(changed, withheld, restless, has_modes, tied, guarded, of_ranks, of_loaders)
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
             raise StateError(f"the changed attributes of the modules are malformed: {error}") from error
 
@@ -159,6 +162,10 @@ class ChangedAttributes:
         """Whether the next forward is the first of the run."""
         self._before_first: tuple[dict[str, str | None], list[torch.Tensor]] | None = None
         """During that forward, the changed attributes and the sums of the weights before it."""
+        self.of_loaders: dict[str, str] = {}
+        """By the name of a loader, the changes to it that were received and are not yet restored."""
+        self.loaders: dict[str, Callable[[], str]] = {}
+        """By the name of a loader, a function that returns the changes to send."""
         self.local_buffers: set[tuple[int, str]] = set()
         """See ``marks_of``."""
         self.forwards = ForwardValues(
@@ -356,6 +363,7 @@ class ChangedAttributes:
             tied,
             sorted(self._flags.guarded),
             self.forwards.rows,
+            {name: text for name, capture in self.loaders.items() if (text := capture())},
         ).to_text()
 
     def compared(self) -> str:
@@ -477,6 +485,7 @@ class ChangedAttributes:
         ]
         self._flags.receive(changes.tied, changes.guarded, changes.changed)
         self.forwards.receive(changes.of_ranks)
+        self.of_loaders = dict(changes.of_loaders)
         self._repeated_flags = list(changes.tied) if from_checkpoint else []
         if self._has_begun:
             self._resumed_weights = self._guarded_weights()
