@@ -27,6 +27,7 @@ _LIBRARIES = frozenset(
 )
 
 
+@functools.cache
 def is_library(module: str) -> bool:
     """Return whether the module of this name belongs to Python or to a library whose behaviour we know."""
     package = module.partition(".")[0]

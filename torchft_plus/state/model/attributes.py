@@ -10,6 +10,7 @@ The modules are searched when a snapshot is taken, and in a few steps to learn w
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import logging
@@ -622,7 +623,12 @@ def _travels(name: str, value: object) -> bool:
     """Libraries keep their flags and counters under private names, but a float there is a hyperparameter."""
     if name.startswith("_"):
         return isinstance(value, float)
-    return _is_scalar(value) and name.isidentifier() and not name.startswith(OF_DEEPSPEED)
+    return _is_scalar(value) and _may_be_of_script(name)
+
+
+@functools.lru_cache(4096)
+def _may_be_of_script(name: str) -> bool:
+    return name.isidentifier() and not name.startswith(OF_DEEPSPEED)
 
 
 def _text(value: object) -> str:
