@@ -73,13 +73,7 @@ class FunctionSource(EpochSource):
         self._streams: dict[int, StreamRank] = {}
         builder = function if isinstance(function, Builder) else Builder(function)
         self._loaders = RankLoaders(
-            builder,
-            reading.home,
-            ranks,
-            seed_of(build_seed, "build"),
-            reading.shows_identity,
-            self._is_older_run,
-            manager,
+            builder, reading, ranks, seed_of(build_seed, "build"), self._is_older_run, manager
         )
         self.reservations = self._loaders.reservations
         self.changes = self._loaders.changes

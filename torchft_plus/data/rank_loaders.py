@@ -11,7 +11,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus.data.changes import Follower, ScriptChanges
-from torchft_plus.data.epoch_source import epoch_takers
+from torchft_plus.data.epoch_source import Reading, epoch_takers
 from torchft_plus.data.identity import Answer, Identity
 from torchft_plus.data.loader_parts import Path, find, walk
 from torchft_plus.data.references import References
@@ -107,10 +107,9 @@ class RankLoaders:
 
     Args:
         builder: builds them.
-        home: the virtual rank of this process.
+        reading: how this process reads.
         ranks: the number of virtual ranks.
         build_seed: ``builder`` runs under this seed, because it is called before the groups have met.
-        shows_identity: False if a virtual rank is not a rank of the stock job, as with tensor parallelism.
         is_older_run: returns whether the run began in 0.4.0 or earlier.
         manager: writes the events.
     """
@@ -118,20 +117,19 @@ class RankLoaders:
     def __init__(
         self,
         builder: Builder,
-        home: int,
+        reading: Reading,
         ranks: int,
         build_seed: int,
-        shows_identity: bool,
         is_older_run: Callable[[], bool],
         manager: Any,
     ) -> None:
         self.builder = builder
-        self.home = home
+        self.home = reading.home
         self.is_older_run = is_older_run
         self._ranks = ranks
         self._build_seed = build_seed
-        self._shows_identity = shows_identity
-        self.own = self._build(builder.own, home)
+        self._shows_identity = reading.shows_identity
+        self.own = self._build(builder.own, self.home)
         self._own_is_taken = False
         self.has_exact_length = _has_exact_length(self.own)
         """Whether the loaders are streams whose end is known without reading ahead."""
@@ -144,7 +142,13 @@ class RankLoaders:
         self._own_told: set[int] = set()
         self._rebound: set[Path] = set()
         """The parts of ``own`` that have lost a reference while a copy was built. It may now lead to the last copy."""
-        self.changes = ScriptChanges(self.own, [manager, *builder.shared()], self._identity(home))
+        carried = (
+            (id(self.own.dataset), id(self.own.collate_fn))
+            if reading.carries_changes and not is_stream
+            else ()
+        )
+        unwatched = [part for part in (manager, *builder.shared()) if id(part) not in carried]
+        self.changes = ScriptChanges(self.own, unwatched, self._identity(self.home))
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
 
     def open(self, share: int) -> RankLoader:
