@@ -25,6 +25,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from torchft_plus.data.loader_parts import MISSING, SCALARS, Path, contents, find, is_long, summary, walk
+from torchft_plus.process import started_threads
 
 _MAX_CHANGES = 4096
 """Of older changes, only the last of each attribute or method is kept."""
@@ -89,7 +90,6 @@ class ScriptChanges:
         """Changes with a lower number were made before this process's first step began."""
         self._busy: list[int] = []
         """For each open block, its thread."""
-        self._threads_before = 0
         self._watched = self._watch()
         self.initial = self._watched.summaries()
         self._copy: _WatchedCopy | None = None
@@ -97,12 +97,12 @@ class ScriptChanges:
     def __enter__(self) -> None:
         if not self._busy:
             self._collect()
-            self._threads_before = threading.active_count()
+            started_threads.begin()
         self._busy.append(threading.get_ident())
 
     def __exit__(self, *_: object) -> None:
         if len(self._busy) == 1:
-            if threading.active_count() > self._threads_before and not self._watched.has_workers:
+            if started_threads.end() and not self._watched.has_workers:
                 self.has_threads = True
             if not self._watched.remember():
                 self._watched = self._watch()

@@ -6,7 +6,9 @@ The oracle is a loop over torch's own loaders. The processes take turns in this 
 import itertools
 import os
 import random
+import threading
 import types
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
 
@@ -18,6 +20,7 @@ from data_world import FakeManager
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from torchft_plus import prepare
+from torchft_plus.data.changes import ScriptChanges
 from torchft_plus.data.epoch_source import Reading
 from torchft_plus.data.function_source import FunctionSource
 from torchft_plus.data.identity import Identity
@@ -466,6 +469,19 @@ def test_copying_the_environment_does_not_count_as_a_split_by_rank(copy, monkeyp
         assert not identity.is_read
         assert os.getenv("RANK") == "3"
         assert identity.rank_is_read
+
+
+@pytest.mark.parametrize("by_reader", [False, True])
+def test_only_a_thread_that_the_reader_starts_belongs_to_the_loader(by_reader):
+    changes = ScriptChanges(DataLoader(ROWS), ())
+    done = threading.Event()
+    lasting = threading.Thread(target=done.wait)
+    with ThreadPoolExecutor(1) as other:
+        other.submit(int).result()
+        with changes:
+            lasting.start() if by_reader else other.submit(lasting.start).result()
+    done.set()
+    assert changes.has_threads == by_reader
 
 
 def test_a_run_of_0_4_keeps_the_seeds_of_its_stream():

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 
 from torchft_plus.data.changes import ScriptChanges
 from torchft_plus.data.identity import Identity
+from torchft_plus.process import started_threads
 from torchft_plus.titan.training.data import GroupPlace, Share
 from torchft_plus.titan.training.port import Loader
 
@@ -26,13 +26,14 @@ class ShareLoaders:
     ) -> None:
         self._build = build
         self._place = place
-        threads = set(threading.enumerate())
+        started_threads.begin()
         with self.identity(share):
             self.own = build(share)
+        has_threads = started_threads.end()
         self.changes = ScriptChanges(self.own, (), self.identity(share)) if stands_in else None
         """What the trainer does to ``own``. The other loaders repeat it."""
         if self.changes is not None:
-            self.changes.has_threads = not threads.issuperset(threading.enumerate())
+            self.changes.has_threads = has_threads
 
     def identity(self, share: Share) -> Identity:
         """Return the block in which a loader of ``share`` is built and read."""
