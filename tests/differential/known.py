@@ -33,6 +33,18 @@ KNOWN: list[Known] = [
         fails="samples",
         may_fail=("weights",),
     ),
+    Known(
+        "an autosave lacks a change that reaches a stream through an enclosing variable, which is a reservation",
+        {
+            "front_end": "accelerate",
+            "shuffle_buffer": True,
+            "curriculum": True,
+            "asks_to_resume": False,
+            "fault": ("stop", "sigterm", "stop_in_hang"),
+        },
+        fails="samples",
+        may_fail=("weights",),
+    ),
 ]
 
 
