@@ -204,10 +204,18 @@ class SplitByOwnSampler(Trainer):
         return DataLoader(DATA, sampler=range(self.args.process_index, len(DATA), self.args.world_size))
 
 
+class UndoesAcceleratesSplit(SplitByOwnSampler):
+    def get_train_dataloader(self):
+        loader = self.accelerator.prepare(super().get_train_dataloader())
+        loader.batch_sampler.num_processes = 1
+        loader.batch_sampler.process_index = 0
+        return loader
+
+
 @pytest.mark.parametrize(
     "options",
-    [{"kind": SplitByOwnSampler}, {"data": Locked(is_open=False)}],
-    ids=["own sampler", "stream with a lock"],
+    [{"kind": SplitByOwnSampler}, {"kind": UndoesAcceleratesSplit}, {"data": Locked(is_open=False)}],
+    ids=["own sampler", "changed after prepare", "stream with a lock"],
 )
 def test_trainer_reads_every_sample_once(manager, tmp_path, options):
     model, seen = Model(), []

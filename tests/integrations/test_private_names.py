@@ -12,7 +12,7 @@ import torch
 SOURCE = Path(__file__).parents[2] / "torchft_plus"
 USED = {
     "transformers.trainer": (
-        "_evaluate _finalize_training _finish_current_push _get_output_dir _init_training_state "
+        "_evaluate _finalize_training _finish_current_push _get_dataloader _get_output_dir _init_training_state "
         "_inner_training_loop _load_best_model _load_from_checkpoint _load_optimizer_and_scheduler "
         "_load_rng_state _load_scaler _prepare_for_training _push_from_checkpoint _run_epoch _save_checkpoint "
         "_save_optimizer_and_scheduler _set_sync_gradients _tr_loss _track_num_input_tokens _get_num_items_in_batch"

@@ -6,12 +6,14 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from torch.utils.data import DistributedSampler
+from torch.utils.data import BatchSampler, DistributedSampler
 
 from torchft_plus.config.batch import resolve_batch
 from torchft_plus.data.identity import Identity, attribute
 from torchft_plus.data.place import home_rank
+from torchft_plus.data.seeding import generator_states, restore_generators
 from torchft_plus.integrations.hf.virtual_loaders import VirtualLoaders, can_split
+from torchft_plus.process.code_origin import is_library_code
 from torchft_plus.process.patching import replaced
 
 
@@ -32,6 +34,8 @@ class TrainerLoaders:
         self._unsplit: Any = None
         self._prepared: list[Any] = []
         """What the first call has passed to Accelerate."""
+        self._generators: Any = None
+        """The global generators before the first call, so that later calls make the same random split."""
         loaders.owners.append(trainer)
         loaders.answers += [
             attribute(type(trainer.args), "process_index", Identity.rank),
@@ -46,6 +50,7 @@ class TrainerLoaders:
         mode = resolve_batch({"batch": trainer._given_batch}, os.environ, "constant").batch
         if mode == "elastic" or trainer._own_split:  # The result is split among the groups afterwards.
             place = trainer.manager.ranks.rank, trainer.manager.ranks.size
+        self._generators = generator_states()
         with self._loaders.identity(*place):
             self._unsplit = self._run(lambda loader: self._prepared.append(loader) or loader)
         return self._unsplit
@@ -68,6 +73,7 @@ class TrainerLoaders:
 
     def build(self, rank: int, ranks: int) -> Any:
         """Return the loader of a virtual rank. It shares its sampler or stream with the script."""
+        restore_generators(self._generators)
         return self._run(lambda loader: self._loaders.prepare(loader, rank, ranks))
 
     def _has_all_samples(self, loader: Any) -> bool:
@@ -77,9 +83,16 @@ class TrainerLoaders:
 
     def _own(self, rank: int, ranks: int) -> Any:
         """Use the result of the first call, if that was for this rank and can still be prepared."""
-        if (rank, ranks) != self._home or any(loader is not self._unsplit for loader in self._prepared):
+        if (rank, ranks) != self._home or (self._prepared and not self._returns_prepared_unchanged()):
             return self.build(rank, ranks)
         return self._loaders.prepare(self._unsplit, rank, ranks) if self._prepared else self._unsplit
+
+    def _returns_prepared_unchanged(self) -> bool:
+        """Trainer itself adjusts the prepared loader of a special batch sampler, and the script's code may adjust any."""
+        batches = getattr(self._unsplit, "batch_sampler", None)
+        owners = (self._trainer, *type(self._trainer).__mro__)
+        code = [self._trainer._get_dataloader, *(vars(owner).get("get_train_dataloader") for owner in owners)]
+        return type(batches) is BatchSampler and all(map(is_library_code, code))
 
     def _run(self, prepare: Callable[[Any], Any]) -> Any:
         def prepare_data_loader(loader: Any, *args: Any, **kwargs: Any) -> Any:
