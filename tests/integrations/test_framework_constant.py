@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DataLoopError, Manager, SettingsError, UnsupportedLoopError
+from torchft_plus.data.epoch_source import Reading
+from torchft_plus.data.function_source import FunctionSource
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.transformers import Trainer
 
@@ -224,6 +226,16 @@ def test_trainer_reads_every_sample_once(manager, tmp_path, options):
     )
     make_trainer(manager, tmp_path, model, **options).train()
     assert seen == [1, 3, 2, 4]
+
+
+def test_accelerates_sampler_keeps_its_order_when_an_epoch_is_opened_again(manager):
+    def build(*_):
+        sampler = accelerate.data_loader.SeedableRandomSampler(range(20), data_seed=0)
+        return DataLoader(range(20), sampler=sampler)
+
+    source = FunctionSource(manager, build, 1, "data", 0, lambda: 0, Reading())
+    for position in (0, 5):
+        assert [read.batch for read in source.read(0, position)] == list(build())[position:]
 
 
 class ByProcessGroup:

@@ -137,6 +137,9 @@ class IndexRank:
             takers = loaders.takers(given)
             if sampled == entry.epoch and not entry.sets_sampler_epoch:
                 takers = [taker for taker in takers if taker is given.dataset]
+            if sampled == self._epoch and self._source.is_own:
+                # Accelerate's sampler advances its own epoch at the end of a pass.
+                loaders.forget_told(taker for taker in takers if taker is not given.dataset)
             if sampled == epoch or self._source.is_own:
                 loaders.tell_epoch(takers, sampled)
             else:

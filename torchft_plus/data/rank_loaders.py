@@ -231,6 +231,10 @@ class RankLoaders:
             if not self.unshared([taker]):
                 self._own_told.add(id(taker))
 
+    def forget_told(self, takers: Iterable[Any]) -> None:
+        """Let ``tell_epoch`` call these parts again with the same epoch."""
+        self._own_told.difference_update(map(id, takers))
+
     def _identity(self, share: int) -> AbstractContextManager[object]:
         return self.builder.identity(share, self._ranks) if self._shows_identity else nullcontext()
 
