@@ -5,6 +5,7 @@
 
 import copy
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import accelerate
 import pytest
@@ -236,6 +237,27 @@ def test_accelerates_sampler_keeps_its_order_when_an_epoch_is_opened_again(manag
     source = FunctionSource(manager, build, 1, "data", 0, lambda: 0, Reading())
     for position in (0, 5):
         assert [read.batch for read in source.read(0, position)] == list(build())[position:]
+
+
+def test_a_joiners_seek_that_ends_within_the_first_batch_hides_no_read_of_the_world_size(
+    manager, tmp_path, monkeypatch
+):
+    trainer = make_trainer(manager, tmp_path, Model())
+    trainer.get_train_dataloader()
+    seek = trainer._loaders._loaders.identity(0, 2)
+    weights = trainer._token_weights
+    monkeypatch.setattr(manager, "is_participating", lambda: False)
+    stock = accelerate.Accelerator.num_processes
+
+    def training_step(items):
+        thread.submit(seek.__exit__).result()
+        weights.observe(trainer.model.weight.sum() / items * trainer.accelerator.num_processes)
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(seek.__enter__).result()
+        weights.run(training_step, 3, groups=2)
+    assert weights._form == (True, True)
+    assert accelerate.Accelerator.num_processes is stock
 
 
 class ByProcessGroup:

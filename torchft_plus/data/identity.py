@@ -46,6 +46,7 @@ class Identity:
         self._rank = rank
         self._world_size = world_size
         self._answers = (*_COMMON_ANSWERS, *answers)
+        _Process.known |= {answer[:2]: answer for answer in self._answers}
         self._asked = mmap.mmap(-1, 2)
         """One byte for the rank and one for the size, which forked workers can set too."""
         self.of_group = {name: _of_group(name) for name in _VARIABLES}
@@ -73,28 +74,13 @@ class Identity:
         return bool(self._asked[0] or self._asked[1])
 
     def __enter__(self) -> Identity:
-        with _Process.lock:
-            _Process.blocks += 1
-            for owner, name, replacement in self._answers:
-                if (owner, name) not in _Process.replaced:
-                    own = owner.__dict__
-                    _Process.replaced[owner, name] = own[name] if name in own else _INHERITED  # noqa: SIM401
-                    setattr(owner, name, replacement)
+        _install(self._answers)
         _thread.entered += (self,)
         return self
 
     def __exit__(self, *_: object) -> None:
         _thread.entered = _thread.entered[:-1]
-        with _Process.lock:
-            _Process.blocks -= 1
-            if _Process.blocks:
-                return
-            for (owner, name), original in _Process.replaced.items():
-                if original is _INHERITED:
-                    delattr(owner, name)
-                else:
-                    setattr(owner, name, original)
-            _Process.replaced = {}
+        _uninstall()
 
 
 class _Thread(threading.local):
@@ -107,6 +93,8 @@ class _Process:
     blocks = 0
     """The open blocks of all threads. ``replaced`` is empty if there are none."""
     replaced: dict[tuple[object, str], object] = {}  # noqa: RUF012
+    known: dict[tuple[object, str], Answer] = {}  # noqa: RUF012
+    """The answers of all identities so far."""
 
 
 _thread = _Thread()
@@ -115,6 +103,39 @@ _thread = _Thread()
 def current() -> Identity | None:
     """Return the identity of this thread, if it has one."""
     return _thread.entered[-1] if _thread.entered else None
+
+
+@contextmanager
+def answers_in_place() -> Generator[None]:
+    """Enter this before replacing an attribute that identities replace too, or another thread's block could undo that."""
+    _install(list(_Process.known.values()))
+    try:
+        yield
+    finally:
+        _uninstall()
+
+
+def _install(answers: Sequence[Answer]) -> None:
+    with _Process.lock:
+        _Process.blocks += 1
+        for owner, name, replacement in answers:
+            if (owner, name) not in _Process.replaced:
+                own = owner.__dict__
+                _Process.replaced[owner, name] = own[name] if name in own else _INHERITED  # noqa: SIM401
+                setattr(owner, name, replacement)
+
+
+def _uninstall() -> None:
+    with _Process.lock:
+        _Process.blocks -= 1
+        if _Process.blocks:
+            return
+        for (owner, name), original in _Process.replaced.items():
+            if original is _INHERITED:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, original)
+        _Process.replaced = {}
 
 
 def attribute(owner: type, name: str, answer: Callable[[Identity], object]) -> Answer:

@@ -9,10 +9,12 @@ Neither shows in a signature, so the first batch is observed.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, ClassVar, NamedTuple
 
 import torch
 
+from torchft_plus.data.identity import answers_in_place
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.hf.world_size_factor import WorldSizeFactor
 from torchft_plus.manager.settings import SettingsError
@@ -94,7 +96,10 @@ class TokenWeights:
         if self._form is not None:
             return training_step(items)
         _Watched.was_used = False
-        with self._factor.observing():
+        may_seek = (
+            not self._trainer.manager.is_participating()
+        )  # A joiner opens its stream on another thread.
+        with answers_in_place() if may_seek else nullcontext(), self._factor.observing():
             loss = training_step(_Watched.of(torch.as_tensor(items)))
         if self._form is None:
             raise SettingsError(

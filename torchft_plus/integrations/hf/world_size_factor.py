@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from torchft_plus.config.stock_size import ONE_GROUP
+from torchft_plus.data.identity import current
 from torchft_plus.integrations.common.public_sizes import SIZES, reader
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
@@ -94,6 +95,8 @@ class WorldSizeFactor:
 
     def _noting(self, read: Callable[..., Any]) -> Callable[..., Any]:
         def noted(*args: Any, **kwargs: Any) -> Any:
+            if current() is not None:  # A loader asks.
+                return read(*args, **kwargs)
             reads = SIZES.reads
             size = read(*args, **kwargs)
             caller = reader()
