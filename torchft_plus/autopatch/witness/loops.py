@@ -180,8 +180,21 @@ def _watch_updates(recorder: Recorder) -> None:
     update_begins = _uncompiled(recorder.update_begins)
     clipped = _uncompiled(recorder.clipped)
 
-    def before_step(optimizer: Any, *_: Any) -> None:
-        update_begins(optimizer)
+    def before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            update_begins(optimizer)
+            return None
+
+        def run_closure() -> object:
+            """Lightning computes a step's last batch here."""
+            loss = closure()
+            update_begins(optimizer)
+            return loss
+
+        if len(args) > 1:
+            return (args[0], run_closure, *args[2:]), kwargs
+        return args, kwargs | {"closure": run_closure}
 
     def clip(stock: Any, parameters: Any, max_norm: Any, total_norm: Any, *args: Any, **kwargs: Any) -> Any:
         clipped(total_norm)
