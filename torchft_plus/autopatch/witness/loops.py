@@ -182,13 +182,13 @@ def _watch_updates(recorder: Recorder) -> None:
 
     def before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if not callable(closure):
+        if isinstance(closure, torch.nn.Module) or not callable(closure):
             update_begins(optimizer)
             return None
 
-        def run_closure() -> object:
+        def run_closure(*given: Any, **named: Any) -> object:
             """Lightning computes a step's last batch here."""
-            loss = closure()
+            loss = closure(*given, **named)
             update_begins(optimizer)
             return loss
 
