@@ -89,6 +89,7 @@ from torchft_plus.launch.policy.interface import (
     Terminate,
     Unwound,
 )
+from torchft_plus.launch.stop_signals import StopSignals
 from torchft_plus.launch.updates import versions
 from torchft_plus.launch.updates.updater import Updater
 from torchft_plus.launch.watch.slow_watch import SlowWatch
@@ -263,7 +264,7 @@ class Supervisor:
                 self._report_update,
                 self._follower.after_writes,
             )
-        self._signals: list[int] = []
+        self._signals = StopSignals()
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
         self._leaves_ranks = False
@@ -287,13 +288,9 @@ class Supervisor:
             with vital_thread():
                 self._loop()
             self._stacks.finish()
-            signals = list(
-                self._signals
-            )  # A later one only hurries the workers, and does not change the result.
-            self._end_workers(min(len(signals), 1))
-            return RunResult(
-                self._judge(signals[0] if signals else 0), self._last_lines | self._workers.last_lines
-            )
+            number = self._signals.first  # A later signal only hurries the workers.
+            self._end_workers(number)
+            return RunResult(self._judge(number), self._last_lines | self._workers.last_lines)
         finally:
             self._probe.close()
             self._reporter.close()
@@ -340,19 +337,22 @@ class Supervisor:
         return summary
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number != signal.SIGHUP or not self._signals:  # A closing terminal sends SIGHUP twice.
-            self._signals.append(number)
+        self._signals.add(number, time.monotonic())
 
     # --- the loop -------------------------------------------------------------------------------------------
 
     def _loop(self) -> None:
-        handled_signals = 0
+        has_stopped = False
+        has_killed = False
         while self._end is None:
             self._wait()
             now_s = self._clock.now_s()
-            if len(self._signals) > handled_signals:
-                handled_signals += 1
+            if self._signals.first and not has_stopped:
+                has_stopped = True
                 self._stop_by_signal(now_s)
+            elif self._signals.kills and not has_killed:
+                has_killed = True
+                self._decide(StopRequested("SIGINT: killing the groups."), now_s)
             self._watch_deadline(now_s)
             if self._chaos.finished:
                 self._stop_once(self._chaos.finished, now_s)
@@ -387,7 +387,7 @@ class Supervisor:
 
     def _save(self) -> None:
         """Save the decisions for a successor. A stop by signal is not among them: the scheduler may only be moving us."""
-        if self._is_saved or self._signals or not self._run.launch.cluster.adopt:
+        if self._is_saved or self._signals.first or not self._run.launch.cluster.adopt:
             return
         self._is_saved = True
         state = {
@@ -415,7 +415,7 @@ class Supervisor:
             self._decide(StopRequested(f"{reason} The groups that are left are killed."), now_s)
 
     def _stop_by_signal(self, now_s: float) -> None:
-        name = signal.Signals(self._signals[0]).name
+        name = signal.Signals(self._signals.first).name
         # The launcher's pod is being moved.
         if name == "SIGTERM" and self._run.launch.cluster.backend == "kubernetes":
             self._end, self._leaves_ranks = (
@@ -423,9 +423,10 @@ class Supervisor:
                 True,
             )
         else:
-            self._decide(StopRequested(f"{name}: stopping the run."), now_s)
-            if len(self._signals) == 1:
-                self._observer.say("The groups finish their step and save. A second signal kills them.")
+            if not self._policy.is_stopping:  # A second request would kill the groups.
+                self._decide(StopRequested(f"{name}: stopping the run."), now_s)
+            how = "again" if name == "SIGINT" else "twice"
+            self._observer.say(f"The groups finish their step and save. Press Ctrl-C {how} to kill them.")
 
     def _wait(self) -> None:
         """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
@@ -533,7 +534,7 @@ class Supervisor:
             self._stop_once("An operator has stopped the run.", now_s)
 
     def _stop_once(self, reason: str, now_s: float) -> None:
-        if not (self._policy.is_stopping or self._signals):
+        if not (self._policy.is_stopping or self._signals.first):
             self._decide(StopRequested(reason), now_s)
 
     def _decide(self, event: PolicyEvent | None, now_s: float) -> None:
@@ -814,7 +815,7 @@ class Supervisor:
             return
         self._log.emit("spawn", replica_id="lighthouse", pids=[self._keeper.start()])
         began_s = self._clock.now_s()
-        while not self._keeper.address and not self._signals:
+        while not self._keeper.address and not self._signals.first:
             self._wait()
             self._poll(self._clock.now_s())
             if text := self._start_watch.waiting(["the Lighthouse"], self._clock.now_s()):
@@ -857,14 +858,14 @@ class Supervisor:
             return
         self._probe.excused_until_s = now_s + deadlines.LISTEN.s
 
-    def _end_workers(self, most_signals: int) -> None:
-        """Give the workers the grace period to exit, unless the launcher gets more than ``most_signals`` in all."""
+    def _end_workers(self, stopped_by: int) -> None:
+        """Give the workers the grace period to exit, unless a signal kills, or the first one arrives only now."""
         if self._leaves_ranks:
             return
         self._workers.terminate()
         deadline_s = self._clock.now_s() + self._run.launch.stop_grace_s
-        while (now_s := self._clock.now_s()) < deadline_s and len(self._signals) <= most_signals:
-            if self._workers.are_gone(now_s):
+        while (now_s := self._clock.now_s()) < deadline_s and not self._signals.kills:
+            if self._signals.first != stopped_by or self._workers.are_gone(now_s):
                 break
             self._wait()
             self._poll(self._clock.now_s())

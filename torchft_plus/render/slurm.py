@@ -53,7 +53,7 @@ resubmit() {{  # The cluster may refuse a longer time limit.
 }}
 await() {{ while kill -0 "$1" 2>/dev/null; do wait "$1"; done; wait "$1"; }}  # A signal interrupts wait.
 
-# Only the first signal is passed on, because a second one would make the launcher kill the ranks.
+# The first signal is passed on. It does no harm if SLURM has sent it to the launcher too.
 signal= queued= launcher=
 pass_on() {{
     if [ -n "$queued" ]; then kill "$queued"; fi

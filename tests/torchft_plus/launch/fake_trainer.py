@@ -109,6 +109,10 @@ def main() -> None:
         if step == STEPS and RANK:  # As in a real group, no rank ends before the last commit.
             wait_until(lambda: leave or furthest(REPLICA) == STEPS)
     log.emit("left", worker_lives=worker is not None and worker.poll() is None)
+    if "long_save" in plan:
+        wait_until((EVENTS.parent / "release").exists)
+        time.sleep(10 * STEP_S)
+        (EVENTS.parent / "saved").touch()
     if "crash_after_leaving" in plan:
         raise AttributeError("no folder")
 

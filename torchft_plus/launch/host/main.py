@@ -164,7 +164,9 @@ class _Service:
 
     def _on_sigterm(self, *_: object) -> None:
         """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
-        self._end_by_s = min(self._end_by_s, self._clock.now_s() + leave_grace_s(self._run))
+        if self._end_by_s < float("inf"):  # A wrapper has forwarded the signal too.
+            return
+        self._end_by_s = self._clock.now_s() + leave_grace_s(self._run)
         for state in self._agent.poll(self._clock.now_s(), everything=True):
             self._agent.execute(
                 pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))
