@@ -6,9 +6,11 @@ It prints the step from which this job began, which the next job passes as ``EAR
 from __future__ import annotations
 
 import json
+import os
 import sys
 from pathlib import Path
 
+from torchft_plus.config.paths import Expander
 from torchft_plus.render.slurm import NO_PROGRESS
 
 
@@ -27,6 +29,7 @@ def why_stuck(first_step: int | None, earlier_first_step: int | None) -> str:
 def main(folder: str, earlier: str) -> int:
     """Return the exit status. Without a summary nothing is known, and the chain continues."""
     try:
+        folder = Expander(os.environ).path(folder, "launch.folder")
         first_step = json.loads(Path(folder, "summary.json").read_bytes())["first_step"]
     except (OSError, ValueError, KeyError):
         return 0

@@ -28,7 +28,7 @@ from torchft_plus.launch.faults.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPla
 from torchft_plus.launch.host.main import serve
 from torchft_plus.launch.recovery_needs import describe_recovery
 from torchft_plus.launch.run import launch, load_for_launch, supervise, train
-from torchft_plus.launch.run_paths import for_host, for_launcher
+from torchft_plus.launch.run_paths import for_agent, for_launcher
 from torchft_plus.launch.watch.watchdog import hang_limits
 from torchft_plus.process import fault_orders
 
@@ -151,6 +151,7 @@ def _agent_parser() -> Parser:
         action="store_true",
         help="first read environment variables, as a JSON object",
     )
+    parser.add_argument("--expanded-autosave", default="", help=argparse.SUPPRESS)
     return parser
 
 
@@ -159,7 +160,9 @@ def _agent(options: argparse.Namespace) -> int:
     if options.variables_from_stdin:
         os.environ.update(json.load(sys.stdin))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s agent: %(message)s")
-    run_file = for_host(load_for_launch(options.file, options.overrides), os.environ)
+    run_file = for_agent(
+        load_for_launch(options.file, options.overrides), os.environ, options.expanded_autosave
+    )
     folder = Path(Expander(os.environ).path(str(options.folder), "--folder"))
     return serve(run_file, folder.absolute(), options.host, options.launcher, os.environ)
 

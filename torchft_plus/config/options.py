@@ -69,7 +69,7 @@ class Options(OldOptions):
     """Whether a gradient that is far larger than recent ones is only reported, kept out of the step, or not looked for."""
     spike_factor: float = number(DEFAULT_SPIKE_FACTOR, 1, above=True)
     """A gradient is a spike if its norm is this many times the largest of recent steps."""
-    autosave: str = ""
+    autosave: Literal["off"] | str = ""
     """A path or URL where the job saves its state and resumes from it by itself, or "off". Empty: the launcher's default."""
     autosave_every_s: float | None = number(None, 0, above=True)
     """Seconds between two autosaves. None: at least 600, and more if the saves are slow."""

@@ -144,7 +144,7 @@ class Launch(OldLaunch):
     """The hosts. Their keys are written directly in ``[launch]``."""
     workers: tuple[WorkerPool, ...] = ()
     """The ``[[launch.workers]]`` entries."""
-    http_bind: str = ""
+    http_bind: Literal["off"] | str = ""
     """The address at which the launcher serves its own dashboard and metrics. Off by default."""
     deadline_s: float = number(0.0, 0)
     """Time limit of the whole run, in seconds. 0 means no limit.
@@ -542,6 +542,8 @@ def check_address(name: str, address: str, least_port: int = 1) -> None:
 
 def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
     """Check [launch] against the other tables, and fill in the values that follow from it."""
+    if run.launch.http_bind == "off":
+        run = replace(run, launch=replace(run.launch, http_bind=""))
     table, launch = run.fault_tolerance, run.launch
     binds = {"lighthouse.bind": run.lighthouse.bind, "launch.http_bind": launch.http_bind}
     for name, bind in (

@@ -17,6 +17,8 @@ Override = tuple[str, str, str | None]
 _MOST_SECONDS = 1e300
 """More would overflow as milliseconds."""
 _MOST_CHARACTERS = 4_000
+OFF_WORDS = ("off", "none", "false")
+_OFF_CHOICES = ("off", "none", "never")
 
 
 class ConfigError(ValueError):
@@ -130,7 +132,7 @@ def _expected(kind: Any) -> str:
 def respell(value: Any, kind: Any) -> Any:
     """Return ``value`` as the type ``kind`` spells it: 1e3 as an int, or a choice in its own letter case.
 
-    Any other value is returned as it is.
+    False and the ``OFF_WORDS`` stand for the choice that turns a setting off. Any other value is returned as it is.
     """
     kinds = _alternatives(kind)
     # Beyond 2**53 a float may not be the number that was written.
@@ -142,6 +144,10 @@ def respell(value: Any, kind: Any) -> Any:
         if get_origin(alternative) is Literal
         for choice in get_args(alternative)
     ]
+    means_off = value is False or (isinstance(value, str) and value.lower() in OFF_WORDS)
+    off = next((choice for choice in choices if choice in _OFF_CHOICES), None)
+    if means_off and off and bool not in kinds:
+        return off
     if isinstance(value, str) and value not in choices:
         return next(
             (

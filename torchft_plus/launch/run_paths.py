@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from lighthouse.common.addresses import IN_FILE
 from torchft_plus.config import Launch, RunFile
+from torchft_plus.config.autosave_location import escape_autosave, expand_autosave
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.unused_keys import SET_BY_LAUNCHER
 from torchft_plus.config.workers import WorkerPool
@@ -60,12 +61,34 @@ def _expand_command(words: Sequence[str], paths: Expander, key: str) -> tuple[st
     return tuple(command)
 
 
+def for_agent(run: RunFile, environment: Mapping[str, str], autosave: str = "") -> RunFile:
+    """Expand the autosave's location, and the paths of ``for_host``. Raises ConfigError.
+
+    ``autosave`` is the launcher's result, which replaces the key: an agent may lack the launcher's variables.
+    """
+    run = for_host(run, environment)
+    variables = {**environment, **run.launch.env}
+    paths = Expander({name: value for name, value in variables.items() if name not in SET_BY_LAUNCHER})
+    location = expand_autosave(autosave or run.fault_tolerance.autosave, paths, "fault_tolerance.autosave")
+    table = replace(run.fault_tolerance, autosave=escape_autosave(location))  # The ranks expand it too.
+    return replace(run, fault_tolerance=table, warnings=(*run.warnings, *paths.warnings))
+
+
 def for_launcher(run: RunFile, environment: Mapping[str, str]) -> RunFile:
-    """Expand the launcher's own paths, and those of ``for_host``. Raises ConfigError."""
-    run, paths = for_host(run, environment), Expander(environment)
+    """Expand the launcher's own paths, and those of ``for_agent``. Raises ConfigError."""
+    run = for_agent(run, environment)
+    paths = Expander(environment)
     ssh = tuple(
         (paths.if_path if place else paths.path)(word, "launch.ssh_command")
         for place, word in enumerate(run.launch.cluster.ssh_command)
+    )
+    cluster = replace(
+        run.launch.cluster,
+        ssh_command=ssh,
+        host_python=paths.path(run.launch.cluster.host_python, "launch.host_python"),
+        srun_options=tuple(
+            paths.if_path(word, "launch.srun_options") for word in run.launch.cluster.srun_options
+        ),
     )
     address = run.fault_tolerance.lighthouse
     if address.startswith(IN_FILE):
@@ -76,7 +99,7 @@ def for_launcher(run: RunFile, environment: Mapping[str, str]) -> RunFile:
         launch=replace(
             run.launch,
             folder=paths.path(run.launch.folder, "launch.folder"),
-            cluster=replace(run.launch.cluster, ssh_command=ssh),
+            cluster=cluster,
         ),
         lighthouse=replace(run.lighthouse, store=paths.path(run.lighthouse.store, "lighthouse.store")),
         warnings=(*run.warnings, *paths.warnings),

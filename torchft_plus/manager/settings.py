@@ -11,7 +11,7 @@ import sys
 import time
 import uuid
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
@@ -20,7 +20,9 @@ from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
+from torchft_plus.config.autosave_location import expand_autosave
 from torchft_plus.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options, resolve_options
+from torchft_plus.config.paths import Expander
 from torchft_plus.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
 from torchft_plus.process import succession, version
 
@@ -130,7 +132,7 @@ class Settings(Options):
         name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}"
         warn_of_keywords(options)
         try:
-            chosen = resolve_options(options, env)
+            chosen = _with_expanded_paths(resolve_options(options, env), env)
             timeouts = Timeouts(chosen.timeout_ms, chosen.outage_limit_ms)
         except ValueError as error:
             raise SettingsError(str(error)) from error
@@ -163,6 +165,15 @@ class Settings(Options):
             default_autosave=env.get(DEFAULT_AUTOSAVE_VARIABLE, ""),
             **chosen.options(),
         )
+
+
+def _with_expanded_paths(options: Options, env: Mapping[str, str]) -> Options:
+    """A script may have computed a name with a dollar sign, so an unknown variable is only a warning here."""
+    paths = Expander(env, elsewhere=True)
+    autosave = expand_autosave(options.autosave, paths, "autosave")
+    for warning in paths.warnings:
+        logger.warning("%s", warning)
+    return replace(options, autosave=autosave)
 
 
 def _torch_world() -> tuple[int, int] | None:

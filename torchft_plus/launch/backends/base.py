@@ -36,6 +36,7 @@ class AgentCommand:
 
     def words(self, host: str, *, shared_folder: bool) -> list[str]:
         """Return the agent's command line. ``host`` must have the run file at the same path."""
+        autosave = self.run.fault_tolerance.autosave
         return [
             *(
                 self.run.launch.cluster.host_python or sys.executable,
@@ -46,6 +47,7 @@ class AgentCommand:
             ),
             *("--host", host, "--folder", escape(str(self.folder))),
             *("--launcher", self.address_in_file if shared_folder else self.address),
+            *([f"--expanded-autosave={autosave}"] if autosave else []),
             *self.run.trainer_arguments,
         ]
 
