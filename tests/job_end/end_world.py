@@ -186,7 +186,7 @@ class Process:
             events=self,
             state=StateRegistry(),
         )
-        self.job = JobServices(self, runtime, self.progress, self.shutdown, lambda: False)
+        self.job = JobServices(self, runtime, self, lambda: False)
 
     @property
     def is_alive(self) -> bool:

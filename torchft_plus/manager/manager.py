@@ -139,7 +139,7 @@ class Manager:
         self._data = StepData(self.events)
         self._status = RankStatus(self._runtime, self.attached)
         is_cut_off = verify_observer.cut_off_check(self.current_step)
-        self._job = JobServices(self._status, self._runtime, self.progress, self.shutdown, is_cut_off)
+        self._job = JobServices(self._status, self._runtime, self, is_cut_off)
         self.ranks = GroupRanks(self._runtime, self._job.group)
         self._observers: list[StepObserver] = [*verify_observer.observers(self, self._job), self.ranks]
         self._autosave = make_autosave(self._job, self._runtime)

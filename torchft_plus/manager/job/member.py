@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -25,19 +25,34 @@ _PROBED_TENSORS = 16
 _PROBED_VALUES = 256
 
 
+class Overridable(Protocol):
+    """The methods of the Manager that saves and loads call, and that a user's subclass may override."""
+
+    def busy(self, activity: str) -> AbstractContextManager[object]: ...
+
+    def disk_saved(self, head: Head) -> None: ...
+
+    def rely_on_peers(self) -> None: ...
+
+    def progress(self) -> dict[str, Any]: ...
+
+    def shutdown(self) -> None: ...
+
+
 class Member:
     """Talks to the other ranks, logs events, and reads the rank's state, also after the Manager has shut down.
 
     Args:
         status: the rank's progress.
         runtime: its runtime.
-        progress: returns what ``Manager.progress`` does.
+        manager: its Manager.
     """
 
-    def __init__(self, status: RankStatus, runtime: Runtime, progress: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, status: RankStatus, runtime: Runtime, manager: Overridable) -> None:
         self._status = status
         self._runtime = runtime
-        self.progress = progress
+        self._manager = manager
+        self.progress = manager.progress
         self.settings = runtime.settings
         self.role = Role(runtime.settings.replica_id)
         self.held_values = HeldValues()
@@ -116,7 +131,7 @@ class Member:
     def busy(self, activity: str) -> AbstractContextManager[object]:
         """Like ``Manager.busy``, at any time."""
         return (
-            self._status.busy(activity)
+            self._manager.busy(activity)
             if self._status.started and not self.has_left
             else contextlib.nullcontext()
         )
@@ -137,7 +152,7 @@ class Member:
         """Like ``Manager.disk_saved``, at any time."""
         self.step_on_disk = head.step
         if not self.has_left:
-            self._status.disk_saved(head)
+            self._manager.disk_saved(head)
 
     def weights_probe(self) -> object:
         """Return a sample of the trained weights."""

@@ -14,7 +14,7 @@ from lighthouse.core.shared_work import Work
 from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.manager.job.meetings import Meetings
-from torchft_plus.manager.job.member import Member
+from torchft_plus.manager.job.member import Member, Overridable
 from torchft_plus.manager.job.notes import Notes
 from torchft_plus.manager.job.prelude import PRELUDE
 from torchft_plus.manager.job.shared_work import Parts
@@ -35,8 +35,7 @@ class JobServices:
     Args:
         status: the rank's progress.
         runtime: its runtime.
-        progress: returns what ``Manager.progress`` does.
-        shut_down: shuts the Manager down, for ``finish``.
+        manager: its Manager.
         is_cut_off: returns whether ``verify`` wants no further step. Loops then end, so that the script reaches its final save.
     """
 
@@ -44,14 +43,13 @@ class JobServices:
         self,
         status: RankStatus,
         runtime: Runtime,
-        progress: Callable[[], dict[str, Any]],
-        shut_down: Callable[[], None],
+        manager: Overridable,
         is_cut_off: Callable[[], bool],
     ) -> None:
         self._status = status
         self._runtime = runtime
-        self._shut_down = shut_down
-        member = self._member = Member(status, runtime, progress)
+        self._manager = manager
+        member = self._member = Member(status, runtime, manager)
         self.role = member.role
         self.held_values = member.held_values
         self.group = member.group
@@ -137,7 +135,7 @@ class JobServices:
             return False
         logger.warning("%s; fetching the state from the other groups instead", problem)
         self.warn(f"{self.settings.replica_id} fetched the state from its peers: {problem}")
-        self._runtime.rely_on_peers()
+        self._manager.rely_on_peers()
         return True
 
     def attend(self) -> None:
@@ -193,7 +191,7 @@ class JobServices:
             self._settle_role()
             self._yield_role()
             self._meetings.note_finished()
-            self._shut_down()
+            self._manager.shutdown()
             self._meetings.count_barrier()
 
     def report_lost_state(self, names: Sequence[str]) -> None:
