@@ -440,6 +440,8 @@ class StepLoader(EpochLoop):
                 "the job resumed with another batch or number of groups",
             )
         source = self._source
+        if self.batch == "elastic" and source.samples is not None:  # A group's batch may suit its own GPUs.
+            self._terms.tolerate("the batch size", "the number of batches in an epoch")
         self._terms.add(
             {
                 "the number of samples in the data": source.samples,

@@ -50,7 +50,10 @@ class JobTerms(StepObserver):
         self._rank = job_of(manager).settings.group_rank
         self._own: Terms = {}
         self._agreed: Terms = {}
+        self._tolerated: set[str] = set()
+        """The terms whose difference is only a reservation."""
         self._has_offered = False
+        self._has_warned = False
         self._must_correct = False
         job_of(manager).held_values.companions[self._key] = (self._agreed.copy, self._receive)
 
@@ -58,6 +61,10 @@ class JobTerms(StepObserver):
         """Add those of ``terms`` that are known. After the first step has begun, this does nothing."""
         if not self._manager.started:
             self._own |= {name: int(value) for name, value in terms.items() if value is not None}
+
+    def tolerate(self, *names: str) -> None:
+        """Let the groups differ in these terms, with a reservation."""
+        self._tolerated.update(names)
 
     def add_end(self, name: str, value: float | None) -> None:
         """Add a limit at which training ends, unless it is infinite or this is an updated program."""
@@ -68,7 +75,9 @@ class JobTerms(StepObserver):
         self.add({f"{name} from step {step} on" if step else name: int(value)})
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
-        if difference := _difference(self._own, self._agreed, "{} in this group and {} in the run"):
+        if self._own == self._agreed:
+            return
+        if difference := self._obstacle(self._own, self._agreed, "{} in this group and {} in the run"):
             raise SettingsError(f"this group cannot join, because {difference}. {_ADVICE}")
 
     def notes(self) -> Mapping[str, float]:
@@ -95,9 +104,24 @@ class JobTerms(StepObserver):
             )
             return
         for rank, _, terms in offers:  # All ranks raise together.
-            if difference := _difference(terms, founders.get(rank, {}), "{} in one group and {} in another"):
+            if difference := self._obstacle(
+                terms, founders.get(rank, {}), "{} in one group and {} in another"
+            ):
                 raise SettingsError(f"the groups do not train the same job: {difference}. {_ADVICE}")
         self._agreed.update(founders[self._rank])
+
+    def _obstacle(self, these: Terms, those: Terms, values: str) -> str:
+        """Like ``_difference``, but only report the tolerated terms, and only once."""
+        binding = {name: value for name, value in these.items() if name not in self._tolerated}
+        if obstacle := _difference(binding, those, values):
+            return obstacle
+        if not self._has_warned and (difference := _difference(these, those, values)):
+            self._has_warned = True
+            job_of(self._manager).warn(
+                f"{difference}, so the groups' epochs end at different steps",
+                "the groups had different batches",
+            )
+        return ""
 
     def _check_late_founders(self, offers: list[Terms]) -> None:
         """A group whose checkpoint has the run's current step fetches nothing, so it must be told the terms."""

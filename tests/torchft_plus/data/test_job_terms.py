@@ -138,3 +138,24 @@ def test_a_group_with_a_current_checkpoint_is_refused_too_and_is_a_reservation_i
     events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
     assert "25 in this group and 24 in the run" in refusal
     assert any(event.get("reservation") for event in events) == (late.contributed > 0)
+
+
+def test_groups_with_an_elastic_batch_may_differ_in_its_size(tmp_path):
+    def train(index):
+        place = {"lighthouse_addr": lighthouse.address(), "replica_id": f"replica_{index}"}
+        manager = Manager(ProcessGroupGloo(), rank=0, world_size=1, **place)
+        net = nn.Linear(1, 1)
+        model, optimizer, loader = prepare(
+            manager, net, torch.optim.SGD(net.parameters(), 1e-3), DataLoader(Numbers(96), 2 + 2 * index)
+        )
+        for step in loader.steps(4):
+            for batch in step:
+                model(batch.float()[:, None]).mean().backward()
+            optimizer.step()
+        manager.shutdown()
+        return manager.current_step(), net.weight.item()
+
+    with server(2) as lighthouse, ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(train, range(2))
+    assert first == second and first[0] == 4
+    assert any("the groups had different batches" in log.read_text() for log in tmp_path.glob("*.jsonl"))
