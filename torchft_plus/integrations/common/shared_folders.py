@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import atexit
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -10,9 +10,11 @@ from dataclasses import dataclass
 
 import xxhash
 
+from lighthouse.common.ownership import remove_if_empty
 from torchft_plus.manager.job.services import JobServices
 
 _KEY = "output folders"
+_UNUSED = "unused folders"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,10 @@ class SharedFolders:
         self._pending: list[Setting] = []
         """The settings to which the choice has not been applied yet."""
         services.held_values.companions[_KEY] = (self._choice.get, self._choice.set)
+        self._unused: dict[str, list[str]] = {}
+        """By group, the folders that its last process had named. They are sent with the state."""
+        self._unreported: list[str] = []
+        services.held_values.companions[_UNUSED] = (self._unused.copy, self._unused.update)
 
     def add(self, owner: object, name: str) -> None:
         """Share an attribute. All groups must make the same calls before their first step."""
@@ -74,6 +80,9 @@ class SharedFolders:
         if self._pending and self._choice.folders is None and services.settings.group_rank == 0:
             folders = [setting.folder for setting in self._pending]
             services.notes.offer(_KEY, folders, priority=int(services.is_writer_group))
+        if self._unreported:
+            services.notes.offer(_UNUSED, [services.settings.replica_id, self._unreported])
+            self._unreported = []
 
     def follow(self) -> None:
         """Call between two steps."""
@@ -85,6 +94,7 @@ class SharedFolders:
         for setting, folder in zip(pending, self._choice.folders, strict=False):
             if folder and os.path.realpath(folder) != os.path.realpath(setting.folder):
                 self._replace(setting, folder)
+        self._unused.update(self._services.notes.offered(_UNUSED))
 
     def _replace(self, setting: Setting, folder: str) -> None:
         unused = setting.folder
@@ -92,5 +102,9 @@ class SharedFolders:
         self._warn(
             f"{setting.name} is {unused!r} in this group, which uses the first writer's instead: {folder!r}"
         )
-        with contextlib.suppress(OSError):
-            os.rmdir(unused)  # It would look like the newest result.
+        settings = self._services.settings
+        if settings.group_rank == 0:
+            self._unreported.append(unused)
+        # An empty folder would look like the newest result, but the script may write there until it ends.
+        for left in (unused, *self._unused.get(settings.replica_id, [])):
+            atexit.register(remove_if_empty, os.path.abspath(left))
