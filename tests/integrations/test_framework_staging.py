@@ -69,11 +69,12 @@ def test_an_interrupted_removal_leaves_the_whole_checkpoint_or_nothing_under_its
         old = tmp_path / str(operation) / "checkpoint-1"
         write(old, "old")
         staging = Staging(old.with_name("checkpoint-2"), "replica_0", "1")
+        write(staging.target, "new")
         died = dies_at(operation, lambda staging=staging, old=old: staging.delete(old))
         assert len(files_in(old)) == len(NAMES) or not old.exists()
         if not died:
             break
-    assert operation > len(NAMES) and not list(old.parent.iterdir())
+    assert operation > len(NAMES) and list(old.parent.iterdir()) == [staging.target]
 
 
 @pytest.mark.parametrize("has_links", [True, False])

@@ -18,7 +18,8 @@ from torchft_plus.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.pl.fabric_checkpoints import Checkpointing
 from torchft_plus.integrations.pl.loaders import fabric_loaders
-from torchft_plus.integrations.pl.logs import LOG_VERSION, continue_csv
+from torchft_plus.integrations.pl.log_versions import Continues, share_versions
+from torchft_plus.integrations.pl.logs import continue_csv
 from torchft_plus.integrations.pl.package import (
     ROOTS,
     Convertible,
@@ -204,12 +205,9 @@ class _Replicated(Convertible, Checkpointing):
                 continue_csv(logger, keep=True)
         self._writing = writing
 
-    def _loggers(self, name: str) -> list[Any]:
-        return [
-            logger
-            for logger in self._fabric.loggers
-            if isinstance(logger, self._package.fabric(f"loggers.{name}"))
-        ]
+    def _loggers(self, *names: str) -> list[Any]:
+        kinds = tuple(self._package.fabric(f"loggers.{name}") for name in names)
+        return [logger for logger in self._fabric.loggers if isinstance(logger, kinds)]
 
     # --- set-up ---
 
@@ -246,9 +244,7 @@ class _Replicated(Convertible, Checkpointing):
             )
             self._writer = LateWriter(self._job, self._guard, _STEPS, _REGISTER)
             self._job.manager._observe(_AtEachStep(self._follow_writer))
-            for logger in self._loggers("CSVLogger") + self._loggers("TensorBoardLogger"):
-                if logger._version is None:
-                    logger._version = LOG_VERSION
+            share_versions(self._loggers("CSVLogger", "TensorBoardLogger"), self._job, Continues.SHARED)
         self._follow_writer()
 
     def setup_module(self, module: Any) -> Any:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 _NOT_OUTPUT = re.compile(
-    r"(^|/)(__pycache__|\.triton|\.nv|wandb|structured_logs|\.config|\.cache/(huggingface|torch\w*|matplotlib|fontconfig|pip))/"
+    r"(^|/)(__pycache__|\.torchft_plus|\.triton|\.nv|wandb|structured_logs|\.config|\.cache/(huggingface|torch\w*|matplotlib|fontconfig|pip))/"
     r"|\.(lock|pyc)$|(^|/)cache-\w+\.arrow$"
 )
 _UNFINISHED = re.compile(r"(^|/)\.[^/]*\.partial(/|$)")
@@ -26,7 +26,7 @@ _TIMING = re.compile(
     r"|throughput|tps|wps|fps|mfu|tflops|mem|memory|pid|host|hostname|per s)\b"
 )
 _BOOKKEEPING = re.compile(
-    r"\b(rng|random states?|quorum id|batches committed|reader states|spike history)\b"
+    r"\b(rng|random states?|quorum id|batches committed|reader states|spike history|launch stamp)\b"
     r"|^loops \w+ loop\b"  # Lightning counts calls within the process there. Its step and epoch are stored beside them.
     r"|^ name or path$"  # A Hugging Face config notes where this process has loaded the model from.
 )

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import xxhash
 
+from lighthouse.common import ownership
 from torchft_plus.manager.settings import SettingsError
 
 UPDATE = ".torchft_plus.new"
@@ -72,15 +73,16 @@ class Staging:
         if source.is_dir() and self.target.is_dir():
             complete_update(self.target)
             remove(self.target / UPDATE)  # It has no files any more.
-            source.rename(self.target / UPDATE)
+            ownership.put_in_place(source, self.target / UPDATE)
             complete_update(self.target)
         else:
             if self.target.is_dir():  # The format has changed from a folder to a file.
-                source = source.rename(self._hidden(self.target))
-                self.delete(self.target)
+                ownership.put_in_place(source, self._hidden(self.target))
+                source = self._hidden(self.target)
+                ownership.remove_superseded(self.target, source, self._hidden(self.target, suffix=".0"))
             elif source.is_dir():
-                self.target.unlink(missing_ok=True)
-            source.replace(self.target)
+                ownership.remove_superseded(self.target, source)
+            ownership.put_in_place(source, self.target)
         _sync(self.target.parent)
         self.discard()
 
@@ -89,9 +91,9 @@ class Staging:
         remove(self.path)
 
     def delete(self, folder: Path) -> None:
-        """Remove ``folder`` so that no part of it remains under its name."""
+        """Remove ``folder``, which the target supersedes, so that no part of it remains under its name."""
         with contextlib.suppress(OSError):
-            remove(folder.rename(self._hidden(folder, suffix=".0")))
+            ownership.remove_superseded(folder, self.target, self._hidden(folder, suffix=".0"))
 
     def of_rank(self, rank: int) -> Path:
         """Return a folder for a rank that rank 0 does not wait for."""
@@ -139,7 +141,8 @@ def standing_in(stand_in: Path, folder: Path, staged: str) -> Generator[None]:
     yield
     for name in shown.keys() - set(os.listdir(stand_in)):
         if (stand_in / staged / name).exists():  # It was moved there.
-            remove(folder / name)
+            with contextlib.suppress(OSError):
+                ownership.remove_superseded(folder / name, stand_in / staged / name)
     for entry in stand_in.iterdir():
         if entry.name != staged and shown.get(entry.name) != version(entry):
             is_folder = entry.is_dir() and not entry.is_symlink()
@@ -168,7 +171,8 @@ def is_preview(path: Path) -> bool:
 
 def _remove_preview(path: Path) -> None:
     if is_preview(path):
-        remove(path)
+        with contextlib.suppress(OSError):
+            ownership.remove_own(path, within=path)
 
 
 def leftovers(folder: Path) -> list[Path]:
@@ -184,8 +188,7 @@ def complete_update(folder: Path) -> None:
     for parent, _, names in os.walk(update, topdown=False):
         place = Path(parent).relative_to(update)
         move_files(update, folder, [place / name for name in names])
-        with contextlib.suppress(OSError):
-            os.rmdir(parent)
+        ownership.remove_if_empty(parent)
 
 
 def move_files(source: Path, target: Path, names: list[Path]) -> None:
@@ -194,7 +197,7 @@ def move_files(source: Path, target: Path, names: list[Path]) -> None:
         with contextlib.suppress(FileNotFoundError):
             if os.path.lexists(source / name):
                 (target / name).parent.mkdir(parents=True, exist_ok=True)
-                (source / name).replace(target / name)
+                ownership.put_in_place(source / name, target / name)
 
 
 def files_in(folder: Path) -> list[Path]:
@@ -203,12 +206,10 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def remove(path: Path) -> None:
-    """Remove a file or folder, as far as that is possible."""
+    """Remove a hidden file or folder of ours, as far as that is possible."""
     with contextlib.suppress(OSError):
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path, ignore_errors=True)
-        elif os.path.lexists(path):
-            path.unlink()
+        if os.path.lexists(path):
+            ownership.remove_own(path)
 
 
 def _sync(path: Path) -> None:

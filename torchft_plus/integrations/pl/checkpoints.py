@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from itertools import chain, count
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -15,9 +16,12 @@ from typing import Any
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.state_copy import with_own_containers
 from torchft_plus.integrations.common.storage import unchanged
 from torchft_plus.integrations.pl.entry import is_within_last_batch, stock_entry
+from torchft_plus.integrations.pl.file_names import STAMP_KEY, FileNames, Stamp
+from torchft_plus.integrations.pl.log_versions import SHARED_VERSION, Continues
 from torchft_plus.integrations.pl.manual import COPY
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -35,6 +39,8 @@ class Checkpointing(_Base):
 
     _wants_last = False
     """``fit`` was called with ``ckpt_path="last"``."""
+    _continues = Continues.NONE
+    _file_names: FileNames
     _monitors: Monitors | None = None
     _resumed: dict[str, Any] | None = None
     """The progress of the loaded checkpoint, until training starts."""
@@ -46,6 +52,8 @@ class Checkpointing(_Base):
     """Whether this group has written the last checkpoint that was due. Otherwise no older one is removed."""
     _upload: Future[Any] | None = None
     """The last write of an ``AsyncCheckpointIO``."""
+    _newest_path: Path | None = None
+    """The place of the last save, unless that is written in place."""
     _saved_step = -1
     """The last step of which this group has begun a write. Further files of that step queue behind it."""
     _best_paths: Mapping[int, str] = {}
@@ -79,8 +87,10 @@ class Checkpointing(_Base):
         refuse_unsafe_path(filepath)
         path = self._path_to_stage(filepath)
         staging = path and storage.staging(path)
+        self._newest_path = path
         step = self._job.manager.current_step()
         monitored = self._monitors.for_checkpoint() if self._monitors else {}
+        stamp = self._stamp_for(filepath)
         replaced: list[Any] = []
         # It may take the save over when the next step has changed these.
         if not self._job.manager.is_writer_group():
@@ -91,7 +101,7 @@ class Checkpointing(_Base):
         def write(save: RunningSave) -> None:
             self._saved_step = step
             save.resumable = is_resumable
-            content = checkpoint | {PROGRESS_KEY: save.progress | monitored | of_manual_loop}
+            content = checkpoint | {PROGRESS_KEY: save.progress | monitored | of_manual_loop | stamp}
             if staging is None:
                 io = self.checkpoint_io
                 try:
@@ -147,6 +157,26 @@ class Checkpointing(_Base):
         has_link = any(saver.save_last == "link" for saver in self._savers)
         self._replaced = None if has_link or self._job.manager.is_writer_group() else replaced
 
+    def _stamp_for(self, filepath: Any) -> dict[str, str]:
+        """Return the entry with the stamp of a ``ModelCheckpoint``'s file. The script's own saves have none."""
+        for index, saver in enumerate(self._savers):
+            is_last = filepath == saver.last_model_path
+            if is_last or filepath == saver.best_model_path or filepath in saver.best_k_models:
+                head = self._job.manager.last_commit()
+                return {STAMP_KEY: Stamp(self._file_names.launch, head, index, is_last).text()}
+        return {}
+
+    def _is_name_taken(self, saver: Any, filepath: str) -> bool:
+        """Answer ``ModelCheckpoint.file_exists``. Call on all ranks."""
+        if filepath == saver.last_model_path or filepath in saver.best_k_models:
+            return True
+        job = self._job
+        has_stamps = type(self.checkpoint_io) is self._package.pytorch("plugins.io.TorchCheckpointIO")
+        index = self._savers.index(saver)
+        return job.services.from_leader(
+            partial(self._file_names.is_taken, filepath, index, job.manager.last_commit(), has_stamps)
+        )
+
     def remove_checkpoint(self, filepath: Any) -> None:
         """Remove a checkpoint that a newer one has replaced, unless that could not be written."""
         if self._last_written and self.is_global_zero:
@@ -159,7 +189,7 @@ class Checkpointing(_Base):
         if upload is not None:
             _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())
         elif (path := self._path_to_stage(filepath)) is not None and path.is_dir():
-            self._job.storage.staging(path).delete(path)
+            self._job.storage.staging(self._newest_path or path).delete(path)
         else:
             try:
                 remove()
@@ -191,13 +221,27 @@ class Checkpointing(_Base):
         return Path(path) if is_plain else None
 
     def _save_last(self) -> None:
-        if (callback := self._trainer.checkpoint_callback) is not None:
-            self._trainer.save_checkpoint(callback.format_checkpoint_name({}, callback.CHECKPOINT_NAME_LAST))
+        """Write the file of ``save_last``, under a name that no other run has taken."""
+        savers = sorted(self._savers, key=lambda saver: not saver.save_last)
+        if not savers:
+            return
+        saver = savers[0]
+        is_overwritten = saver.save_last and not saver._enable_version_counter
+        for version in chain([None], count(saver.STARTING_VERSION)):
+            path = saver.format_checkpoint_name({}, saver.CHECKPOINT_NAME_LAST, ver=version)
+            if is_overwritten or path == saver.last_model_path or not self._is_name_taken(saver, path):
+                saver.last_model_path = path
+                self._trainer.save_checkpoint(path)
+                return
 
     # --- loading ---
 
     def _select(self, select: Any, connector: Any, stage: Any, path: Any, *args: Any, **kwargs: Any) -> Any:
         self._wants_last = stage == "fit" and path == "last"
+        if self._wants_last:  # An unchanged script gets a new version, as in the stock job.
+            self._continues = Continues.SHARED if SIZES.is_enabled else Continues.NEWEST
+        elif f"/{SHARED_VERSION}/checkpoints/" in str(path):
+            self._continues = Continues.SHARED
         return None if self._wants_last else select(connector, stage, path, *args, **kwargs)
 
     def _own_checkpoints(self, path: Any) -> list[str]:
@@ -220,6 +264,9 @@ class Checkpointing(_Base):
                 start(candidate, *args, **kwargs)
             if own:
                 storage.require_own(connector._loaded_checkpoint.get(PROGRESS_KEY, {}))
+            if own or not path:  # A user who names a checkpoint may want to keep the later ones.
+                progress = connector._loaded_checkpoint.get(PROGRESS_KEY, {})
+                self._file_names.resumes(progress.get(STAMP_KEY, ""))
 
         savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import math
+import uuid
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -16,11 +17,10 @@ from typing import Any
 
 import torch
 
+from lighthouse.common import ownership
 from torchft_plus.integrations.common.turns import FrameworkStep
 from torchft_plus.integrations.pl.package import package_of
 
-LOG_VERSION = "torchft_plus"
-"""For loggers whose version would depend on which folders exist, and so differ between the groups."""
 _NEUTRAL = {"mean": 0.0, "sum": 0.0, "max": -math.inf, "min": math.inf}
 
 
@@ -188,9 +188,10 @@ def continue_csv(logger: Any, keep: bool) -> None:
     file = Path(logger.log_dir, "metrics.csv")
     if not (keep and file.exists()):
         return
-    aside = file.replace(file.with_suffix(".tmp"))
+    aside = file.with_name(f"{file.name}.{uuid.uuid4().hex}.tmp")
+    ownership.move(file, aside)
     writer = logger.experiment
-    aside.replace(file)
+    ownership.put_in_place(aside, file)
     with file.open(newline="") as rows:
         writer.metrics_keys = next(csv.reader(rows), [])
 

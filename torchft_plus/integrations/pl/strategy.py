@@ -21,8 +21,10 @@ from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl.checkpoints import Checkpointing, refuse_unsafe_path
+from torchft_plus.integrations.pl.file_names import FileNames, leave_names_to_strategy
 from torchft_plus.integrations.pl.loaders import VirtualLoaders
-from torchft_plus.integrations.pl.logs import LOG_VERSION, continue_csv
+from torchft_plus.integrations.pl.log_versions import share_versions
+from torchft_plus.integrations.pl.logs import continue_csv
 from torchft_plus.integrations.pl.manual import BatchLoader, ManualLoop
 from torchft_plus.integrations.pl.package import Launcher, Package, environment_of_group
 from torchft_plus.integrations.pl.plateau import Monitors
@@ -80,6 +82,7 @@ class FaultTolerant(Checkpointing):
         if environment := environment_of_group(self._package, manager, kwargs):
             self.cluster_environment = environment
         self._given_manager = manager
+        self._file_names = FileNames()
         self._job: Any = None
         self._loader: TrainingLoader | None = None
         self._writing = self._has_logged = False
@@ -140,12 +143,9 @@ class FaultTolerant(Checkpointing):
         kinds = tuple(self._package.pytorch(f"callbacks.{name}") for name in names)
         return [callback for callback in self._trainer.callbacks if isinstance(callback, kinds)]
 
-    def _loggers(self, name: str) -> list[Any]:
-        return [
-            logger
-            for logger in self._trainer.loggers
-            if isinstance(logger, self._package.pytorch(f"loggers.{name}"))
-        ]
+    def _loggers(self, *names: str) -> list[Any]:
+        kinds = tuple(self._package.pytorch(f"loggers.{name}") for name in names)
+        return [logger for logger in self._trainer.loggers if isinstance(logger, kinds)]
 
     # --- set-up ---
 
@@ -190,7 +190,6 @@ class FaultTolerant(Checkpointing):
             prepare()
 
     def setup_environment(self) -> None:
-        trainer = self._trainer
         if self._fitting:
             self._check_settings()
             for saver in self._savers:
@@ -200,11 +199,8 @@ class FaultTolerant(Checkpointing):
             hooks = TrainerHooks(self._save_last, self._get_decisions, self._set_decisions)
             self._job = Job(self._given_manager, hooks)
             self._on_sigterm = signal.getsignal(signal.SIGTERM)
-            for logger in self._loggers("CSVLogger") + self._loggers("TensorBoardLogger"):
-                if vars(logger)["_version"] is None:
-                    vars(logger)["_version"] = LOG_VERSION
-            for callback in trainer.checkpoint_callbacks:
-                callback._enable_version_counter = False
+            share_versions(self._loggers("CSVLogger", "TensorBoardLogger"), self._job, self._continues)
+            leave_names_to_strategy(self._package.pytorch("callbacks.ModelCheckpoint"))
         # Before the first step, a restarted group cannot know whether another one is writing.
         self._set_writing(not self._fitting and self.is_global_zero)
 
@@ -298,6 +294,8 @@ class FaultTolerant(Checkpointing):
         job.announce(trainer.estimated_stepping_batches, job.loader.batch_size)
         for saver in self._savers:
             job.folders.add(saver, "dirpath")
+        if job.services.settings.group_rank == 0:
+            self._file_names.training_begins([str(saver.dirpath) for saver in self._savers])
         self._send_checkpointed_state()
         attributes_of(job.manager.state).training_begins(after_set_up=True)
         self._min_steps = trainer.min_steps or 0

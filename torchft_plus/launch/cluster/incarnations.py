@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -13,6 +12,7 @@ from lighthouse.history.event import Event
 from torchft_plus.launch.cluster.fleet import Fleet
 from torchft_plus.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.process.launch_id import new_incarnation
 
 
 @dataclass(slots=True, eq=False)
@@ -167,13 +167,13 @@ class Incarnations:
 
     def start(self, replica_id: str, hosts: tuple[str, ...]) -> None:
         """Start a new incarnation that replaces the current one."""
-        incarnation = Incarnation(replica_id, uuid.uuid4().hex, hosts)
+        incarnation = Incarnation(replica_id, self._new_id(), hosts)
         self._succeed(incarnation)
         self._start(incarnation)
 
     def start_standby(self, replica_id: str, hosts: tuple[str, ...]) -> None:
         """Start an incarnation that waits for ``promote``."""
-        self.standbys[replica_id] = Incarnation(replica_id, uuid.uuid4().hex, hosts, "standby")
+        self.standbys[replica_id] = Incarnation(replica_id, self._new_id(), hosts, "standby")
         self._start(self.standbys[replica_id])
 
     def promote(self, replica_id: str) -> None:
@@ -189,7 +189,7 @@ class Incarnations:
     def start_successor(self, replica_id: str, hosts: tuple[str, ...]) -> None:
         """Start an incarnation that joins the quorum beside the current one, and then replaces it."""
         self.current[replica_id].had_successor = True
-        self.successors[replica_id] = Incarnation(replica_id, uuid.uuid4().hex, hosts, "successor")
+        self.successors[replica_id] = Incarnation(replica_id, self._new_id(), hosts, "successor")
         self._start(self.successors[replica_id])
 
     def promote_successor(self, replica_id: str) -> None:
@@ -212,7 +212,7 @@ class Incarnations:
         """Start a new incarnation that reuses the surviving processes, with a new process for ``rank``."""
         old = self.current[replica_id]
         incarnation = Incarnation(
-            replica_id, uuid.uuid4().hex, old.hosts, "rank", old.number + 1, predecessor=old
+            replica_id, self._new_id(), old.hosts, "rank", old.number + 1, predecessor=old
         )
         self.current[replica_id] = incarnation
         self._start(incarnation, predecessor=old.id, dead_rank=rank)
@@ -236,6 +236,9 @@ class Incarnations:
             incarnation,
             pb.HostOrder(signal=pb.SignalIncarnation(incarnation=incarnation.id, signal=name, rank=rank)),
         )
+
+    def _new_id(self) -> str:
+        return new_incarnation(next((known.id for known in self.current.values()), None))
 
     def _succeed(self, incarnation: Incarnation) -> None:
         old, self.current[incarnation.replica_id] = self.current.get(incarnation.replica_id), incarnation

@@ -1,0 +1,21 @@
+"""Tells the processes of one launch from those of any other. The ids of all its incarnations end with the launch's."""
+
+from __future__ import annotations
+
+import os
+import uuid
+
+_DIGITS = 12
+
+
+def new_incarnation(sibling: str | None) -> str:
+    """Return the id of a new incarnation in the launch of ``sibling``, or in a new launch."""
+    own = uuid.uuid4().hex
+    return own if sibling is None else own[:-_DIGITS] + sibling[-_DIGITS:]
+
+
+def launch_id() -> str:
+    """Return the id of this process's launch, or an empty string without a launcher. It survives an adoption."""
+    if not os.environ.get("TORCHFT_PLUS_LAUNCHED"):
+        return ""
+    return os.environ.get("TORCHFT_PLUS_INCARNATION", "")[-_DIGITS:]
