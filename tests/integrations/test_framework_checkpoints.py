@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -20,7 +21,7 @@ from torch.utils.data import DataLoader
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import Manager, SettingsError, StateError
+from torchft_plus import GracefulExit, Manager, SettingsError, StateError
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.common.storage import Storage
@@ -320,3 +321,97 @@ def test_only_a_group_without_peers_waits_for_a_silent_folder(new_manager, monke
     monkeypatch.setattr(loading, "peers_hold_state", lambda *_: answers.set() or has_peers)
     chosen = storage.resume(lambda: answers.wait(60) and ["newest"], lambda _: None)
     assert (chosen, storage.from_peers) == (None if has_peers else "newest", has_peers)
+
+
+# --- other runs' files ---
+
+
+def contents_of(folder):
+    files = (path for path in folder.rglob("*") if path.is_file() and ".torchft_plus" not in path.parts)
+    return {str(path.relative_to(folder)): path.read_bytes() for path in files}
+
+
+def fit_in(root, strategy, steps=6, ckpt_path=None, version=None, callbacks=(), **saving):
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        strategy=strategy,
+        max_steps=steps,
+        logger=lightning.pytorch.loggers.CSVLogger(root, version=version),
+        callbacks=[ModelCheckpoint(every_n_train_steps=2, save_last=True, **saving), *callbacks],
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    trainer.fit(model := Model(), DataLoader(DATA, 8), ckpt_path=ckpt_path)
+    return model._forwards
+
+
+@pytest.mark.parametrize("saving", [None, {}, {"filename": "model", "save_top_k": -1}])
+def test_two_lightning_runs_leave_the_files_of_two_stock_runs(fit, new_manager, tmp_path, saving):
+    def run(root, strategy):
+        fit_in(root, strategy, **({} if saving is None else {"dirpath": root / "out", **saving}))
+        return contents_of(root)
+
+    stock = [run(tmp_path / "stock", "auto") for _ in range(2)]
+    ours = [run(tmp_path / "ours", FaultTolerantStrategy(new_manager())) for _ in range(2)]
+    assert sorted(ours[1]) == sorted(stock[1])
+    assert ours[0].items() <= ours[1].items()
+
+
+@pytest.mark.parametrize("version", [None, "torchft_plus"], ids=["today", "0.4.0"])
+def test_lightning_finds_its_last_checkpoint_in_the_loggers_folder(fit, new_manager, tmp_path, version):
+    fit_in(tmp_path, FaultTolerantStrategy(new_manager()), 4, "last", version)
+    assert fit_in(tmp_path, FaultTolerantStrategy(new_manager()), 6, "last") == 2
+    assert [path.parts[-3] for path in tmp_path.rglob("last*.ckpt")] == [version or "version_0"]
+
+
+def test_a_lightning_run_that_leaves_overwrites_no_other_runs_last_checkpoint(fit, new_manager, tmp_path):
+    manager = new_manager()
+    fit_in(tmp_path, "auto", dirpath=tmp_path / "out")
+    before = contents_of(tmp_path)
+    leave = lightning.pytorch.callbacks.LambdaCallback(
+        on_before_backward=lambda *_: manager._on_sigterm(signal.SIGTERM, None)
+    )
+    with pytest.raises(GracefulExit):
+        fit_in(tmp_path, FaultTolerantStrategy(manager), 1000, callbacks=[leave], dirpath=tmp_path / "out")
+    assert before.items() <= contents_of(tmp_path).items()
+    assert (tmp_path / "out/last-v1.ckpt").exists()
+
+
+def leave_after(trainer, step):
+    class Leave(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == step:
+                trainer.manager._on_sigterm(signal.SIGTERM, None)
+
+    trainer.add_callback(Leave())
+    with pytest.raises(GracefulExit):
+        trainer.train()
+    return trainer.state.global_step
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+def test_trainers_checkpoint_on_leaving_takes_the_place_of_no_regular_one(new_manager, tmp_path, limit):
+    def make():
+        trainer = make_trainer(new_manager(), tmp_path, 20)
+        trainer.args.save_steps, trainer.args.save_total_limit = 10, limit
+        return trainer
+
+    def steps():
+        return sorted(int(path.name.partition("-")[2]) for path in tmp_path.glob("checkpoint-*"))
+
+    left = leave_after(make(), 11)
+    assert steps() == [10, left]
+    make().train(True)
+    assert steps() == [10, 20][-limit:]
+
+
+def test_trainers_checkpoint_on_leaving_overwrites_no_other_runs(new_manager, output):
+    for step in (1, 3, *range(5, 12)):
+        shutil.copytree(output / "checkpoint-2", output / f"checkpoint-{step}")
+    before = contents_of(output)
+    trainer = make_trainer(new_manager(), output, 100)
+    trainer.args.save_steps = 50
+    left = leave_after(trainer, 2)
+    assert contents_of(output) == before
+    (saved,) = output.glob(".torchft_plus/*/checkpoint-*")
+    assert make_trainer(new_manager(), output, left + 1).train(str(saved)).global_step == left + 1

@@ -20,6 +20,7 @@ import transformers.trainer
 from torch.utils.data import IterableDataset
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
+from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common import one_turn_code
@@ -160,6 +161,8 @@ class FaultTolerantMixin(HubUploads):
 
         For a checkpoint of the stock Trainer it is empty until Trainer has loaded its state.
         """
+        self._marks: dict[str, bool] = {}
+        """Further entries for the progress of the checkpoint that is being saved."""
         self._staged_in: str | None = None
         """Stands in for ``output_dir`` while a checkpoint is written."""
 
@@ -192,9 +195,7 @@ class FaultTolerantMixin(HubUploads):
         )
         local_path(args.output_dir, "output_dir")
         super().create_accelerator_and_postprocess()
-        hooks = TrainerHooks(
-            lambda: self._save_checkpoint(self.model, None), self._get_decisions, self._set_decisions
-        )
+        hooks = TrainerHooks(self._save_unrequested, self._get_decisions, self._set_decisions)
         job = self._job = Job(self._given_manager, hooks)
         job.loss_collectives.trainer = self
         if self._own_split:  # Such a trainer treats its group as the job, and so must its subclasses.
@@ -653,12 +654,33 @@ class FaultTolerantMixin(HubUploads):
         self._job.storage.save(name, write, self._is_over, **options)
         self.state.is_world_process_zero = self.manager.is_writer()  # A last save can move the role.
 
+    def _save_unrequested(self) -> None:
+        """Save a checkpoint that the stock job lacks. It replaces none of another run, and causes no pruning."""
+        job, step = self._job, self.state.global_step
+        target = Path(self.args.output_dir, f"{_PREFIX}{step}")
+        progress = self.manager.progress()
+        exists, is_own = job.services.from_leader(
+            lambda: [target.exists(), checkpoint_folder.holds_progress(target, progress)]
+        )
+        is_due = self.args.save_strategy == "steps" and step % self.state.save_steps == 0
+        with ExitStack() as stack:
+            if not (is_own or is_due):
+                stack.enter_context(replaced(self, _marks={checkpoint_folder.UNREQUESTED: True}))
+            if exists and not (is_own or is_due):
+                aside = target.parent / OWN_FOLDER / f"left-{progress['quorum_id']}"
+                stack.enter_context(replaced(self, _staged_in=str(aside)))
+                job.storage.warn(
+                    f"{target} belongs to another run, so this one saves in {aside / target.name}"
+                )
+            self._save_checkpoint(self.model, None)
+
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         storage, state = self._job.storage, self.state
         target = Path(self._get_output_dir(trial), f"{_PREFIX}{state.global_step}")
         staging, write_files = storage.staging(target), partial(super()._save_checkpoint, model, trial)
         is_best = state.best_global_step == state.global_step
         control = self.control
+        marks = self._marks
         best: str | None = None
         # It may take the save over when the next step has changed these.
         if not self.manager.is_writer_group():
@@ -687,7 +709,7 @@ class FaultTolerantMixin(HubUploads):
                 folder = staging.path / target.name
                 # Trainer has looked for the best in the wrong place.
                 state.save_to_json(str(folder / _STATE_FILE))
-                checkpoint_folder.write_progress(folder, save.progress | self._shuffle_seed.saved())
+                checkpoint_folder.write_progress(folder, save.progress | self._shuffle_seed.saved() | marks)
 
         def surplus() -> list[Path]:
             limit = self.args.save_total_limit

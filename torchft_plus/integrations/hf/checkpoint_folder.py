@@ -16,6 +16,8 @@ from torchft_plus.state.errors import StateError
 PROGRESS_FILE = "torchft_plus.json"
 """Holds ``Manager.progress()`` and, under ``_SIZES``, the size of each file that the framework has written."""
 _SIZES = "files"
+UNREQUESTED = "unrequested"
+"""True in the progress of a checkpoint that the stock job would not have saved."""
 
 
 def write_progress(folder: Path, progress: dict[str, Any]) -> None:
@@ -63,8 +65,12 @@ def holds_progress(folder: Path, progress: dict[str, Any]) -> bool:
 
 def step_in(folder: Path) -> int | None:
     """Return the step of the checkpoint in ``folder``, or None if there is none."""
+    return _entry_in(folder, "step")
+
+
+def _entry_in(folder: Path, key: str) -> Any:
     try:
-        return json.loads((folder / PROGRESS_FILE).read_text()).get("step")
+        return json.loads((folder / PROGRESS_FILE).read_text()).get(key)
     except (OSError, ValueError):
         return None
 
@@ -77,14 +83,19 @@ def numbered(parent: Path, prefix: str) -> dict[int, Path]:
 
 
 def surplus(newest: Path, prefix: str, limit: int | None, best: Path | None = None) -> list[Path]:
-    """Return the checkpoints to delete once ``newest`` is complete. ``best`` stays, and counts towards ``limit``."""
-    if limit is None or limit < 1:
+    """Return the checkpoints to delete once ``newest`` is complete. ``best`` stays, and counts towards ``limit``.
+
+    An unrequested checkpoint takes the place of no other.
+    """
+    if limit is None or limit < 1 or _entry_in(newest, UNREQUESTED):
         return []
     # A later checkpoint is another writer's, or belongs to a run that was rolled back.
     step = int(newest.name.removeprefix(prefix))
     older = [path for number, path in numbered(newest.parent, prefix).items() if number < step]
     others = [path for path in older if best is None or path.name != best.name]
-    return others[max(0, limit - 1 - (len(older) - len(others))) :]
+    unrequested = [path for path in others if _entry_in(path, UNREQUESTED)]
+    regular = [path for path in others if path not in unrequested]
+    return unrequested + regular[max(0, limit - 1 - (len(older) - len(others))) :]
 
 
 def _check(folder: Path, name: str, size: int | None) -> None:

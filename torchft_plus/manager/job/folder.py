@@ -6,6 +6,7 @@ group need not share a disk.
 
 from __future__ import annotations
 
+import copy
 import functools
 import os
 import re
@@ -31,6 +32,13 @@ class RankFolder:
         self.storage, self.root = open_storage(location)
         self.name = without_password(os.fspath(location))
         self._file = f"rank-{rank}.safetensors"
+
+    def subfolder(self, name: str) -> RankFolder:
+        """Return this rank's view of a folder within this one."""
+        inner = copy.copy(self)
+        inner.root = f"{self.root}/{name}"
+        inner.name = f"{self.name.rstrip('/')}/{name}"
+        return inner
 
     def path(self, head: Head) -> str:
         """Return this rank's file for ``head``."""

@@ -14,20 +14,23 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.manager.job import folder_save
+from torchft_plus.manager.job import folder_save, unrequested_saves
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.contents import Selection
 from torchft_plus.manager.job.folder import RankFolder
-from torchft_plus.manager.job.folder_load import Search
+from torchft_plus.manager.job.folder_load import Search, Verified
 from torchft_plus.manager.job.folder_writer import FolderWriter, Target
+from torchft_plus.manager.job.loading import NoUsableCheckpoint
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.storage_errors import is_failure
+from torchft_plus.manager.job.unrequested_saves import Heir
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome
 
@@ -90,6 +93,8 @@ class ScriptCheckpoints(StepObserver):
         """This process has neither found a checkpoint nor been asked for one."""
         self._asked_at: dict[str, int] = {}
         """The step of the last order for each series of folders, whose names differ only in numbers."""
+        self._unrequested: list[RankFolder] = []
+        """The unrequested saves that this job has found or written. The script's next checkpoint supersedes them."""
         self._closed = False
 
     # --- saving ---
@@ -130,15 +135,24 @@ class ScriptCheckpoints(StepObserver):
             self._save(self._postponed.pop(0), last=False)
 
     def save_last_state(self, within_step: bool) -> None:
-        """Save where the script resumes from, or else where it always saves. Only its own calls remove checkpoints."""
+        """Save beside the checkpoints that the script resumes from, or else beside its only ones."""
         folder = self._searched or (
             next(iter(self._orders.values())).folder if len(self._orders) == 1 else None
         )
         if folder is None:
             return
         every_group = folder.root in self._orders and self._orders[folder.root].every_group
-        order = _Order(folder, None, every_group, strict=False, background=False, within_step=within_step)
-        self._job.run_save(folder.name, lambda save: self._write(order, save), every_group=every_group)
+        is_home = folder is self._searched and (folder.root in self._orders or self._resumed is None)
+        name_for = partial(unrequested_saves.name_for, folder, Heir.SCRIPT if is_home else Heir.COMMAND)
+
+        def write(save: RunningSave) -> None:
+            self._writer.await_upload()
+            place = folder.subfolder(folder_save.on_all_ranks(self._job.exchange, name_for)[0])
+            self._unrequested.append(place)
+            order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
+            self._write(order, save)
+
+        self._job.run_save(folder.name, write, every_group=every_group)
 
     def before_shutdown(self) -> None:
         """A run that has resumed from its last step commits nothing, but may still lack its copy in another folder."""
@@ -181,7 +195,9 @@ class ScriptCheckpoints(StepObserver):
     def _write(self, order: _Order, save: RunningSave) -> None:
         order.failure = None
         self._writer.await_upload()
-        target = Target(order.folder, order.keep)
+        superseded = self._superseded_by(order)
+        confirm = partial(self._remove_unrequested, superseded) if superseded else None
+        target = Target(order.folder, order.keep, confirm=confirm)
         if save.moment is not None:
             self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
             return
@@ -192,6 +208,25 @@ class ScriptCheckpoints(StepObserver):
             except OSError as error:
                 order.failure = error
                 raise
+
+    def _superseded_by(self, order: _Order) -> list[RankFolder]:
+        """Return the unrequested saves that nobody needs once ``order`` is written. Equal on all ranks."""
+        if order.folder in self._unrequested:
+            return []
+        searched = self._searched
+        if searched is not None and searched.root in self._orders and order.folder.root != searched.root:
+            return []
+        superseded, self._unrequested = self._unrequested, []
+        return superseded
+
+    @staticmethod
+    def _remove_unrequested(places: list[RankFolder]) -> None:
+        for place in places:
+            with contextlib.suppress(OSError):
+                for head, names in place.listing().items():
+                    place.remove(head, names)
+                for folder in (place.root, place.root.rpartition("/")[0]):
+                    place.storage.remove(folder, [])
 
     # --- loading ---
 
@@ -224,7 +259,8 @@ class ScriptCheckpoints(StepObserver):
             job.attend()  # The board can then tell a pause from a death, even before the first save.
         search = Search(job, state, place, register)
         try:
-            found = search.run()
+            left = None if place.looks_named() else self._find_unrequested(place, register)
+            found = left or search.run()
         except BaseException as error:
             if isinstance(error, ManagerError) or not (is_failure(error) and job.rely_on_peers(str(error))):
                 raise
@@ -244,6 +280,24 @@ class ScriptCheckpoints(StepObserver):
             self._writer.spared.add(found.path)
         logger.info("resuming from step %d of the checkpoint %s", self._resumed[0].step, found.name)
         return self._resumed[0]
+
+    def _find_unrequested(self, folder: RankFolder, register: Callable[[], object]) -> Verified | None:
+        """Return the state that this job has saved on leaving, if no checkpoint in ``folder`` has followed it."""
+        job = self._job
+        own, others = folder_save.on_all_ranks(job.exchange, partial(unrequested_saves.find, folder))[0]
+        self._unrequested = [folder.subfolder(name) for name in own]
+        if others and not own:
+            job.warn(
+                f"this script has saved a later state with other arguments, which is not loaded: to continue from it, "
+                f"move the contents of {folder.subfolder(others[0]).name} into {folder.name}"
+            )
+        found: list[Verified | None] = []
+        for place in self._unrequested:
+            try:
+                found.append(Search(job, self._runtime.state, place, register).run())
+            except NoUsableCheckpoint as error:
+                job.warn(f"the state that was saved on leaving is skipped: {error.__cause__ or error}")
+        return max(filter(None, found), key=lambda save: save.plan.manifest.head.order, default=None)
 
     def _report_unfinished(self, name: str, step: int) -> None:
         """Warn of a start from ``step`` beside a newer, incomplete checkpoint, unless a running group is just writing it."""

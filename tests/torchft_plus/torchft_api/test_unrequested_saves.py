@@ -1,0 +1,116 @@
+"""The state that a plain script saves on leaving continues its own job, and no other."""
+
+import shutil
+import signal
+import sys
+from contextlib import contextmanager
+
+import pytest
+from checkpoint_jobs import Job, lone_job, plain_weights, run_all, steps_in
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import GracefulExit, Manager, ProcessGroupGloo
+from torchft_plus.manager.job.unrequested_saves import without_resume_options
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+
+
+@pytest.fixture(autouse=True)
+def command(monkeypatch):
+    def use(text):
+        monkeypatch.setattr(sys, "argv", text.split())
+
+    use("train.py --seed 1")
+    return use
+
+
+def leave(job):
+    """Train past the last checkpoint until a signal ends the job. Return its step."""
+    job.train(job.manager.current_step() + 1)
+    job.manager._on_sigterm(signal.SIGTERM, None)
+    with pytest.raises(GracefulExit):
+        job.train(10_000)
+    return job.manager.current_step()
+
+
+def loaded_step(folder):
+    with lone_job() as job:
+        job.manager.load_checkpoint(folder)
+        return job.manager.current_step()
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_script_resumes_from_its_last_step_and_its_next_checkpoint_removes_that(tmp_path, command, ranks):
+    def first(job):
+        job.manager.load_checkpoint(tmp_path)
+        job.train(2, tmp_path)
+        return leave(job)
+
+    def second(job):
+        job.manager.load_checkpoint(tmp_path)
+        return job.manager.current_step(), job.train(left + 2, tmp_path)
+
+    left = run_all(first, ranks=ranks)[0]
+    assert steps_in(tmp_path) == [2]
+    command("train.py --seed 1 --steps 500")
+    assert run_all(second, ranks=ranks) == [(left, plain_weights(left + 2))] * ranks
+    assert not list(tmp_path.glob(".*"))
+
+
+def test_the_best_model_stays_the_newest_checkpoint_for_other_commands(tmp_path, command):
+    with lone_job() as job:
+        job.train(2, tmp_path, keep=1)
+        left = leave(job)
+    expected = {"serve.py --seed 1": 2, "train.py --seed 1 --eval": 2, "train.py --resume --seed 1": left}
+    for text, step in expected.items():
+        command(text)
+        assert loaded_step(tmp_path) == step, text
+
+
+def test_the_next_experiment_branches_from_the_same_checkpoint(tmp_path, command):
+    with lone_job() as job:
+        job.train(2, tmp_path / "base")
+    with lone_job() as job:
+        job.manager.load_checkpoint(tmp_path / "base")
+        job.train(4, tmp_path / "branch")
+        left = leave(job)
+    assert loaded_step(tmp_path / "base") == left
+    command("train.py --seed 2")
+    assert loaded_step(tmp_path / "base") == 2
+
+
+def test_removing_the_checkpoints_starts_the_job_over(tmp_path):
+    with lone_job() as job:
+        job.manager.load_checkpoint(tmp_path)
+        job.train(2, tmp_path)
+        leave(job)
+    shutil.rmtree(next(tmp_path.glob("step-*")))
+    assert loaded_step(tmp_path) == 0
+
+
+@pytest.mark.parametrize("added", ["--resume", "--resume out/a", "--resume_from=out/a", "train.resume=true"])
+def test_asking_to_resume_does_not_make_another_command(added):
+    words = ["--data", "texts/resumes", "--seed", "1"]
+    assert without_resume_options([*words[:2], *added.split(), *words[2:]]) == words
+
+
+def test_a_save_calls_the_overrides_of_a_subclass(tmp_path):
+    calls = []
+
+    class Uploading(Manager):
+        def disk_saved(self, head):
+            calls.append(steps_in(tmp_path))
+            super().disk_saved(head)
+
+        @contextmanager
+        def busy(self, activity):
+            calls.append(activity)
+            with super().busy(activity):
+                yield
+
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        place = {"lighthouse_addr": lighthouse.address(), "replica_id": "replica_0", "handle_sigterm": False}
+        manager = Uploading(ProcessGroupGloo(), rank=0, world_size=1, **place)
+        Job(manager).train(3, tmp_path)
+        manager.shutdown()
+    assert calls == ["saving", [2]]
