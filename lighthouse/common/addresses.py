@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import ipaddress
-import os
 import re
 import socket
 import struct
 from pathlib import Path
+
+from lighthouse.common import ownership
 
 MAX_ADDRESS_CHARS = 512
 IN_FILE = "file:"
@@ -81,9 +82,7 @@ def candidates(address: str) -> list[str]:
 
 def publish(path: Path, address: str) -> None:
     """Atomically write an address file for ``candidates``. Raises OSError."""
-    partial = path.with_name(f"{path.name}.{os.getpid()}")
-    partial.write_text(address + "\n")
-    partial.replace(path)
+    ownership.write_own(path, address + "\n")
 
 
 def route_to(host: str, port: int) -> str:

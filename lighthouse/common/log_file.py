@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from lighthouse.common import ownership
 from lighthouse.common.spool import Spool
 
 LIMIT_VARIABLE = "TORCHFT_PLUS_LOG_FILE_BYTES"
@@ -50,7 +51,7 @@ class LogFile:
             if self.size_bytes and self.size_bytes + len(data) > self._limit_bytes:
                 self.close()
                 with contextlib.suppress(FileNotFoundError):
-                    self.path.replace(f"{self.path}.1")
+                    ownership.put_in_place(self.path, f"{self.path}.1", within=self.path.parent)
             if self._descriptor is None:
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 self._descriptor = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)

@@ -32,10 +32,13 @@ class NotOwned(RuntimeError):
     """A defect in torchft_plus would have destroyed a file. It is no ``OSError``, which callers often ignore."""
 
 
-def remove_own(path: Place, within: Place | None = None, files: Any = None) -> None:
-    """Remove a file or folder if it exists. It must lie under a name that only we use, or ``within`` a folder of the run."""
+def remove_own(path: Place, within: Place | None = None, files: Any = None) -> bool:
+    """Remove a file or folder, and return whether it existed.
+
+    It must lie under a name that only we use, or ``within`` a place that the run has created.
+    """
     _require_own(path, within)
-    _remove(path, files)
+    return _remove(path, files)
 
 
 def write_own(path: Path, data: str | bytes, sync: bool = False) -> None:
@@ -98,7 +101,7 @@ def _require_own(path: Place, within: Place | None) -> None:
         raise NotOwned(f"{path} was not written by this job")
 
 
-def _remove(path: Place, files: Any) -> None:
+def _remove(path: Place, files: Any) -> bool:
     with contextlib.suppress(FileNotFoundError):
         if files is None and os.path.isdir(path) and not os.path.islink(path):
             shutil.rmtree(path, ignore_errors=True)
@@ -108,3 +111,5 @@ def _remove(path: Place, files: Any) -> None:
             files.rm(path, recursive=True)
         else:
             files.rm_file(path)
+        return True
+    return False

@@ -14,6 +14,7 @@ import time
 from collections.abc import Generator
 from pathlib import Path
 
+from lighthouse.common import ownership
 from lighthouse.common.deadlines.service import STORE_LOCK
 
 _POLL_S = 0.01
@@ -46,5 +47,4 @@ def folder_lock(path: Path) -> Generator[None]:
     try:
         yield
     finally:
-        with contextlib.suppress(OSError):
-            path.rmdir()
+        ownership.remove_if_empty(path)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import shutil
 import time
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from lighthouse.common import ownership
 from lighthouse.common.command_line import FAILED, GOOD, BadUse, Parser, seconds
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
@@ -72,7 +72,7 @@ def _add_version(folder: Path, stable: int, command: list[str]) -> int:
         number = 1 + max(int(entry.name) for entry in folder.iterdir() if entry.name.isdecimal())
         (folder / str(number)).mkdir()
         with contextlib.ExitStack() as undo:
-            undo.callback(shutil.rmtree, folder / str(number))
+            undo.callback(ownership.remove_own, folder / str(number), within=folder)
             versions.create(folder, number, for_host(run, os.environ))
             undo.pop_all()
     return number
@@ -113,8 +113,7 @@ def _follow(folder: Path, number: int, timeout_s: float) -> int:
         if not is_running:
             break
         time.sleep(_POLL_S)
-    with contextlib.suppress(FileNotFoundError):
-        (folder / versions.REQUEST).unlink()
+    if ownership.remove_own(folder / versions.REQUEST, within=folder):
         raise BadUse("no launcher has taken the request, so nothing was changed")
     print("The launcher does not answer. If another one adopts the run, it completes or reverts the update.")
     return FAILED

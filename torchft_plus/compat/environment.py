@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lighthouse import cli
+from lighthouse.common import ownership
 from lighthouse.common.security import Security
 from lighthouse.rpc import DEFAULT_PORT
 
@@ -61,7 +62,7 @@ def uninstall() -> list[Path]:
     """Remove what ``install`` wrote, and return the paths."""
     paths = [path for path in _files() if _is_ours(path)]
     for path in paths:
-        path.unlink()
+        ownership.remove_own(path, within=path)
     return paths
 
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
+from lighthouse.common import ownership
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import ConfigError, RunFile
@@ -82,12 +82,7 @@ def read_handover(folder: Path, history: RunHistory) -> Snapshot:
 
 def write_handover(folder: Path, state: Snapshot) -> None:
     """Replace the file atomically. Raises OSError."""
-    partial = folder / f"{FILE}.partial"
-    with partial.open("w") as file:
-        file.write(json.dumps({"format": FORMAT, **state}))
-        file.flush()
-        os.fsync(file.fileno())
-    partial.replace(folder / FILE)
+    ownership.write_own(folder / FILE, json.dumps({"format": FORMAT, **state}), sync=True)
 
 
 class HandoverWriter:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from lighthouse.common import ownership
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 
 logger = logging.getLogger(__name__)
@@ -55,8 +56,10 @@ def _write(files: dict[Path, bytes]) -> None:
     for path, data in files.items():
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            partial = path.parent.with_name(f".{path.parent.name}.{path.name}.{threading.get_ident()}")
+            partial = path.parent.with_name(
+                f".{path.parent.name}.{path.name}.{threading.get_ident()}.partial"
+            )
             partial.write_bytes(data)
-            partial.replace(path)
+            ownership.put_in_place(partial, path)
         except OSError as error:
             logger.warning("the flight recorder was not dumped: %s", error)

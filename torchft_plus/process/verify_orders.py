@@ -8,6 +8,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from lighthouse.common import ownership
+
 VARIABLE = "TORCHFT_PLUS_VERIFY"
 """Names the folder of the ``Marks``. Only ``verify`` sets it."""
 ALL = "all groups"
@@ -76,9 +78,7 @@ class Marks:
     def put(self, name: str, value: object = True) -> None:
         """Store ``value`` atomically, unless ``name`` has one."""
         if not self.has(name):
-            partial = self.folder / f".{name}.{os.getpid()}"
-            partial.write_text(json.dumps(value))
-            partial.replace(self.folder / name)
+            ownership.write_own(self.folder / name, json.dumps(value))
 
     def has(self, name: str) -> bool:
         """Return whether ``name`` has a value."""

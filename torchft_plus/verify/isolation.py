@@ -9,12 +9,13 @@ from __future__ import annotations
 import ctypes
 import os
 import re
-import shutil
 import stat
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+
+from lighthouse.common import ownership
 
 _NEW_MOUNTS, _NEW_USERS = 0x20000, 0x10000000
 _BIND, _RECURSIVE, _PRIVATE = 0x1000, 0x4000, 0x40000
@@ -87,7 +88,7 @@ def remove(layers: Path) -> None:
     # overlayfs creates a folder without permissions in each of its work directories.
     for work in layers.glob("*/work/work"):
         work.chmod(0o700)
-    shutil.rmtree(layers, ignore_errors=True)
+    ownership.remove_own(layers, within=layers)
 
 
 class _View:

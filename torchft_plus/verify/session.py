@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from lighthouse.common import ownership
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.cluster import ClusterOptions
 from torchft_plus.config.run_file import LighthouseTable
@@ -67,7 +67,7 @@ def verify(run: RunFile, options: Options) -> Outcome:
     verdict = _run_and_judge(trials, options)
     if verdict.outcome is Outcome.SAFE:
         for files in trials.folder.glob("*/files"):
-            shutil.rmtree(files, ignore_errors=True)
+            ownership.remove_own(files, within=trials.folder)
     else:
         _say(f"Each run's logs and files are in {trials.folder}.")
     _say("\n".join(["", *verdict.lines()]))
@@ -191,7 +191,7 @@ def _make_trials(run: RunFile, named: str, options: Options) -> Trials:
         if options.in_place or not (found := trials.obstacle()):
             return trials
         obstacle = found
-        shutil.rmtree(folder, ignore_errors=True)
+        ownership.remove_own(folder, within=trials.folder)
     raise ConfigError(
         f"verify cannot protect your files on this machine ({obstacle}). It needs Linux 5.12, user namespaces or root, and"
         " launch.folder on a local disk. Or make the command write to a new folder, and pass --in-place --output FOLDER."

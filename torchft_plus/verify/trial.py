@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import sys
 import tempfile
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from lighthouse.common import ownership
 from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.summary import ExitCode
 from torchft_plus.config import ConfigError, RunFile
@@ -62,7 +62,7 @@ class Trials:
             return _in_child(lambda: self._isolate(place))
         finally:
             isolation.remove(place / "layers")
-            shutil.rmtree(place, ignore_errors=True)
+            ownership.remove_own(place, within=self.folder)
 
     def witnessed(self, brief: witness_notes.Brief) -> Trials:
         """Return trials whose ranks note their steps, and are seeded for that."""
@@ -80,7 +80,7 @@ class Trials:
             if error := _in_child(lambda: self._supervise(place, marks)):
                 raise ConfigError(error)
         finally:
-            shutil.rmtree(marks.folder / AUTOSAVE, ignore_errors=True)
+            ownership.remove_own(marks.folder / AUTOSAVE, within=marks.folder)
             files = self._collect(place)
         return _record(place / "run", marks, orders), files
 
@@ -152,7 +152,8 @@ class Trials:
                 kept = place / "files" / path.relative_to("/")
                 kept.parent.mkdir(parents=True, exist_ok=True)
                 name = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
-                files[str(name)] = stored.rename(kept)
+                ownership.put_in_place(stored, kept, within=place)
+                files[str(name)] = kept
         isolation.remove(place / "layers")
         return files
 
@@ -160,7 +161,7 @@ class Trials:
         for output in filter(os.path.lexists, self.outputs):
             kept = target / output.relative_to("/")
             kept.parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(output, kept)
+            ownership.move(output, kept)
             for path in (kept, *kept.rglob("*")):
                 if path.is_symlink() or path.is_file():
                     yield Path("/") / path.relative_to(target), path

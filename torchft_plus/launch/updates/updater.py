@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lighthouse.common import exit_status
+from lighthouse.common import exit_status, ownership
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import ConfigError
@@ -191,8 +191,9 @@ class Updater:
         if request is None:
             return None
         try:
-            (self._folder / versions.REQUEST).unlink()
-        except OSError:  # The command has withdrawn it.
+            if not ownership.remove_own(self._folder / versions.REQUEST, within=self._folder):
+                return None  # The command has withdrawn it.
+        except OSError:
             return None
         return request
 

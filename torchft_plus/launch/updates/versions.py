@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from lighthouse.common import ownership
 from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.run_file import NO_FILE
@@ -161,9 +162,7 @@ def read(path: Path) -> dict[str, Any] | None:
 
 def write(path: Path, values: dict[str, Any]) -> None:
     """Replace the file atomically. Raises OSError."""
-    partial = path.with_suffix(f".{os.getpid()}.partial")
-    partial.write_text(json.dumps({"format": FORMAT, **values}, indent=1), encoding="utf-8")
-    partial.replace(path)
+    ownership.write_own(path, json.dumps({"format": FORMAT, **values}, indent=1))
 
 
 def as_toml(words: list[str]) -> str:

@@ -12,7 +12,6 @@ import functools
 import json
 import logging
 import os
-import uuid
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -23,6 +22,7 @@ import torch
 from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
+from lighthouse.common import ownership
 from lighthouse.common.formats import check_format
 from lighthouse.common.versions import PROTOCOL
 from torchft_plus.manager.core.shards import common_policy
@@ -117,11 +117,9 @@ def differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
 
 
 def _record(path: Path, own: Mapping[str, str]) -> None:
-    partial = path.with_suffix(f".{uuid.uuid4().hex}")
     try:
         if not path.exists():
-            partial.write_text(json.dumps({"format": FORMAT, **own}, indent=1), encoding="utf-8")
-            partial.replace(path)
+            ownership.write_own(path, json.dumps({"format": FORMAT, **own}, indent=1))
     except OSError as error:
         logger.warning("this run cannot be updated, because %s cannot be written: %s", path, error.strerror)
 

@@ -9,6 +9,7 @@ import uuid
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from lighthouse.common import ownership
 from lighthouse.common.events import ENVIRONMENT_VARIABLE, EventLog
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -51,14 +52,14 @@ def report(settings: Settings, events: EventLog) -> None:
 
 def _first(path: Path, own: Mapping[str, str]) -> dict[str, str]:
     if not path.exists():
-        partial = path.with_suffix(f".{uuid.uuid4().hex}")
+        partial = path.with_suffix(f".{uuid.uuid4().hex}.tmp")
         path.parent.mkdir(parents=True, exist_ok=True)
         partial.write_text(json.dumps(own, indent=1), encoding="utf-8")
         try:
             with contextlib.suppress(FileExistsError):  # Unlike a rename, this lets only the first rank win.
                 os.link(partial, path)
         finally:
-            partial.unlink()
+            ownership.remove_own(partial)
     return dict(json.loads(path.read_bytes()))
 
 
