@@ -39,6 +39,7 @@ nav:
       - Other hosts: clusters/hosts.md
       - Workers: workers.md
       - Operations: operations.md
+      - Several runs on one Lighthouse: shared-lighthouse.md
       - Hangs: hangs.md
       - Gradient spikes: spikes.md
       - Scaling and slow groups: scaling.md

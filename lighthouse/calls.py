@@ -15,7 +15,7 @@ import grpc
 from lighthouse.common import wire
 from lighthouse.common.addresses import candidates, parse_address
 from lighthouse.common.deadlines import service
-from lighthouse.common.messages import Process
+from lighthouse.common.messages import Finish, Process
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import (
@@ -73,10 +73,12 @@ def report_exit(
     timeout_s: float = service.STATUS_CALL.s,
     security: Security | None = None,
     wait: bool = True,
+    finish: Finish | None = None,
 ) -> bool:
     """Report that ``process`` is certainly dead, because its exit (or PF_EXITING) was observed.
 
-    An empty incarnation means the one in the last quorum. ``wait`` is as for ``fetch_status``.
+    An empty incarnation means the one in the last quorum. ``wait`` is as for ``fetch_status``. A process that reports its
+    own end passes ``finish`` if its script has succeeded.
 
     Returns:
         True if the job knows the process.
@@ -87,6 +89,8 @@ def report_exit(
         LighthouseUnreachable: no answer within ``timeout_s``.
     """
     request = pb.ReportExitRequest(job_id=job_id, process=wire.process_out(process))
+    if finish is not None:
+        request.finish.CopyFrom(pb.Finish(step=finish.step, writer=finish.writer))
     reply = _call(address, REPORT_EXIT, request.SerializeToString(), timeout_s, security or Security(), wait)
     return pb.ReportExitReply.FromString(reply).known
 

@@ -7,6 +7,7 @@ reconnect (docs/protocol.md).
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from lighthouse.common.versions import PROTOCOL
@@ -142,6 +143,29 @@ class Position:
 
 
 @dataclass(frozen=True, slots=True)
+class Identity:
+    """How a group was started, which tells the runs of one job apart (rules L14 to L16)."""
+
+    traits: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
+    """See ``lighthouse.core.kinship``. Empty for a group of an earlier release."""
+    launch: str = ""
+    """Identifies the torchrun process that has started the group, if any."""
+    attempt: int = 0
+    """How often that process has restarted the group."""
+    is_named: bool = False
+    """The user has chosen the ``job_id``, and thereby says which groups train together."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finish:
+    """Reports that a script has trained up to ``step``, and ends without an error (rule L15)."""
+
+    step: int
+    writer: str = ""
+    """The group on whose script the output depends, if any."""
+
+
+@dataclass(frozen=True, slots=True)
 class Hello:
     """First on every stream: the whole state of the member, including its last adopted quorum."""
 
@@ -156,6 +180,7 @@ class Hello:
     """The running incarnation of its group that this process will replace (rule L11), or empty."""
     build_ahead_ms: int = 0
     """The time that the member may need to follow a ``Prepare``; 0 if it must not be sent one."""
+    identity: Identity = field(default_factory=Identity)
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,6 +257,8 @@ class Retired:
     """A restart would be refused too, so the process exits with status 2."""
     succeeded: bool = False
     """Its successor has taken over (rule L11)."""
+    finished: bool = False
+    """The run has finished without it, so the process exits with status 0 (rule L15)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,6 +266,8 @@ class Announce:
     """A message that every member logs, such as a total loss or what a round is waiting for."""
 
     text: str
+    reservation: str = ""
+    """A caveat for the verdict, or empty."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,9 +21,11 @@ from lighthouse.common.messages import (
     Announce,
     Down,
     Fault,
+    Finish,
     Head,
     Heartbeat,
     Hello,
+    Identity,
     Member,
     Position,
     Prepare,
@@ -45,6 +47,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 MAX_NAME_CHARS = 256
 MAX_TEXT_CHARS = 4096
 MAX_MEMBERS = 4096
+MAX_TRAITS = 32
 MAX_NUMBER = 2**63 - 1
 MAX_GROUP_WORLD_SIZE = 1_000_000
 MAX_EVENT_BYTES = 256 * 1024
@@ -226,10 +229,12 @@ def encode_down(message: SessionDown) -> bytes:
                 left=message.left,
                 refused=message.refused,
                 succeeded=message.succeeded,
+                finished=message.finished,
             )
             down = pb.SessionDown(retired=retired)
         case Announce():
-            down = pb.SessionDown(announce=pb.Announce(text=shorten(message.text)))
+            announce = pb.Announce(text=shorten(message.text), reservation=shorten(message.reservation))
+            down = pb.SessionDown(announce=announce)
         case Probe():
             down = pb.SessionDown(probe=pb.Probe(members=map(_member_out, message.members)))
         case Prepare():
@@ -270,9 +275,13 @@ def decode_down(data: bytes) -> SessionDown:
                 down.retired.left,
                 down.retired.refused,
                 down.retired.succeeded,
+                down.retired.finished,
             )
         case "announce":
-            return Announce(_text(down.announce.text, "announce.text"))
+            return Announce(
+                _text(down.announce.text, "announce.text"),
+                _text(down.announce.reservation, "announce.reservation"),
+            )
         case "probe":
             return Probe(_members_in(down.probe.members, "probe.members"))
         case "prepare":
@@ -428,6 +437,32 @@ def _hello_out(hello: Hello) -> pb.Hello:
         timeout_ms=hello.timeout_ms,
         predecessor=hello.predecessor,
         build_ahead_ms=hello.build_ahead_ms,
+        identity=_identity_out(hello.identity) if hello.identity.traits else None,
+    )
+
+
+def _identity_out(identity: Identity) -> pb.Identity:
+    return pb.Identity(
+        traits=identity.traits, launch=identity.launch, attempt=identity.attempt, is_named=identity.is_named
+    )
+
+
+def _identity_in(identity: pb.Identity) -> Identity:
+    field = "hello.identity"
+    if len(identity.traits) > MAX_TRAITS:
+        raise WireError(f"{field}.traits has {len(identity.traits)} entries, more than {MAX_TRAITS}")
+    traits = {
+        name_in(name, f"{field}.traits"): name_in(value, f"{field}.traits")
+        for name, value in identity.traits.items()
+    }
+    launch = identity.launch and name_in(identity.launch, f"{field}.launch")
+    return Identity(traits, launch, identity.attempt, identity.is_named)
+
+
+def finish_in(finish: pb.Finish) -> Finish:
+    """Convert and validate the report of a script that has succeeded."""
+    return Finish(
+        number_in(finish.step, "finish.step"), finish.writer and name_in(finish.writer, "finish.writer")
     )
 
 
@@ -460,6 +495,7 @@ def _open_in(message: pb.Open) -> Open:
             number_in(hello.timeout_ms, "hello.timeout_ms"),
             hello.predecessor and name_in(hello.predecessor, "hello.predecessor"),
             number_in(hello.build_ahead_ms, "hello.build_ahead_ms"),
+            _identity_in(hello.identity),
         ),
     )
 

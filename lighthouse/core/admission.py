@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from lighthouse.common.messages import STANDBY, Hello, Process, Quorum
+from lighthouse.common.messages import STANDBY, Hello, Process, Retired
 from lighthouse.common.versions import PROTOCOL, UNVERSIONED, lighthouse_too_old, mixed_job
 from lighthouse.core.failure_detector import FailureDetector
 from lighthouse.core.interface import Emit, SendPing
 from lighthouse.core.peer import Liveness, Peer, Pending
 from lighthouse.core.roster import Roster, gone_message
+from lighthouse.core.runs import Runs
 
 
 class Admission:
     """Adds connecting processes to the roster, immediately or once the previous incarnation is known to be gone."""
 
-    def __init__(self, roster: Roster, detector: FailureDetector) -> None:
+    def __init__(self, roster: Roster, detector: FailureDetector, runs: Runs) -> None:
         self._roster = roster
         self._detector = detector
+        self._runs = runs
 
     def on_hello(self, new: Pending) -> Peer | None:
         """Handle the hello of a new stream. Return the peer if it is accepted immediately."""
@@ -38,16 +40,17 @@ class Admission:
         roster, name = self._roster, new.process.replica_id
         current, waiting = roster.peers.get(name), roster.pending.get(name)
         roster.standbys.pop(new.process, None)
-        if new.process in roster.gone:
-            roster.turn_away(new, gone_message(roster.gone[new.process]))
+        if answer := self._runs.screen(new.process, new.hello):
+            roster.turn_away(new, answer)
+        elif new.process in roster.gone:
+            roster.turn_away(new, Retired(gone_message(roster.gone[new.process])))
         elif reason := self.version_conflict(new.process, new.hello):
-            roster.turn_away(new, reason, refused=True)
+            roster.turn_away(new, Retired(reason, refused=True))
         elif current is None or self._has_place(new) or self._has_replaced(new, current):
             return self._accept(new)
         elif waiting is not None and waiting.process != new.process:
-            roster.turn_away(
-                new, f"another new process of replica_id {name!r} is already waiting to replace it"
-            )
+            reason = f"another new process of replica_id {name!r} is already waiting to replace it"
+            roster.turn_away(new, Retired(reason))
         else:
             new.ping_ms = waiting.ping_ms if waiting is not None else None
             roster.pending[name] = new
@@ -70,18 +73,11 @@ class Admission:
         running = next((peer.protocol for peer in peers if peer.connected), None)
         if running is None or running == hello.protocol or (hello.protocol == UNVERSIONED and running <= 2):
             return None
-        if self._is_training(process, hello.quorum) and not any(
-            peer.connected and self._is_training(peer.process, peer.adopted) for peer in peers
+        if self._roster.is_training(process, hello.quorum) and not any(
+            peer.connected and self._roster.is_training(peer.process, peer.adopted) for peer in peers
         ):
             return None
         return mixed_job(hello.protocol, running)
-
-    def _is_training(self, process: Process, adopted: Quorum | None) -> bool:
-        """True for a member of the last quorum, or of a newer one that it reports (rule R2)."""
-        q_last = self._roster.q_last
-        return process in self._roster.ranks or (
-            adopted is not None and (q_last is None or adopted.id > q_last.id)
-        )
 
     def _refuse_other_protocols(self, protocol: int) -> None:
         roster = self._roster
@@ -106,9 +102,10 @@ class Admission:
             del self._roster.pending[peer.replica_id]
             reason = (
                 f"replica_id {peer.replica_id!r} is in use by the running process {peer.process}: "
-                "give every group its own replica_id, or end the other process first"
+                "give every group its own replica_id and every run its own job_id, or end the other process first"
             )
-            self._roster.turn_away(pending, reason)
+            self._roster.turn_away(pending, Retired(reason))
+            self._runs.name_contested(peer, pending.hello.identity)
 
     def resolve(self, pending: Pending) -> Peer | None:
         """Check whether the predecessor of ``pending`` is alive. If it is not, accept and return the new peer."""
@@ -167,6 +164,7 @@ class Admission:
         self._detector.on_position(peer, hello.position)
         if known is None:
             self._detector.on_first_hello(peer)
+        self._runs.admitted(process, hello)
         fields = {"replica_id": roster.name_of(process), "incarnation": process.incarnation}
         roster.effects.append(Emit(f"{process} connected (session {new.session})", "connected", fields))
         return peer

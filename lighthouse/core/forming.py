@@ -66,6 +66,8 @@ class View:
     total_loss_since_ms: int
     highest_step: int
     finishers: Finishers
+    starts_anew: bool = False
+    """The last quorum belongs to an earlier run (rule L16)."""
 
     @property
     def join_by_ms(self) -> int:
@@ -189,6 +191,8 @@ def _total_loss(
     if finishers := view.finishers.awaited(steps, view.highest_step, roster.timer.now_ms):
         text = f"for {', '.join(sorted(finishers)[:8])} to exit after training"
         return Wait(text, min(finishers.values()), release_leavers=True)
+    if view.starts_anew:
+        return _after_the_end(replace(view, highest_step=0), roster, stayers)
     if roster.run_has_ended():
         return _after_the_end(view, roster, stayers)
     known = {m.process.replica_id for m in q_last.members}

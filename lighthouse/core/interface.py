@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -10,6 +11,7 @@ from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import (
     Down,
     Fault,
+    Finish,
     Heartbeat,
     Hello,
     Position,
@@ -73,6 +75,17 @@ class CoreConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class FinishedRun:
+    """A run whose output is written (rule L15)."""
+
+    quorum_id: int
+    """The id of its last quorum."""
+    step: int
+    missed: Mapping[str, int] = field(hash=False)
+    """By ``Identity.launch``, the last attempt of each group that has not finished."""
+
+
+@dataclass(frozen=True, slots=True)
 class Record:
     """The state that is stored across restarts of the Lighthouse (rule L1)."""
 
@@ -82,6 +95,8 @@ class Record:
     """All members of ``q_last`` have left gracefully, so the job's next run need not wait for them."""
     gone: tuple[tuple[Process, str], ...] = ()
     """Members of ``q_last`` that will never act again, and why."""
+    finished: FinishedRun | None = None
+    """The last run that has finished."""
 
 
 # --- events ---------------------------------------------------------------------------------------------------
@@ -126,6 +141,8 @@ class ExitSeen:
     """A launcher or an operator reported that this process exited. An empty incarnation means the current one."""
 
     process: Process
+    finish: Finish | None = None
+    """Set if the process itself reports that its script has succeeded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +219,12 @@ class Emit:
     fields: dict[str, Any] = field(default_factory=dict[str, Any])
 
 
-Effect = Store | Send | SendPing | Close | Emit
+@dataclass(frozen=True, slots=True)
+class NewRun:
+    """Start a new history: what follows belongs to another run (rule L16)."""
+
+
+Effect = Store | Send | SendPing | Close | Emit | NewRun
 
 
 # --- status ------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L13, R1-R4).
+"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L16, R1-R4).
 
 ``now_ms`` is the Lighthouse's running time (``RunningClock``), so a pause of the Lighthouse does not count as silence
 of its peers.
@@ -11,6 +11,7 @@ from collections.abc import Container, Mapping
 from dataclasses import replace
 
 from lighthouse.common.messages import (
+    FINISHED,
     SILENT,
     Fault,
     Heartbeat,
@@ -53,6 +54,7 @@ from lighthouse.core.preparation import Preparation
 from lighthouse.core.reunion import Reunion
 from lighthouse.core.roster import LEFT, Roster
 from lighthouse.core.rounds import Round
+from lighthouse.core.runs import Runs
 
 
 class QuorumCore:
@@ -74,8 +76,10 @@ class QuorumCore:
         self._timer = Timer(now_ms)
         self._roster = Roster(config, self._timer)
         self._detector = FailureDetector(self._roster)
-        self._admission = Admission(self._roster, self._detector)
         self._decisions = DecisionLog(self._roster)
+        self._stored_finished = record.finished if record is not None else None
+        self._runs = Runs(self._roster, self._decisions, self._stored_finished)
+        self._admission = Admission(self._roster, self._detector, self._runs)
         self._blame = Blame(config.timeouts.heartbeat_timeout_ms)
         self._preparation = Preparation(self._roster, self._blame)
         self._reunion = Reunion(self._roster)
@@ -206,6 +210,7 @@ class QuorumCore:
                 elif self._roster.pending_on_session(process, session):
                     self._admission.on_waiting_ended(process)
             case ExitSeen():
+                self._runs.exited(event.process, event.finish)
                 self._on_exit(event.process)
             case FinisherHeard(process, step):
                 self._finishers.heard(process, step, self._timer.now_ms)
@@ -257,6 +262,8 @@ class QuorumCore:
         peer.request = request
         self._detector.on_position(peer, request.position)
         self._learn(peer, None)
+        if request.leaving and peer.phase == FINISHED:
+            self._runs.closing(peer)
         round_ = self._round
         if round_ is None or round_.first_request_ms == NEVER_MS or not self._roster.counts(peer):
             return True
@@ -291,6 +298,11 @@ class QuorumCore:
     def gone_because(self, process: Process) -> str | None:
         """Return why ``process`` was permanently removed, or None if it was not."""
         return self._roster.gone.get(process)
+
+    def is_outsider(self, process: Process) -> bool:
+        """Return True if the process was rejected, or may still be because its name is taken."""
+        pending = self._roster.pending.get(process.replica_id)
+        return process in self._roster.rejected or (pending is not None and pending.process == process)
 
     def knows(self, process: Process) -> bool:
         """Return True if the process has connected or is in a quorum. An empty incarnation matches any."""
@@ -364,6 +376,9 @@ class QuorumCore:
         self._detector.find_overdue()
         self._reunion.watch()
         self._adopt_reported()
+        self._runs.apply(self._highest_step)
+        if self._runs.finished != self._stored_finished:
+            self._store()
         if self._reported is None:
             self._release_leavers(roster.ranks)
             readmission.probe_links(roster, self._blame)
@@ -438,16 +453,27 @@ class QuorumCore:
         elif urgent is not None and not self._round.now:
             self._round.reason, self._round.now = urgent, True
             self._emit_revoke(self._round)
-        self._round.first_request_ms = rounds.first_request_ms(roster)
+        self._round.first_request_ms = rounds.first_request_ms(roster, self._runs.starts_anew)
         self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
 
     def _form(self, round_: Round) -> None:
-        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, R3)."""
+        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, L15, R3)."""
+        if self._runs.waiting and not any(peer.leaving for peer in self._roster.members()):
+            round_.awaited = set()
+            self._decisions.wait(self._runs.waiting)
+            return
         if self._blame.is_out(EVERYBODY, self._timer.now_ms):
             self._decisions.wait("to retry: these groups repeatedly failed to commit a step together")
             return
         since_ms = min(round_.total_loss_since_ms, self._timer.now_ms)
-        view = View(self.config, round_.first_request_ms, since_ms, self._highest_step, self._finishers)
+        view = View(
+            self.config,
+            round_.first_request_ms,
+            since_ms,
+            self._highest_step,
+            self._finishers,
+            self._runs.starts_anew,
+        )
         plan = forming.decide(view, self._roster, self._blame)
         stuck = isinstance(plan, Wait) and not (plan.awaited or plan.could_form)
         if stuck and (evicted := self._blame.awaiting_probe(self._timer.now_ms)):
@@ -577,7 +603,8 @@ class QuorumCore:
     def _store(self) -> None:
         roster = self._roster
         gone = tuple((process, roster.gone[process]) for process in roster.ranks if process in roster.gone)
-        record = Record(self.epoch, self.q_last, roster.run_has_ended(), gone)
+        record = Record(self.epoch, self.q_last, roster.run_has_ended(), gone, self._runs.finished)
+        self._stored_finished = record.finished
         self._roster.effects.append(Store(self.stored_epoch, record))
         self.stored_epoch = self.epoch
 

@@ -33,6 +33,8 @@ class Roster:
         """Processes that have an open session and claim no name yet (rule L9)."""
         self.gone: dict[Process, str] = {}
         """Processes that will never act again, and why."""
+        self.rejected: dict[Process, None] = {}
+        """Processes that were turned away, and have never been part of the run."""
         self.q_last: Quorum | None = None
         """The last quorum formed; set by ``set_last``."""
         self.ranks: dict[Process, int] = {}
@@ -69,6 +71,7 @@ class Roster:
 
     def add(self, peer: Peer) -> None:
         """Add a peer that ``fits``."""
+        self.rejected.pop(peer.process, None)
         name = peer.replica_id
         if (current := self.peers.get(name)) is not None:
             peer, successor = (
@@ -103,6 +106,12 @@ class Roster:
     def is_member(self, peer: Peer) -> bool:
         """True if ``peer`` is in the last quorum."""
         return peer.process in self.ranks
+
+    def is_training(self, process: Process, adopted: Quorum | None) -> bool:
+        """True for a member of the last quorum, or of a newer one that it reports (rule R2)."""
+        return process in self.ranks or (
+            adopted is not None and (self.q_last is None or adopted.id > self.q_last.id)
+        )
 
     def is_joiner(self, peer: Peer) -> bool:
         """True if ``peer`` entered the last quorum without the state."""
@@ -158,6 +167,7 @@ class Roster:
         left: bool = False,
         refused: bool = False,
         succeeded: bool = False,
+        finished: bool = False,
     ) -> None:
         """Remove ``process`` permanently, and notify it if it is connected. The other arguments are as in ``Retired``."""
         self.gone[process], reason = reason, gone_message(reason)
@@ -166,12 +176,12 @@ class Roster:
         pending = self.pending.get(process.replica_id)
         if pending is not None and pending.process == process:
             del self.pending[process.replica_id]
-            self.turn_away(pending, reason, refused=refused)
+            self.turn_away(pending, Retired(reason, refused=refused))
         peer = self.peer(process)
         if peer is None:
             return
         if peer.connected:
-            self.send(peer, Retired(reason, left, refused, succeeded))
+            self.send(peer, Retired(reason, left, refused, succeeded, finished))
             self.close(peer, reason)
         if succeeded:
             self.effects.append(Emit(f"{process} has handed over to its successor"))
@@ -194,11 +204,15 @@ class Roster:
         """End the current session."""
         self.effects.append(Close(of.process, of.session, reason))
 
-    def turn_away(self, pending: Pending, reason: str, *, refused: bool = False) -> None:
+    def turn_away(self, pending: Pending, answer: Retired) -> None:
         """Send a rejection to a process, and close its session."""
-        self.send(pending, Retired(reason, refused=refused))
-        self.close(pending, reason)
-        self.effects.append(Emit(f"{pending.process} was rejected: {reason}"))
+        if pending.process not in self.gone:
+            self.rejected[pending.process] = None
+            if len(self.rejected) > MAX_REMEMBERED:
+                del self.rejected[next(iter(self.rejected))]
+        self.send(pending, answer)
+        self.close(pending, answer.reason)
+        self.effects.append(Emit(f"{pending.process} was rejected: {answer.reason}"))
 
     def emit_lost(self, process: Process, reason: str, left: bool = False, **more: object) -> None:
         """Log that rounds no longer wait for ``process``. ``left`` means that it asked to leave."""

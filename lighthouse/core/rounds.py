@@ -69,9 +69,10 @@ def _has_member_protocol(peer: Peer, roster: Roster) -> bool:
     return roster.q_last is None or any(member.protocol == peer.protocol for member in roster.members())
 
 
-def first_request_ms(roster: Roster) -> int:
+def first_request_ms(roster: Roster, starts_anew: bool) -> int:
     """Return when the first valid quorum request arrived. During a run, only requests from members count."""
-    peers = roster.peers.values() if roster.q_last is None or roster.run_has_ended() else roster.members()
+    is_first = starts_anew or roster.q_last is None or roster.run_has_ended()
+    peers = roster.peers.values() if is_first else roster.members()
     return min((peer.requested_ms for peer in peers if roster.counts(peer)), default=NEVER_MS)
 
 

@@ -99,8 +99,27 @@ class Position(_message.Message):
     progress: Progress
     def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: bool = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
+class Identity(_message.Message):
+    __slots__ = ("traits", "launch", "attempt", "is_named")
+    class TraitsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    TRAITS_FIELD_NUMBER: _ClassVar[int]
+    LAUNCH_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    IS_NAMED_FIELD_NUMBER: _ClassVar[int]
+    traits: _containers.ScalarMap[str, str]
+    launch: str
+    attempt: int
+    is_named: bool
+    def __init__(self, traits: _Optional[_Mapping[str, str]] = ..., launch: _Optional[str] = ..., attempt: _Optional[int] = ..., is_named: bool = ...) -> None: ...
+
 class Hello(_message.Message):
-    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms")
+    __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms", "identity")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GROUP_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -109,6 +128,7 @@ class Hello(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     PREDECESSOR_FIELD_NUMBER: _ClassVar[int]
     BUILD_AHEAD_MS_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
     position: Position
     address: str
     group_world_size: int
@@ -117,7 +137,8 @@ class Hello(_message.Message):
     timeout_ms: int
     predecessor: str
     build_ahead_ms: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ...) -> None: ...
+    identity: Identity
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., group_world_size: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., protocol: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., predecessor: _Optional[str] = ..., build_ahead_ms: _Optional[int] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ...) -> None: ...
 
 class QuorumRequest(_message.Message):
     __slots__ = ("position", "leaving")
@@ -226,22 +247,26 @@ class QuorumFormed(_message.Message):
     def __init__(self, quorum: _Optional[_Union[Quorum, _Mapping]] = ...) -> None: ...
 
 class Retired(_message.Message):
-    __slots__ = ("reason", "left", "refused", "succeeded")
+    __slots__ = ("reason", "left", "refused", "succeeded", "finished")
     REASON_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
     reason: str
     left: bool
     refused: bool
     succeeded: bool
-    def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ..., succeeded: bool = ...) -> None: ...
+    finished: bool
+    def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ..., succeeded: bool = ..., finished: bool = ...) -> None: ...
 
 class Announce(_message.Message):
-    __slots__ = ("text",)
+    __slots__ = ("text", "reservation")
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
     text: str
-    def __init__(self, text: _Optional[str] = ...) -> None: ...
+    reservation: str
+    def __init__(self, text: _Optional[str] = ..., reservation: _Optional[str] = ...) -> None: ...
 
 class Ping(_message.Message):
     __slots__ = ()
@@ -356,12 +381,22 @@ class PeerStatus(_message.Message):
     def __init__(self, process: _Optional[_Union[Process, _Mapping]] = ..., connected: bool = ..., asked: bool = ..., state: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., address: _Optional[str] = ..., silent_ms: _Optional[int] = ...) -> None: ...
 
 class ReportExitRequest(_message.Message):
-    __slots__ = ("job_id", "process")
+    __slots__ = ("job_id", "process", "finish")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
+    FINISH_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     process: Process
-    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ...) -> None: ...
+    finish: Finish
+    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ...) -> None: ...
+
+class Finish(_message.Message):
+    __slots__ = ("step", "writer")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    WRITER_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    writer: str
+    def __init__(self, step: _Optional[int] = ..., writer: _Optional[str] = ...) -> None: ...
 
 class ReportExitReply(_message.Message):
     __slots__ = ("known",)

@@ -7,6 +7,7 @@ import json
 import logging
 import time
 import zlib
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -66,6 +67,8 @@ DEFAULT_TICK_MS = 100
 OWNER_CHECK_EVERY_MS = 1_000
 """The maximum interval between checks that no other Lighthouse has taken over the store."""
 RESERVED_DESCRIPTORS = 64
+MAX_HELD_BATCHES = 64
+"""The events of a process are held back until it is admitted, because it may belong to another run."""
 OPENING_DEADLINE_S = service.HANDSHAKE.s
 DRAIN_DEADLINE_S = service.STREAM_END.s
 STOP_GRACE_S = service.SERVER_STOP.s
@@ -584,6 +587,7 @@ class LighthouseDaemon:
 
     async def _read(self, job: Job, session: Session, early: list[wire.SessionUp], context: Context) -> None:
         process, number = session.process, session.number
+        held: deque[wire.Events] = deque(maxlen=MAX_HELD_BATCHES)
         while True:
             if early:
                 received = early.pop(0)
@@ -601,9 +605,11 @@ class LighthouseDaemon:
                 case wire.Pong():
                     self._handle(job, Ponged(process, number))
                 case wire.Events() as events:
-                    job.history.received(process, events)
+                    held.append(events)
                 case wire.Open():
                     raise wire.WireError("`open` was sent twice on one stream")
+            while held and not _is_outsider(job, process):
+                job.history.received(process, held.popleft())
 
     async def _write(self, session: Session, context: Context) -> None:
         while (data := await session.next()) is not None:
@@ -627,6 +633,7 @@ class LighthouseDaemon:
         try:
             job_id = wire.job_id_in(request.job_id)
             process = wire.process_in(request.process, any_incarnation=True)
+            finish = wire.finish_in(request.finish) if request.HasField("finish") else None
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         self._board.exited(job_id, process)
@@ -635,7 +642,7 @@ class LighthouseDaemon:
         if (job := self._jobs.get(job_id)) is None:
             return pb.ReportExitReply(known=False).SerializeToString()
         known = job.core.knows(process)
-        self._handle(job, ExitSeen(process))
+        self._handle(job, ExitSeen(process, finish))
         return pb.ReportExitReply(known=known).SerializeToString()
 
     async def _tell(self, data: bytes, context: Context) -> bytes:
@@ -647,7 +654,10 @@ class LighthouseDaemon:
             process = wire.process_in(request.process, any_incarnation=True) if is_group else None
         except wire.WireError as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        history = (await self._job_or_abort(job_id, context)).history
+        job = await self._job_or_abort(job_id, context)
+        if process is not None and _is_outsider(job, process):
+            return pb.TellReply().SerializeToString()
+        history = job.history
         if process is not None:
             history.received_again(process, repeated)
         history.received(process, events)
@@ -689,6 +699,10 @@ def _version_conflict(job: Job, opening: wire.Open) -> str | None:
         if isinstance(job.core, QuorumCore)
         else None
     )
+
+
+def _is_outsider(job: Job, process: Process) -> bool:
+    return isinstance(job.core, QuorumCore) and job.core.is_outsider(process)
 
 
 def require_guard(bind: str, security: Security, insecure: bool) -> None:

@@ -71,6 +71,12 @@ class JobHistory:
         """Add one of the Lighthouse's own events."""
         self._hold(Event("lighthouse", 0, time.time(), kind, "lighthouse", fields))
 
+    def begin_run(self) -> None:
+        """Forget the earlier run, unless a launcher has already announced the new one."""
+        if self.run.description is None or self.run.record.step or self.run.end() is not None:
+            self.run = RunHistory()
+            self._waiting.clear()
+
     def received(self, process: Process | None, events: wire.Events) -> None:
         """Add a batch from a group's leader, or from a launcher if ``process`` is None."""
         if process is not None and not process.incarnation:

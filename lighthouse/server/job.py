@@ -13,7 +13,18 @@ from lighthouse.common import wire
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Down, Process
 from lighthouse.common.versions import PROTOCOL
-from lighthouse.core.interface import Close, Effect, Emit, Event, JobView, Record, Send, SendPing, Store
+from lighthouse.core.interface import (
+    Close,
+    Effect,
+    Emit,
+    Event,
+    JobView,
+    NewRun,
+    Record,
+    Send,
+    SendPing,
+    Store,
+)
 from lighthouse.server.histories import JobHistory
 from lighthouse.server.storage import Storage
 from lighthouse.server.storage import Superseded as Superseded
@@ -217,6 +228,8 @@ class Job:
                     session = self.sessions.get((effect.process, effect.session))
                     if session is not None:
                         session.end(effect.reason)
+                case NewRun():
+                    self.history.begin_run()
                 case Emit():
                     self.log(effect.kind or "decided", effect.text, effect.fields)
                 case _:

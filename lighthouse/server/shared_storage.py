@@ -26,7 +26,7 @@ from lighthouse.common.web_api import ApiError
 from lighthouse.core.interface import Record
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.registers import EXPIRES, AccessDenied, Registers
-from lighthouse.server.storage import StorageError
+from lighthouse.server.storage import StorageError, finished_in, finished_out
 
 logger = logging.getLogger(__name__)
 
@@ -178,6 +178,7 @@ class SharedStorage:
                 "quorum": None if quorum is None else base64.b64encode(quorum).decode(),
                 "ended": record.ended,
                 "gone": [(process.replica_id, process.incarnation, why) for process, why in record.gone],
+                "finished": finished_out(record.finished),
             }
         )
 
@@ -191,7 +192,9 @@ class SharedStorage:
                 pb.Quorum.FromString(base64.b64decode(fields["quorum"]))
             )
             gone = tuple((Process(name, incarnation), why) for name, incarnation, why in fields["gone"])
-            return Record(fields["epoch"], quorum or None, fields["ended"], gone)
+            return Record(
+                fields["epoch"], quorum or None, fields["ended"], gone, finished_in(fields.get("finished"))
+            )
         except FormatError as error:
             raise StorageError(str(error)) from error
         except (wire.WireError, wire.DecodeError, ValueError, KeyError, TypeError, AttributeError) as error:

@@ -22,13 +22,13 @@ from lighthouse.common import wire
 from lighthouse.common.deadlines import service
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
-from lighthouse.core.interface import Record
+from lighthouse.core.interface import FinishedRun, Record
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.folder_lock import folder_lock, has_locks
 
-SCHEMA_VERSION = 3
+SCHEMA_VERSION = 4
 OLDER_VERSION = 2
-"""The previous schema, which has no ``gone`` column and counts epochs in seconds. It is migrated on opening."""
+"""The oldest schema, which has no ``gone`` column and counts epochs in seconds. Version 3 lacks only ``finished``."""
 RESERVE_BYTES = 1 << 20
 
 
@@ -173,6 +173,8 @@ class SqliteStorage:
             "CREATE TABLE IF NOT EXISTS job (job_id TEXT PRIMARY KEY, epoch INTEGER NOT NULL, quorum BLOB,"
             " ended INTEGER NOT NULL, gone TEXT NOT NULL)"
         )
+        if version < SCHEMA_VERSION:
+            self._database.execute("ALTER TABLE job ADD COLUMN finished TEXT NOT NULL DEFAULT 'null'")
         self._database.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         self._database.execute("COMMIT")
 
@@ -199,14 +201,14 @@ class SqliteStorage:
     def _read(self, job_id: str) -> tuple[tuple[object, ...], Record | None]:
         """Return the job's columns, and the record that they encode."""
         try:
-            row = self._row("SELECT epoch, quorum, ended, gone FROM job WHERE job_id = ?", job_id)
+            row = self._row("SELECT epoch, quorum, ended, gone, finished FROM job WHERE job_id = ?", job_id)
             if row is None:
                 return (), None
             quorum = pb.Quorum.FromString(row[1]) if row[1] is not None else None
             gone = tuple((Process(name, incarnation), why) for name, incarnation, why in json.loads(row[3]))
             q_last = wire.quorum_in(quorum) if quorum is not None else None
-            return row, Record(row[0], q_last, bool(row[2]), gone)
-        except (sqlite3.Error, wire.WireError, wire.DecodeError, ValueError) as error:
+            return row, Record(row[0], q_last, bool(row[2]), gone, finished_in(json.loads(row[4])))
+        except (sqlite3.Error, wire.WireError, wire.DecodeError, ValueError, TypeError) as error:
             raise StorageError(f"the store {self._path} cannot be read: {error}") from error
 
     def epoch(self, job_id: str) -> int | None:
@@ -228,19 +230,19 @@ class SqliteStorage:
 
     def _write(self, job_id: str, record: Record, expected: tuple[object, ...]) -> bool:
         """Write if the job's first columns have the ``expected`` values. Without any, the job must be new."""
-        names = ("epoch", "quorum", "ended", "gone")[: len(expected)]
+        names = ("epoch", "quorum", "ended", "gone", "finished")[: len(expected)]
         condition = " AND ".join(f"{name} IS ?" for name in names)
         quorum = wire.quorum_out(record.q_last).SerializeToString() if record.q_last is not None else None
         gone = json.dumps([(process.replica_id, process.incarnation, why) for process, why in record.gone])
-        values = (record.epoch, quorum, record.ended, gone)
+        values = (record.epoch, quorum, record.ended, gone, json.dumps(finished_out(record.finished)))
         try:
             if not expected:
                 return self._change(
-                    "INSERT OR IGNORE INTO job (job_id, epoch, quorum, ended, gone) VALUES (?, ?, ?, ?, ?)",
+                    "INSERT OR IGNORE INTO job (job_id, epoch, quorum, ended, gone, finished) VALUES (?, ?, ?, ?, ?, ?)",
                     (job_id, *values),
                 )
             return self._change(
-                f"UPDATE job SET epoch = ?, quorum = ?, ended = ?, gone = ? WHERE job_id = ? AND {condition}",
+                f"UPDATE job SET epoch = ?, quorum = ?, ended = ?, gone = ?, finished = ? WHERE job_id = ? AND {condition}",
                 (*values, job_id, *expected),
             )
         except sqlite3.Error as error:
@@ -250,6 +252,20 @@ class SqliteStorage:
         """See Storage."""
         with self._in_use:
             self._database.close()
+
+
+def finished_out(run: FinishedRun | None) -> object:
+    """Return ``Record.finished`` as a value for JSON."""
+    return None if run is None else (run.quorum_id, run.step, dict(run.missed))
+
+
+def finished_in(value: Any) -> FinishedRun | None:
+    """The inverse of ``finished_out``. Raises ValueError or TypeError."""
+    if value is None:
+        return None
+    quorum_id, step, missed = value
+    attempts = {launch: int(attempt) for launch, attempt in dict[str, Any](missed).items()}
+    return FinishedRun(int(quorum_id), int(step), attempts)
 
 
 def default_path(port: int) -> Path:

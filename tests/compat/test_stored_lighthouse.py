@@ -45,7 +45,8 @@ def test_bf1a26e_reads_the_etcd_record_that_is_written_today(tmp_path):
         "print(SharedStorage(None, 'etcd')._decode(sys.argv[2]))"
     )
     command = [sys.executable, "-c", code, checkout("bf1a26e"), register.value]
-    expected = repr(record).replace(", successor=False", "")  # That release has no such field.
+    # That release has no such fields.
+    expected = repr(record).replace(", successor=False", "").replace(", finished=None", "")
     assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60).strip() == expected
 
 

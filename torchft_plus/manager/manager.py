@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import xxhash
 
-from lighthouse.common.messages import Head
+from lighthouse.common.messages import Finish, Head
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
 from torchft_plus.device.usage import peak_usage
@@ -23,7 +23,7 @@ from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE
-from torchft_plus.manager.end import process_end
+from torchft_plus.manager.end import finish_report, process_end
 from torchft_plus.manager.injected import verify_observer
 from torchft_plus.manager.job import single_use
 from torchft_plus.manager.job.autosave import make_autosave
@@ -37,7 +37,7 @@ from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.job.steps import iterate_steps
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
-from torchft_plus.manager.start import fixed_settings, same_program
+from torchft_plus.manager.start import fixed_settings, identity, same_program
 from torchft_plus.manager.start.memory_table import memory_table
 from torchft_plus.manager.training.exact_step import ExactStep
 from torchft_plus.manager.training.generators import GlobalGenerators
@@ -410,6 +410,8 @@ class Manager:
         try:
             return self._open_step(in_backward, first_quorum_timeout_s)
         except Left as left:
+            if self._job.role.head is None:
+                self._job.role.holds_state = False  # It has never joined, so it must not write the output.
             if self.windowed:
                 # The script finishes its inner step first, and then the outer loop calls ``_leave``.
                 self._leaving.has_left(left)
@@ -981,11 +983,14 @@ class Manager:
         self._shut = True
         self._agent.shutting_down = True
         self._log_end()
+        finish = None if self._job.is_unwinding or unsaved is not None else self._final_state()
         timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
         self._compare_last_state()
         self._job.left()
         self._runtime.leave(timeout_ms, confirmed=self.started and wait)
         self._close(wait)
+        if self.started:
+            finish_report.send_at_exit(self._runtime.settings, finish)
         if unsaved is not None:
             raise unsaved
 
@@ -1004,6 +1009,7 @@ class Manager:
             self._job.checkpoints.complete(hold=False)
         self._shut = True
         self._log_end(reason, at_exit=True)
+        finish = self._final_state() if reason is None and self._job.script_writes_output else None
         if process_end.is_refusal(process_end.unhandled_exception()):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
             self._loop.core.end()
@@ -1011,6 +1017,15 @@ class Manager:
         self._runtime.abandon(reason)
         self._job.left()
         self._close(wait=False)
+        if finish is not None:
+            finish_report.send(self._runtime.settings, finish)
+
+    def _final_state(self) -> Finish | None:
+        """Return what to report if the script succeeds. None if this group was made to leave, or lacks the state."""
+        core = self._loop.core
+        if core.ended or core.catching_up or self._job.role.head is None or not self._job.role.holds_state:
+            return None
+        return Finish(core.head.step, self._job.final_writer)
 
     def _close(self, wait: bool) -> None:
         self._publishing.close()
@@ -1109,6 +1124,10 @@ class Manager:
             fixed_settings.check(self._runtime.settings, self.state, ready)
         loaded_program.note_modules()
         same_program.check(self._runtime.settings)
+        if isinstance(self._agent, LeaderAgent):
+            self._agent.identity = identity.describe(
+                self._runtime.settings, self.state.optimizers(), self._data_groups(), self.windowed
+            )
         if standby.is_waiting():
             self._runtime.stand_by(ready, standby.wait)
         else:
@@ -1119,6 +1138,14 @@ class Manager:
         scaling.report_untracked_splits(self.events)
         same_program.report(self._runtime.settings, self.events)
         return restored is not None
+
+    def _data_groups(self) -> int | None:
+        """Return the number of groups that share the data, if it is known."""
+        try:
+            return self.data_world_size() // self._runtime.settings.group_world_size
+        except ValueError:
+            groups = scaling.widest_untracked_split()
+            return groups if groups > 1 else None
 
     def _refuse_unregistered(self) -> None:
         """Raise RegistrationError if a recovering group could not receive some tensors, and would keep its own."""

@@ -57,13 +57,18 @@ def fingerprint() -> dict[str, str]:
     Files and settings are given as digests, so no secret reaches a log.
     """
     note_modules()
+    for name, value in settings_in_files():
+        _parts.setdefault(name, value)
+    return dict(_parts)
+
+
+def settings_in_files() -> Iterator[tuple[str, str]]:
+    """Yield a name and a digest for each key of the command's TOML files, and for each of its YAML files."""
     for word in sys.argv[1:]:
         path = Path(word.rpartition("=")[2])
         with contextlib.suppress(OSError, ValueError):
             if path.suffix in _SETTINGS and path.is_file() and path.stat().st_size <= _MOST_BYTES:
-                for name, value in _settings(path):
-                    _parts.setdefault(name, value)
-    return dict(_parts)
+                yield from _settings(path)
 
 
 def _is_ours(file: str) -> bool:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from lighthouse.common.messages import Process
+from lighthouse.common.messages import Identity, Process
 from lighthouse.common.security import Security
+from lighthouse.core import kinship
+from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.training.outcome import Ended, Left, ManagerError
 from torchft_plus.simulator.cluster import Cluster
@@ -121,6 +123,10 @@ class Group(Processes):
             if not isinstance(error.__cause__, TimeoutError | None):
                 raise
             system.exit(str(error), 1)
+        if isinstance(runtime.agent, LeaderAgent):
+            # Each process has flags of its own, as after an update. Rule L14 must refuse none.
+            traits = dict.fromkeys((kinship.COMMAND, kinship.OPTIMIZER), str(self.process))
+            runtime.agent.identity = Identity({**traits, kinship.LAUNCHER: "simulator"})
         view = self.view.ranks[rank] = RankView(life.name, self.view, runtime.loop.core, replica)
         self.trainers.append(trainer := Trainer(cluster, life, view, runtime, partial(self._meet, life)))
         try:

@@ -57,6 +57,21 @@ ADDRESS_FILE = Deadline(
 TORCHFT_RETURN = Deadline(
     0.3, "A torchft manager whose connection broke", "It is left out of the quorum.", Cost.MEMBERSHIP
 )
+RERUN = Deadline(
+    60.0,
+    "The other groups of a new run, if the first looks like a late restart, or `join_timeout_ms` if that is longer",
+    "That group exits with status 0.",
+    Cost.PROCESS,
+)
+LATE_RESTART = Deadline(
+    1800.0,
+    "A scheduler's restart of a group that has missed the end",
+    "It begins a new run.",
+    Cost.CHECKPOINT,
+)
+FINISH_REPORT = Deadline(
+    5.0, "The Lighthouse to learn that a script has succeeded", "A late group trains again.", Cost.CHECKPOINT
+)
 
 STATUS_CALL = Deadline(
     5.0, "The Lighthouse's status, or its receipt for an exit", "The call fails.", Cost.CALL

@@ -208,6 +208,12 @@ class Agent(ABC):
         """Exit the process because it was refused, and a restart would not help."""
         self._end(message, exit_status.REFUSED)
 
+    def _exit_dismissed(self, reason: str) -> NoReturn:
+        """Exit with status 0 and without unwinding: a ``finally`` could save an outdated model over the run's output."""
+        self._events.emit("left", reason=reason)
+        self._events.close()
+        self._system.exit(f"{self._settings.replica_id}: {reason}", 0)
+
     def _end(self, message: str, status: int) -> NoReturn:
         message = f"{self._settings.replica_id}: {message}"
         silent = {} if self._silent_rank is None else {"silent_rank": self._silent_rank}
@@ -263,6 +269,8 @@ class RankAgent(Agent):
         )
 
     def _deliver(self, command: pb.Command) -> None:
+        if command.WhichOneof("body") == "dismiss":
+            self._exit_dismissed(command.dismiss.reason)
         if command.WhichOneof("body") == "left":
             self._closing = True  # the leader may exit before this rank does
             if command.left.asked:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import multiprocessing
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
 import xxhash
-from torch.distributed import Store
+from torch.distributed import Store, is_torchelastic_launched
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events_of
 from lighthouse.client import LighthouseClient
@@ -21,6 +22,7 @@ from lighthouse.common.messages import (
     Fault,
     Head,
     Hello,
+    Identity,
     Position,
     Prepare,
     Prepared,
@@ -100,6 +102,10 @@ class LeaderAgent(Agent):
         """See ``GroupInfo``; set by the training thread before any report."""
         self.stands_by = False
         """True while this group is a standby for its predecessor (rule L9). Set like ``has_state``."""
+        self.identity = Identity()
+        """Set like ``has_state``."""
+        self._dismissal = ""
+        """Why this group is dismissed (rule L15), while the leader waits for the other ranks to exit."""
         self._min_replicas: int | None = None
         self._finished_ranks: set[int] = set()
         """The ranks that take no more steps. They may still wait for the command to leave."""
@@ -325,7 +331,9 @@ class LeaderAgent(Agent):
             else 0
         )
         return [
-            replace(message, build_ahead_ms=build_ms) if isinstance(message, Hello) else message
+            replace(message, build_ahead_ms=build_ms, identity=self.identity)
+            if isinstance(message, Hello)
+            else message
             for message in messages
         ]
 
@@ -390,6 +398,9 @@ class LeaderAgent(Agent):
     def _on_lighthouse(self, message: Down | Order) -> None:
         if isinstance(message, Retired) and message.refused:
             self.refused(message.reason)
+        if isinstance(message, Retired) and message.finished and not (self.shutting_down or _must_unwind()):
+            self._dismiss(message.reason)
+            return
         core = self.core
         if core is None:
             return  # The Lighthouse sends a standby nothing else.
@@ -413,6 +424,22 @@ class LeaderAgent(Agent):
         else:
             logger.warning("Lighthouse: %s", message.text)
             self._events.emit("announce", text=message.text)
+            if message.reservation:
+                self._events.emit("warning", text=message.text, reservation=message.reservation)
+
+    def _dismiss(self, reason: str) -> None:
+        """End all ranks. The leader goes last, because a rank that loses it exits with an error."""
+        self._closing = True
+        self._dismissal = reason
+        for rank in range(1, self._settings.group_world_size):
+            self._hub.send(rank, pb.Command(dismiss=pb.DismissCommand(reason=reason)))
+        limit_s = self._timeouts.current.timeout_ms / 1000
+        asyncio.get_running_loop().call_later(limit_s, self._exit_dismissed, reason)
+        self._exit_if_last()
+
+    def _exit_if_last(self) -> None:
+        if self._gone_ranks.issuperset(range(1, self._settings.group_world_size)):
+            self._exit_dismissed(self._dismissal)
 
     async def _probe(self, probe: Probe) -> None:
         """Tell the Lighthouse which members this evicted group can connect to (rule L8)."""
@@ -513,7 +540,10 @@ class LeaderAgent(Agent):
                 self.core.rank_finished(rank)
 
     def _rank_lost(self, rank: int, reason: str) -> None:
-        if not self._closing and rank not in self._finished_ranks:
+        if self._dismissal:
+            self._gone_ranks.add(rank)
+            self._exit_if_last()
+        elif not self._closing and rank not in self._finished_ranks:
             self.rank_lost(f"rank {rank} was lost: {reason}")
 
     def _silent_ranks(self) -> frozenset[int]:
@@ -672,6 +702,11 @@ class LeaderAgent(Agent):
                 self.core.was_paused(gap_ms)
             self._looked_ms = now_ms
         return now_ms
+
+
+def _must_unwind() -> bool:
+    """Whether torchrun calls this rank as a function, as with ``--run-path``. It then waits forever for the result."""
+    return is_torchelastic_launched() and multiprocessing.parent_process() is not None
 
 
 def _enters_a_quorum(effect: Effect) -> bool:

@@ -1,0 +1,50 @@
+"""Decides from their traits whether groups belong to different runs (rule L14). Pure.
+
+No single trait proves that. The groups of one run may have their own flags, folders and seeds, and a restarted script may
+compute its learning rate from a checkpoint. So it takes two differences.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+Traits = Mapping[str, str]
+"""Digests by name. The names are part of the wire format, and appear in messages."""
+
+OPTIMIZER = "optimizer settings"
+GROUPS = "number of groups"
+INNER_OPTIMIZER = "inner optimizer settings"
+SEED = "seed"
+COMMAND = "command or folders"
+LAUNCHER = "launcher"
+"""Only groups that our launcher has started have this trait. If it is equal, nothing else counts."""
+
+_WITNESSES = {OPTIMIZER: 1, GROUPS: 1, INNER_OPTIMIZER: 2, SEED: 2, LAUNCHER: 2}
+"""How many groups must agree on a trait before a difference in it can be the first sign of another run."""
+
+
+def _share_launcher(one: Traits, other: Traits) -> bool:
+    """Return whether one launcher has started both groups."""
+    return LAUNCHER in one and one[LAUNCHER] == other.get(LAUNCHER)
+
+
+def differences(new: Traits, run: Collection[Traits]) -> list[str]:
+    """Return the traits in which ``new`` differs from every group of ``run``."""
+    if not run or (LAUNCHER in new and any(_share_launcher(new, other) for other in run)):
+        return []
+    return [name for name in sorted(new) if all(other.get(name, new[name]) != new[name] for other in run)]
+
+
+def surprises(new: Traits, run: Collection[Traits]) -> list[str]:
+    """Return those of ``differences`` on which the groups of ``run`` agree."""
+    return [name for name in differences(new, run) if len({other[name] for other in run}) == 1]
+
+
+def signs_of_another_run(new: Traits, run: Collection[Traits]) -> list[str]:
+    """Return the differences if they show that ``new`` does not belong to ``run``, and otherwise nothing."""
+    signs = surprises(new, run)
+    if not any(len(run) >= _WITNESSES[name] for name in signs if name in _WITNESSES):
+        return []
+    if OPTIMIZER in signs:
+        signs = differences(new, run)  # Here even a trait that each group has for itself is a second sign.
+    return signs if len(signs) > 1 else []

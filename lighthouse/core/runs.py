@@ -1,0 +1,392 @@
+"""Follows the runs of one job: which groups belong to the present one, and when it is over (rules L14-L16). Pure.
+
+Groups of earlier releases have no traits. They are never refused or dismissed here.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from lighthouse.common.deadlines import service, storage
+from lighthouse.common.messages import Finish, Hello, Identity, Process, Retired
+from lighthouse.core import kinship
+from lighthouse.core.decision_log import DecisionLog
+from lighthouse.core.interface import FinishedRun, NewRun
+from lighthouse.core.kinship import Traits
+from lighthouse.core.peer import Peer
+from lighthouse.core.roster import MAX_REMEMBERED, Roster
+
+MAX_STORED_LAUNCHES = 256
+_MAX_RIVALS = 64
+_OWN_JOB_ID = "give each run its own job_id (TORCHFT_PLUS_JOB_ID), and all groups of one run the same"
+
+
+class _Stage(Enum):
+    UNFINISHED = auto()
+    """The group trains, or has failed."""
+    CLOSING = auto()
+    """It has shut its Manager down, and its script still runs."""
+    FINISHED = auto()
+    """Its script has ended without an error."""
+
+
+@dataclass(slots=True)
+class _Group:
+    """The newest process of one name."""
+
+    process: Process
+    identity: Identity
+    arrived_ms: int
+    stage: _Stage = _Stage.UNFINISHED
+    step: int = 0
+    """The step at which it has stopped training."""
+    writer: str = ""
+
+    @property
+    def traits(self) -> Traits:
+        return self.identity.traits
+
+    @property
+    def is_unsupervised(self) -> bool:
+        """Whether it reports the end of its script, and can be dismissed. Our launcher decides that for its own groups."""
+        return bool(self.traits) and kinship.LAUNCHER not in self.traits
+
+
+class Runs:
+    """Keeps other runs out of the roster, and sends away the groups that return after the end.
+
+    Args:
+        roster, decisions: The core's.
+        finished: The stored value of ``finished``.
+    """
+
+    def __init__(self, roster: Roster, decisions: DecisionLog, finished: FinishedRun | None) -> None:
+        self._roster = roster
+        self._decisions = decisions
+        self.finished = finished
+        """The last run that has finished. The core stores it."""
+        self.waiting = ""
+        """What the next quorum must wait for, as of the last ``apply``; empty if nothing."""
+        self._groups: dict[str, _Group] = {}
+        """Those of the present run, dead or alive, in the order in which their names first appeared."""
+        self._arrivals: dict[str, _Group] = {}
+        """Those that have come while the run was ending. They may belong to the next one."""
+        self._rivals: deque[tuple[str, Traits]] = deque(maxlen=_MAX_RIVALS)
+        """Each name for which another run has competed, with the traits of that run."""
+        self._foreign: dict[Process, list[str]] = {}
+        """The admitted processes that ``apply`` must remove, with their differences."""
+        self._late: set[Process] = set()
+        """The processes that are known to have missed the end of ``finished``."""
+        self._last_step: int | None = None
+        """The step at which a group has stopped training, unless another has gone further."""
+        self._stopped_ms = 0
+        self._previous_run_id: int | None = None
+        """The id of the last quorum before the present run began."""
+
+    @property
+    def starts_anew(self) -> bool:
+        """Whether the next quorum is the first of a new run, which has lost no steps."""
+        q_last = self._roster.q_last
+        return self._is_over() or (q_last is not None and q_last.id == self._previous_run_id)
+
+    # --- events ---
+
+    def screen(self, process: Process, hello: Hello) -> Retired | None:
+        """Return the answer to a process that must not be admitted, or None."""
+        identity = hello.identity
+        if self.finished is not None:
+            if identity.attempt > self.finished.missed.get(identity.launch, identity.attempt):
+                self._late.add(process)
+                # A further script that this attempt starts is not late.
+                missed = {**self.finished.missed, identity.launch: identity.attempt}
+                self.finished = replace(self.finished, missed=missed)
+            if process in self._late:
+                return Retired(_has_finished(self.finished.step), left=True, finished=True)
+        if self._roster.is_training(process, hello.quorum) or self._has_stopped():
+            return None
+        if (signs := self._signs(process, identity)) and self._is_live():
+            return Retired(_another_run(signs), refused=True)
+        return None
+
+    def admitted(self, process: Process, hello: Hello) -> None:
+        """Record a process that the roster has accepted."""
+        if not (hello.identity.traits or self._groups):
+            return
+        new = _Group(process, hello.identity, self._roster.timer.now_ms)
+        if self._find(process) is not None:
+            return
+        if self._roster.is_training(process, hello.quorum):
+            self._add_member(new)
+        elif (earlier := self._earlier_attempt(new)) is not None:
+            if earlier.stage is _Stage.FINISHED:
+                self._doubt_finish()
+            earlier.stage = _Stage.UNFINISHED
+            self._remember(new)
+        elif self._last_step is not None:
+            self._arrivals[process.replica_id] = new
+        elif not self._is_live() and self._is_next_run(new):
+            self._begin([new])
+        else:
+            self._add(new)
+
+    def name_contested(self, holder: Peer, challenger: Identity) -> None:
+        """Two live processes have one name. If their traits differ, they are of two runs, and the older run stays."""
+        group = self._find(holder.process)
+        if group is None or challenger.is_named:
+            return
+        if not (signs := kinship.differences(challenger.traits, [group.traits])):
+            return
+        older = next(traits for traits in self._traits() if traits in (group.traits, challenger.traits))
+        rival = challenger.traits if older == group.traits else group.traits
+        intruders = {other.process for other in self._groups.values() if other.traits == rival}
+        if intruders & self._roster.ranks.keys():
+            self._decisions.announce(
+                f"groups of two runs have been in one quorum (they differ in {_listed(signs)}): {_OWN_JOB_ID}",
+                reservation="a group of another run may have contributed to the model",
+            )
+            members = self._roster.members()
+            if all(p.process in intruders or p.lost or self._roster.is_joiner(p) for p in members):
+                return  # They may hold the only state.
+        if (holder.replica_id, rival) not in self._rivals:
+            self._rivals.append((holder.replica_id, rival))
+        for process in sorted(intruders):
+            del self._groups[process.replica_id]
+            self._foreign[process] = signs
+
+    def closing(self, peer: Peer) -> None:
+        """Record that a group has shut its Manager down."""
+        group = self._find(peer.process)
+        if group is not None and peer.position.in_sync and self._roster.is_member(peer):
+            self._stop(group, _Stage.CLOSING, peer.position.head.step)
+
+    def exited(self, process: Process, finish: Finish | None) -> None:
+        """Record the end of a process. Without ``finish``, its script is not known to have succeeded."""
+        group = self._find(process)
+        if group is not None and finish is not None:
+            group.writer = finish.writer
+            self._stop(group, _Stage.FINISHED, finish.step)
+        elif group is not None and group.stage is _Stage.CLOSING:
+            group.stage = _Stage.UNFINISHED
+
+    # --- decisions ---
+
+    def apply(self, highest_step: int) -> None:
+        """Apply the rules. Call it before a quorum is planned. ``highest_step`` is the newest step of the run."""
+        self.waiting = ""
+        if self._last_step is not None:
+            stopped = [
+                group
+                for group in self._groups.values()
+                if group.stage is not _Stage.UNFINISHED and group.step >= max(highest_step, self._last_step)
+            ]
+            if not stopped:
+                self._continue()
+            elif self._has_stopped():
+                self._end(stopped)
+        for process, signs in self._foreign.items():
+            self._roster.retire(process, _another_run(signs), refused=True)
+        self._foreign.clear()
+
+    def _continue(self) -> None:
+        """The run goes on: the groups that had stopped have left early, or have failed."""
+        self._last_step = None
+        for group in self._arrivals.values():
+            self._add(group)
+        self._arrivals.clear()
+
+    def _end(self, stopped: list[_Group]) -> None:
+        """Decide on the groups that are connected now that nobody trains."""
+        timer = self._roster.timer
+        finished = {group.process.replica_id: group for group in stopped if group.stage is _Stage.FINISHED}
+        if any(not group.writer or group.writer in finished for group in finished.values()):
+            self._finish(stopped[0].step)
+        arrivals = [group for group in self._arrivals.values() if self._roster.peer(group.process)]
+        if not all(map(self._looks_restarted, arrivals)):
+            self._begin(sorted(arrivals, key=self._looks_restarted))
+        elif self._is_over():
+            for group in arrivals:
+                self._dismiss_if_alone(group, stopped[0].step)
+        elif closing := [group.process.replica_id for group in stopped if group.stage is _Stage.CLOSING]:
+            is_wanted = any(peer.connected and not peer.leaving for peer in self._roster.peers.values())
+            if is_wanted and not timer.poll(self._stopped_ms + storage.FINISHERS.ms):
+                self.waiting = f"for {', '.join(sorted(closing)[:8])} to exit after training"
+
+    def _finish(self, step: int) -> None:
+        """The output is written: dismiss the other groups, now and when torchrun restarts them."""
+        if (q_last := self._roster.q_last) is None:
+            return
+        groups = [group for group in self._groups.values() if group.is_unsupervised]
+        if self.finished is not None and self._is_over():
+            missed = dict(self.finished.missed)
+        else:
+            self._decisions.log(f"the run has finished at step {step}")
+            late = [group for group in groups if group.stage is _Stage.UNFINISHED]
+            self._late = {group.process for group in late}
+            for group in late:
+                self._roster.retire(group.process, _has_finished(step), left=True, finished=True)
+            closing = [group for group in groups if group.stage is _Stage.CLOSING]
+            identities = [group.identity for group in (*late, *closing)[:MAX_STORED_LAUNCHES]]
+            missed = {identity.launch: identity.attempt for identity in identities if identity.launch}
+        for group in groups:
+            if group.stage is _Stage.FINISHED:
+                missed.pop(group.identity.launch, None)
+        self.finished = FinishedRun(q_last.id, step, missed)
+
+    def _dismiss_if_alone(self, group: _Group, step: int) -> None:
+        """A scheduler's restart looks like the first group of a rerun, except that no other group follows it."""
+        limit_ms = max(service.RERUN.ms, self._roster.config.join_timeout_ms)
+        if not self._roster.timer.poll(group.arrived_ms + limit_ms):
+            self.waiting = (
+                f"for the other groups of a new run, at most {limit_ms} ms: the last run has finished"
+            )
+            return
+        reason = f"{_has_finished(step)}. If this was meant to be a new run, start the group again"
+        self._late.add(group.process)
+        self._roster.retire(group.process, reason, left=True, finished=True)
+        del self._groups[group.process.replica_id]
+
+    def _doubt_finish(self) -> None:
+        """A script has failed after it reported success, as with ``raise SystemExit(1)``. So may all the others."""
+        if self._is_over():
+            self.finished = None
+        for group in self._groups.values():
+            group.stage = _Stage.UNFINISHED
+
+    def _begin(self, groups: Iterable[_Group]) -> None:
+        """Begin a new run with the first of ``groups``."""
+        waiting = [group for group in self._groups.values() if self._is_present(group)]
+        self._groups = {}
+        self._arrivals = {}
+        self._rivals.clear()
+        self._last_step = None
+        self._previous_run_id = None if self._roster.q_last is None else self._roster.q_last.id
+        self._roster.effects.append(NewRun())
+        self._decisions.log("a new run begins")
+        for group in (*groups, *waiting):
+            self._add(group)
+
+    def _add(self, new: _Group) -> None:
+        if signs := self._signs(new.process, new.identity):
+            self._foreign[new.process] = signs
+            return
+        if len(run := self._traits()) > 1 and (signs := kinship.surprises(new.traits, run)):
+            self._decisions.announce(
+                f"{new.process.replica_id} joins although it differs from all other groups ({_listed(signs)})."
+                f" If it belongs to another run, {_OWN_JOB_ID}"
+            )
+        self._remember(new)
+
+    def _add_member(self, member: _Group) -> None:
+        """A member of the running quorum takes precedence over the groups that came while it was disconnected."""
+        self._previous_run_id = None
+        newcomers: list[_Group] = []
+        if kinship.surprises(member.traits, self._traits()):
+            for name, group in list(self._groups.items()):
+                peer = self._roster.peer(group.process)
+                if not self._roster.is_training(group.process, peer.adopted if peer else None):
+                    newcomers.append(self._groups.pop(name))
+        self._remember(member)
+        for group in newcomers:
+            if group.process.replica_id != member.process.replica_id:
+                self._add(group)
+
+    def _remember(self, group: _Group) -> None:
+        if not group.traits:
+            return
+        self._groups[group.process.replica_id] = group
+        if len(self._groups) > MAX_REMEMBERED:
+            del self._groups[next(iter(self._groups))]
+        if self.finished is not None and group.identity.launch in self.finished.missed:
+            missed = dict(self.finished.missed)
+            del missed[group.identity.launch]  # Its next restart belongs to the present run.
+            self.finished = replace(self.finished, missed=missed)
+
+    def _stop(self, group: _Group, stage: _Stage, step: int) -> None:
+        if group.is_unsupervised and step > 0:
+            group.stage = stage
+            group.step = step
+            self._last_step = max(step, self._last_step or 0)
+            self._stopped_ms = self._roster.timer.now_ms
+
+    # --- questions ---
+
+    def _find(self, process: Process) -> _Group | None:
+        group = self._groups.get(process.replica_id)
+        return group if group is not None and group.process == process else None
+
+    def _traits(self) -> list[Traits]:
+        return [group.identity.traits for group in self._groups.values()]
+
+    def _signs(self, process: Process, identity: Identity) -> list[str]:
+        """Return the differences that keep a group out of the present run."""
+        if identity.is_named:
+            return []
+        # A contest for its own name proves nothing: a replacement with other flags may have started too early.
+        if any(traits == identity.traits and name != process.replica_id for name, traits in self._rivals):
+            return kinship.differences(identity.traits, self._traits()) or [kinship.COMMAND]
+        signs = kinship.signs_of_another_run(identity.traits, self._traits())
+        launches = (group.identity.launch for group in self._groups.values() if group.identity.launch)
+        return signs if signs and identity.launch not in launches else []
+
+    def _earlier_attempt(self, new: _Group) -> _Group | None:
+        """Return the group that torchrun has restarted as ``new``. A group without a fixed name has got a new one."""
+        if not (new.identity.launch and new.identity.attempt):
+            return None
+        candidates = (self._groups.get(new.process.replica_id), *reversed(self._groups.values()))
+        group = next((one for one in candidates if one and one.identity.launch == new.identity.launch), None)
+        return group if group is not None and group.identity.attempt < new.identity.attempt else None
+
+    def _looks_restarted(self, new: _Group) -> bool:
+        earlier = self._groups.get(new.process.replica_id)
+        if earlier is None or not earlier.is_unsupervised or earlier.stage is not _Stage.UNFINISHED:
+            return False
+        return new.traits == earlier.traits and new.arrived_ms < self._stopped_ms + service.LATE_RESTART.ms
+
+    def _is_next_run(self, new: _Group) -> bool:
+        """Whether ``new`` replaces a run that has not finished, and of which no group is connected."""
+        if not (run := self._traits()):
+            return False
+        if kinship.LAUNCHER in kinship.surprises(new.traits, run):
+            return True
+        follows_launcher = new.is_unsupervised and all(kinship.LAUNCHER in traits for traits in run)
+        return bool(self._signs(new.process, new.identity)) or (
+            follows_launcher and self._roster.run_has_ended()
+        )
+
+    def _is_present(self, group: _Group) -> bool:
+        peer = self._roster.peer(group.process)
+        return peer is not None and peer.connected and not peer.leaving
+
+    def _is_live(self) -> bool:
+        return any(map(self._is_present, self._groups.values()))
+
+    def _is_over(self) -> bool:
+        q_last = self._roster.q_last
+        return self.finished is not None and q_last is not None and self.finished.quorum_id == q_last.id
+
+    def _has_stopped(self) -> bool:
+        """Whether a group has stopped training, and no member can take the next step."""
+        if self._last_step is None:
+            return False
+        for peer in self._roster.members():
+            holds_state = peer.position.in_sync and peer.position.head.step >= self._last_step
+            if not (peer.lost or peer.leaving) and (holds_state or not self._roster.counts(peer)):
+                return False
+        return True
+
+
+def _listed(signs: list[str]) -> str:
+    return "; ".join(signs)
+
+
+def _another_run(signs: list[str]) -> str:
+    return (
+        f"the Lighthouse serves another run, from which this group differs ({_listed(signs)}): {_OWN_JOB_ID}"
+    )
+
+
+def _has_finished(step: int) -> str:
+    return f"the run has finished at step {step} without this group, which has nothing left to do"
