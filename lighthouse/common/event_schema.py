@@ -151,6 +151,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_timeout": {"seconds": _NUMBER},
     "resumed": {"step": int, "seconds": _NUMBER},
     "save_due": {**_SAVE, "writer": str},
+    "save_settled": _SAVE,
     "saving": _SAVE,
     "saved": {**_SAVE, "resumable": bool | None},
     "not_saved": {**_SAVE, "text": str},

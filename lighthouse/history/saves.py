@@ -35,6 +35,8 @@ class Saves:
         """How many older ones were not written."""
         self._last_commit: dict[str, int] = {}
         """The last step that the current process of each group has committed."""
+        self._unbroken_since: dict[str, int] = {}
+        """The step from which that process has committed every step."""
         self._awaited: dict[tuple[int, str], _Save] = {}
         """The saves that are neither begun nor last."""
         self._step = 0
@@ -47,9 +49,14 @@ class Saves:
         """Process one event."""
         if event.group_rank == 0 and event.kind in ("start", "commit", "end"):
             self._follow_writer(event)
-        if event.kind not in ("save_due", "saving", "saved", "not_saved"):
+        if event.kind not in ("save_due", "save_settled", "saving", "saved", "not_saved"):
             return
         key = (event.integer("step"), event.text("name"))
+        if event.kind == "save_settled":
+            self._forget_request(key)
+            return
+        if event.kind == "save_due" and self._has_passed(event.text("writer"), event.integer("commit", -1)):
+            return
         save = self._saves.setdefault(key, _Save(event.integer("commit", -1)))
         if (
             event.kind == "saved"
@@ -72,12 +79,24 @@ class Saves:
             self._awaited.pop(oldest, None)
             self._forgotten += self._is_missing(dropped)
 
+    def _forget_request(self, key: tuple[int, str]) -> None:
+        """If the writer does want this save, its own events show that."""
+        if key in self._saves and not self._saves[key].begun:
+            del self._saves[key]
+            self._awaited.pop(key, None)
+
+    def _has_passed(self, group: str, commit: int) -> bool:
+        """Return whether one process of ``group`` has committed this step and the next. Events may arrive late."""
+        return group in self._last_commit and self._unbroken_since[group] <= commit < self._last_commit[group]
+
     def _follow_writer(self, event: Event) -> None:
         """Forget a request that the writer has passed without making it, as in a script that saves by the clock."""
         group = event.replica_id
         passed = self._last_commit.pop(group, None)
         if event.kind == "commit":
             self._last_commit[group] = event.integer("step")
+            if passed != event.integer("step") - 1:
+                self._unbroken_since[group] = event.integer("step")
             self._step = max(self._step, event.integer("step"))
         if event.kind == "commit" or event.fields.get("done"):
             for key in [

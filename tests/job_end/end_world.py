@@ -331,7 +331,7 @@ class Process:
                 return False
         while self.wants_step:
             pause()
-        self.last_outcome = SimpleNamespace(refused=False)
+        self.last_outcome = SimpleNamespace(refused=False, scalars={})
         self.job.step_finished(self.last_outcome)
         return True
 

@@ -36,6 +36,10 @@ MISSING = ["checkpoints were not written (step 4)"]
         ([DUE, EXITING], []),
         ([DUE, EXITING, commit("b", 5)], MISSING),
         ([DUE, commit("b", 5), EXITING], MISSING),
+        ([commit("a", 5), DUE], []),
+        ([RESTART, commit("a", 5), DUE], MISSING),
+        ([save("b", "save_due", last=True), save("b", "save_settled")], []),
+        ([DUE, save("a", "saving"), save("b", "save_settled")], MISSING),
     ],
     ids=[
         "written",
@@ -50,6 +54,10 @@ MISSING = ["checkpoints were not written (step 4)"]
         "the writer exits at the end without shutdown",
         "the writer shuts down in a crash",
         "that end is logged late",
+        "a request that the writer has passed is logged late",
+        "a request that the writer has missed is logged late",
+        "the writer does not ask for a last save",
+        "a save that has begun stays due",
     ],
 )
 def test_a_save_is_missing_unless_a_group_wrote_it_or_the_writer_did_not_want_it(events, reservations):

@@ -132,6 +132,60 @@ def test_the_other_group_takes_over_a_last_save(two_groups, tmp_path, fault, for
     assert (takeover["previous"], takeover["complete"]) == ("replica_0", form != "at shutdown")
 
 
+@pytest.mark.parametrize("last", [True, False])
+def test_a_final_save_that_the_live_writer_does_not_ask_for_is_not_due(two_groups, tmp_path, last):
+    def script(manager, index):
+        train(manager)
+        written = index == 1 and job_of(manager).save("extra", lambda save: None, last=last)
+        job_of(manager).finish()
+        job_of(manager).barrier()
+        return written
+
+    assert two_groups(script) == [False, False]
+    saves = Saves()
+    for log in sorted(tmp_path.glob("*.jsonl")):
+        for row in map(json.loads, log.read_text().splitlines()):
+            saves.add(Event(log.name.partition(".")[0], 0, 0, row["kind"], fields=row))
+    assert events(tmp_path, "save_due") and not saves.reservations()
+
+
+@pytest.mark.parametrize(
+    ("in_background", "failing", "tried"),
+    [
+        (True, {3}, [[3], [6, 9, 12]]),
+        (False, {3, 6}, [[3, 9, 12], [6]]),
+        (False, {3, 6, 9}, [[3, 9], [6, 12]]),
+    ],
+)
+def test_a_writer_whose_save_fails_passes_the_role_on(two_groups, in_background, failing, tried):
+    def script(manager, index):
+        def write(save):
+            steps.append(step)
+            if step in failing and in_background:
+                save.background = Future()
+                save.background.set_exception(FULL)
+            elif step in failing:
+                raise FULL
+
+        model = torch.nn.Linear(2, 1)
+        torch.nn.init.ones_(model.weight), torch.nn.init.ones_(model.bias)
+        wrapped, optimizer = prepare(manager, model, torch.optim.SGD(model.parameters(), 0.1))
+        steps, roles = [], []
+        for step in range(1, 14):
+            optimizer.zero_grad()
+            wrapped(torch.ones(2)).sum().backward()
+            optimizer.step()
+            roles.append(manager.is_writer())
+            if step % 3 == 0:
+                job_of(manager).save("checkpoint", write)
+        manager.shutdown()
+        return steps, roles
+
+    (first, first_roles), (second, second_roles) = two_groups(script)
+    assert [first, second] == tried
+    assert first_roles == [not role for role in second_roles]
+
+
 class Drifting(torch.nn.Linear):
     """Its forward changes a small and a large buffer in place, and replaces a third."""
 

@@ -111,6 +111,8 @@ class _Call:
     failure: str = ""
     error: BaseException | None = None
     logged_as_saved: bool = False
+    is_taken_over: bool = False
+    """It is written within the next step, where it can fail although this group's storage works."""
     reported: threading.Event = field(default_factory=threading.Event)
 
     def make_last(self) -> None:
@@ -197,7 +199,7 @@ class Checkpoints:
         # The earlier saves are not the final ones, and their callbacks may hold much memory.
         self._repeatable = [save for save in self._repeatable if save.call.head == role.head]
         self._skipped = [save for save in self._skipped if save.call.head == role.head]
-        is_new_writer = self.stands_by and role.is_writer_group
+        is_new_writer = self.stands_by and role.is_writer_group and not role.was_outbid
         self.stands_by = role.holds_state and not role.is_writer_group and not self._member.has_windows
         if not is_new_writer:
             return
@@ -272,6 +274,7 @@ class Checkpoints:
         """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
         member, call = self._member, pending.call
         call.request = replace(call.request, strict=False, periodic=False, misuse="")
+        call.is_taken_over = True
         logger.warning("step %d: %s takes over a save", self._step(call), member.settings.replica_id)
         with self._writing(call, pending.moment) as save, contextlib.ExitStack() as stack:
             problem = ""
@@ -392,6 +395,8 @@ class Checkpoints:
                 text += ". To get an OSError instead, pass strict=True to save_checkpoint"
             logger.error("step %d: %s", self._step(call), text)
             self._emit("not_saved", call, text=text)
+            if not call.is_taken_over:
+                self._role.save_failed(call.head.step)
             if discard and call.request.discard is not None and self._member.settings.group_rank == 0:
                 with contextlib.suppress(OSError):
                     call.request.discard()
@@ -409,10 +414,14 @@ class Checkpoints:
 
     def _await(self, call: _Call) -> Verdict:
         """Wait for the board's verdict on a last save."""
+
+        def ask() -> Verdict:
+            return self._meetings.await_save(call.key, lambda: self._emit("save_settled", call))
+
         with self._member.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
             if call.request.local:
-                return self._meetings.await_save(call.key)
-            return Verdict(self._member.from_leader(lambda: self._meetings.await_save(call.key)))
+                return ask()
+            return Verdict(self._member.from_leader(ask))
 
     def _error_after(self, call: _Call, verdict: Verdict) -> OSError | None:
         if verdict is not Verdict.FAILED or not self._role.is_writer_group:

@@ -117,8 +117,11 @@ class Meetings:
         """Record that a takeover of this save would come too late for the code that follows it in the script."""
         self._passed.add(key)
 
-    def await_save(self, key: str) -> Verdict:
-        """Wait until a final save is complete (CONTINUE), is this group's to WRITE, or has FAILED in all groups."""
+    def await_save(self, key: str, on_settled: Callable[[], object]) -> Verdict:
+        """Wait until a final save is complete (CONTINUE), is this group's to WRITE, or has FAILED in all groups.
+
+        ``on_settled`` is called if the board says that the writer has written the save, or has gone on without wanting it.
+        """
         self._follow_head()
         state = self._marks.setdefault(key, "reached")
         if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
@@ -126,6 +129,7 @@ class Meetings:
                 # If this group becomes the writer later, nobody may wait for it to write this save.
                 del self._marks[key]
                 self.attend(wait=False)
+                on_settled()
             return verdict
         if state != "reached":
             return Verdict.FAILED if state == "failed" else Verdict.CONTINUE

@@ -80,6 +80,13 @@ class Notes:
         self._pending.setdefault(name, []).append(kept)
 
 
+def offered_in(sums: Mapping[str, float], key: str) -> list[Any]:
+    """Like ``Notes.offered``, for the scalars of a step that have not been received yet."""
+    prefix = NOTE_PREFIX + OFFER
+    start = f"{prefix}[{json.dumps(key)},"
+    return [json.loads(name.removeprefix(prefix))[2] for name in sorted(sums) if name.startswith(start)]
+
+
 def against_first(number: int, rank: int, ranks: int) -> float:
     """Return a term whose sum over a group's ranks is 0 if all pass the same hash, and almost never otherwise."""
     return float(number % (1 << 24)) * (1 if rank else 1 - ranks)

@@ -6,6 +6,8 @@ first ``saving(last=True)``, or the end of a framework's training. From there it
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from lighthouse.common.messages import Head
 from lighthouse.core.board import is_first_group
 from torchft_plus.pb import peer_pb2 as pb
@@ -16,6 +18,10 @@ class Role:
 
     Members keep their order from quorum to quorum, and a group that returns goes last. So the writer is the process that
     has gone longest without missing a step, which matters for state that a script has not registered.
+
+    After a failed save, the groups *bid* for the role with their steps. A bid is the step of the group's last failed save,
+    or 0, and the lowest wins. The writer's bid tells the others of its failure, and those that can beat it bid in the next
+    step. So the role moves with the second commit, only to a group that holds the state, and goes round if all groups fail.
 
     Args:
         replica_id: the name of this group.
@@ -37,6 +43,10 @@ class Role:
         """Whether this group could write. If False, it is not the writer, whatever ``writer`` says."""
         self.is_leaving = False
         """The group has left the run, and no other stays. Those that have left then take over each other's saves."""
+        self.was_outbid = False
+        """The writer before ``head`` has lost the role to a lower bid, so it was alive and has made its own saves."""
+        self._failed_step = 0
+        self._winning_bid = 0
 
     @property
     def is_writer_group(self) -> bool:
@@ -48,12 +58,35 @@ class Role:
         """Whether the groups' names say which of them writes before the first step."""
         return self._own[-1].isdigit()
 
+    @property
+    def bid(self) -> int | None:
+        """What this group bids in the next step. While no save has failed, no group bids."""
+        if not self.holds_state:
+            return None
+        if self.writer != self._own:
+            return self._failed_step if self._failed_step < self._winning_bid else None
+        is_elected_by_order = self.members[:1] == (self._own,) and not self._failed_step
+        return None if is_elected_by_order else self._failed_step
+
+    def save_failed(self, step: int) -> None:
+        """Record that this group could not write a save of ``step``. Any thread may call this."""
+        self._failed_step = step
+
     def elect(
-        self, quorum: pb.ConfigureCommand | None, head: Head, holds_state: bool, committed: bool
+        self,
+        quorum: pb.ConfigureCommand | None,
+        head: Head,
+        holds_state: bool,
+        committed: bool,
+        bids: Mapping[str, int],
     ) -> None:
-        """Take the writer of ``head`` from ``quorum``. All ranks of a group call this at the same points."""
+        """Take the writer of ``head`` from ``quorum`` and its ``bids``. All ranks of a group call this at the same points."""
         self.members = () if quorum is None else tuple(quorum.members)
-        self.writer = self.members[0] if self.members else ""
+        previous = self.writer
+        candidates = [name for name in self.members if name in bids] or self.members[:1]
+        self.writer = min(candidates, key=lambda name: bids.get(name, 0), default="")
+        self.was_outbid = previous in bids and previous != self.writer
+        self._winning_bid = bids.get(self.writer, 0)
         self.head, self.committed, self.term = Head(head.step, head.quorum_id), committed, 0
         # The board knows one process for each name, so a successor leaves all writing to the others.
         self.holds_state = holds_state and not (quorum is not None and quorum.successor)

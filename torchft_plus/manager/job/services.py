@@ -15,7 +15,7 @@ from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.member import Member, Overridable
-from torchft_plus.manager.job.notes import Notes
+from torchft_plus.manager.job.notes import Notes, offered_in
 from torchft_plus.manager.job.prelude import PRELUDE
 from torchft_plus.manager.job.shared_work import Parts
 from torchft_plus.manager.job.status import RankStatus
@@ -27,6 +27,7 @@ from torchft_plus.manager.training.outcome import StepOutcome
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+_BID = "bid for the writer's role"
 
 
 class JobServices:
@@ -214,7 +215,10 @@ class JobServices:
         self._member.step_began()
         if self.role.head is None:
             # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
-            self.role.elect(core.quorum, core.head, first_of_run and not core.catching_up, committed=False)
+            holds_state = first_of_run and not core.catching_up
+            self.role.elect(core.quorum, core.head, holds_state, committed=False, bids={})
+        if self.settings.group_rank == 0 and (bid := self.role.bid) is not None:
+            self.notes.offer(_BID, [self.settings.replica_id, bid])
         # A script that saves only on rank 0 fails in the writer, or with every_group in its first save.
         may_fail = self.role.is_writer_group or not self.checkpoints.any_written
         self.group.reach(core.head.step + 1, publish=may_fail)
@@ -223,7 +227,9 @@ class JobServices:
         """Call when a step has been committed or refused."""
         core = self._runtime.loop.core
         self._member.step_finished()
-        self.role.elect(core.quorum, core.head, not (outcome.refused or core.catching_up), committed=True)
+        holds_state = not (outcome.refused or core.catching_up)
+        bids: dict[str, int] = dict(offered_in(outcome.scalars, _BID))
+        self.role.elect(core.quorum, core.head, holds_state, committed=True, bids=bids)
         self.checkpoints.step_finished()
 
     def meet_leavers(self, holds_state: bool) -> bool:
