@@ -99,6 +99,21 @@ EARLIER_WRITE = Deadline(
     "Periodic saves are skipped and reported until it ends.",
     Cost.CHECKPOINT,
 )
+CHECKPOINT_PROCESS = Deadline(
+    5.0, "A killed checkpoint process of TorchTitan to exit", "A new one starts anyway.", Cost.NOTHING
+)
+LAST_EVALUATION = Deadline(
+    2.0,
+    "An evaluation to end, in a group that was asked to leave",
+    "It is interrupted after its next batch.",
+    Cost.NOTHING,
+)
+RANKS_IN_EVALUATION = Deadline(
+    8.0,
+    "The other ranks to end their batch of that evaluation, in the last of four attempts",
+    "The group completes the evaluation before it leaves.",
+    Cost.NOTHING,
+)
 LISTING = Deadline(
     10.0,
     "The list of checkpoints, in a restarted group whose peers hold the state",

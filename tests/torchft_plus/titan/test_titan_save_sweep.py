@@ -1,7 +1,10 @@
 """A save through torchtitan's checkpoint manager survives a death or a full disk at each operation. See ``save_sweep``."""
 
 import importlib.util
+import multiprocessing
 import shutil
+import signal
+import subprocess
 import threading
 from dataclasses import replace
 from types import SimpleNamespace
@@ -14,11 +17,14 @@ if importlib.util.find_spec("torchtitan") is None:
 import torch
 import torch.distributed as dist
 from save_sweep import NEW, OLD, OLDEST, TIMEOUT, Sweep, WrongCheckpoint, stamp_of
-from torch.distributed.checkpoint import FileSystemWriter
+from torch.distributed.checkpoint import FileSystemWriter, _async_process_executor
+from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.process import worker_signals
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
@@ -129,13 +135,78 @@ def test_a_save_that_prunes(sweep, is_last):
 
 
 @pytest.mark.xfail(
-    reason="torchtitan overwrites the checkpoint in place, and a failed save removes it",
-    raises=WrongCheckpoint,
+    reason="torchtitan overwrites the checkpoint in place, so a death in that save damages it",
+    raises=ConfigError,
     strict=True,
 )
 def test_a_second_save_of_the_same_step(sweep):
     sweep.save(OLD)
     sweep.run(OLD)
+
+
+def test_the_save_on_leaving_removes_no_checkpoint(sweep):
+    for step in (OLDEST, OLD):
+        sweep.save(step, step)
+    port = sweep._disk._context.port.checkpoints
+    port._checkpointer.interval = 1000
+    sweep._disk.save_before_leaving(NEW)
+    assert port.complete_steps() == [NEW, OLD, OLDEST]
+
+
+def test_a_save_that_fails_before_it_writes_leaves_the_earlier_checkpoint_of_its_step(sweep, monkeypatch):
+    def refuse(*arguments):
+        raise PermissionError
+
+    sweep.save(OLD)
+    monkeypatch.setattr(FileSystemWriter, "write_data", refuse)
+    assert not sweep.save(NEW) and sweep.resume() == OLD
+
+
+def disk_of(writer, port):
+    context = SimpleNamespace(
+        manager=writer,
+        port=SimpleNamespace(checkpoints=port, device="cpu"),
+        plugin=SimpleNamespace(fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000)),
+    )
+    return Disk(context, CommittedCheckpoints(port))
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_checkpoint_process_outlives_a_schedulers_signal_and_is_replaced_if_it_dies(
+    tmp_path, writer, monkeypatch
+):
+    def save(step):
+        disk.save(step, False)
+        port.upload().result(250)
+        (process,) = set(multiprocessing.active_children()) - others
+        return process
+
+    def kill(process):
+        process.kill()
+        process.join(60)
+
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setattr(_async_process_executor, "_CHECKPOINT_PROCESS", None)
+    worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
+    others = set(multiprocessing.active_children())
+    options = {"async_mode": "async_with_pinned_mem", "keep_latest_k": 0}
+    stock = stock_checkpointer(tmp_path, torch.nn.Linear(4, 1), torch.zeros(4), **options)
+    stock.stager = DefaultStager(StagingOptions(use_pinned_memory=False, use_non_blocking_copy=False))
+    port = StockCheckpoints(stock, write_timeout_s=60)
+    disk = disk_of(writer, port)
+    try:
+        first = save(1)
+        subprocess.run(["sh", "-c", f"kill -TERM {first.pid}"], check=True)
+        assert save(2) is first
+        kill(first)
+        kill(save(3))
+        stock.interval = 100
+        disk.save_before_leaving(4)
+        assert port.complete_steps() == [4, 3, 2, 1] and set(multiprocessing.active_children()) <= others
+    finally:
+        stock.close()
 
 
 @pytest.mark.slow
@@ -144,12 +215,7 @@ def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer,
     monkeypatch.setattr(deadlines, "EARLIER_WRITE", replace(deadlines.EARLIER_WRITE, s=0.5))
     stock = stock_checkpointer(tmp_path, torch.nn.Linear(4, 1), torch.zeros(4), async_mode="async")
     port = StockCheckpoints(stock, write_timeout_s=60)
-    context = SimpleNamespace(
-        manager=writer,
-        port=SimpleNamespace(checkpoints=port, device="cpu"),
-        plugin=SimpleNamespace(fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000)),
-    )
-    disk, answers, staged_in = Disk(context, CommittedCheckpoints(port)), threading.Event(), []
+    disk, answers, staged_in = disk_of(writer, port), threading.Event(), []
     owner, name = (FileSystemWriter, "write_data") if silent == "write" else (port, "list_folder")
     call, wait = getattr(owner, name), stock.maybe_wait_for_staging
     monkeypatch.setattr(owner, name, lambda *arguments: answers.wait(60) and call(*arguments))
@@ -158,11 +224,11 @@ def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer,
     )
     try:
         assert [disk.save(step, False) for step in (1, 2, 3)] == [silent == "write", False, False]
+        assert staged_in == ["saving"] * (silent == "write")
         threading.Timer(0.2, answers.set).start()
         disk.save_before_leaving(3) if ending == "stop" else disk.save(4, True)
-        assert (port.complete_steps(), staged_in) == (
-            ([3, 1], ["saving"]) if silent == "write" else ([4], [])
-        )
+        assert port.complete_steps() == ([3, 1] if silent == "write" else [4])
+        assert set(staged_in) <= {"saving"}
     finally:
         answers.set()
         stock.close()

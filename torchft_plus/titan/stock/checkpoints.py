@@ -5,15 +5,16 @@ from __future__ import annotations
 import contextlib
 import copy
 import re
-import shutil
 import time
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any
 
+import torch.distributed as dist
 from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.stateful import Stateful
 
+from lighthouse.common.ownership import remove_failed_save
 from torchft_plus.manager.job.storage import RemoteStorage
 from torchft_plus.process.patching import replaced
 
@@ -40,6 +41,8 @@ class StockCheckpoints:
         self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)
         self._saving = 0
+        self._files_before: list[Any] = []
+        """On rank 0, what the folder of the running save held before it."""
         self._unfinished_since: dict[str, float] = {}
         self.set_entry("dataloader", None)
         excluded = getattr(checkpointer, "exclude_from_loading", [])
@@ -72,6 +75,13 @@ class StockCheckpoints:
         files, folder = url_to_fs(path)
         return any(files.isfile(f"{folder}/{mark}") for mark in _MARKS)
 
+    def _files_in(self, step: int) -> list[Any]:
+        """Return the names, sizes and times of a checkpoint's files."""
+        with contextlib.suppress(Exception):
+            files, folder = url_to_fs(self.path_of(step))
+            return files.ls(folder, detail=True)
+        return []
+
     # --- CheckpointPort, which documents these -------------------------------------------------------------------------
 
     def list_folder(self) -> list[str]:
@@ -92,19 +102,26 @@ class StockCheckpoints:
         return files.isfile(f"{folder}/{_EXPORT_MARK}")
 
     def remove(self, step: int) -> None:
-        if "://" not in (path := self.path_of(step)):
-            shutil.rmtree(path, ignore_errors=True)
-            return
+        path = self.path_of(step)
         with contextlib.suppress(Exception):  # Each library behind fsspec has its own exceptions.
             files, folder = url_to_fs(path)
             files.invalidate_cache()
-            files.rm(folder, recursive=True)
+            # torchtitan overwrites in place, so an earlier checkpoint is intact only if the save has not touched it.
+            is_untouched = step > self._saving or self._files_in(step) == self._files_before
+            if not (is_untouched and self._is_complete(path)):
+                remove_failed_save(folder, files if "://" in path else None)
 
     def is_due(self, step: int, last_step: bool) -> bool:
         return self._checkpointer._should_save(step, last_step)
 
     def make_due(self) -> None:
         self._checkpointer.interval = 1
+        self._checkpointer.keep_latest_k = 0
+
+    def stop_writing_in_background(self) -> None:
+        if (mode := getattr(self._checkpointer, "async_mode", None)) is not None:
+            self.wait_for_staging()
+            self._checkpointer.async_mode = mode.__class__("disabled")
 
     def set_entry(self, name: str, state: Stateful | None) -> None:
         if state is None:
@@ -123,6 +140,7 @@ class StockCheckpoints:
     def save(self, step: int, last_step: bool) -> bool:
         self._saving = step
         url_to_fs(self.folder)[0].invalidate_cache()  # Other groups may have written since.
+        self._files_before = self._files_in(step) if dist.get_rank() == 0 else []
         return bool(self._save(step, last_step=last_step))
 
     def is_asynchronous(self) -> bool:

@@ -1,4 +1,4 @@
-"""Recognizes from the keys of a checkpoint which torchtitan version wrote it, and how it split the data."""
+"""Recognizes which torchtitan version and which commit wrote a checkpoint, and how it split the data."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import re
 from collections.abc import Collection
 
 from torch.distributed.checkpoint import FileSystemReader
+from torch.distributed.checkpoint.state_dict_loader import load
 
+from lighthouse.common.messages import Head
 from torchft_plus.titan import versions
+from torchft_plus.titan.training.checkpoint import KEY, SavedHead
 
 _EXTRAS = {"0.2": ".[titan02]", "0.3": ".[titan03]", "0.4": ".[titan04]"}
 _FUSED = re.compile(r"layers\.\d+\.(feed_forward|moe)\b.*\.w13")
@@ -39,6 +42,17 @@ def other_version_advice(path: str) -> str | None:
 def data_ranks_of(path: str) -> int:
     """Return how many data-parallel ranks have saved their dataloader at ``path``. Our own checkpoints have none."""
     return len({match[1] for key in _keys(path) if (match := _LOADER_OF_RANK.match(key))})
+
+
+def head_in(path: str) -> Head | None:
+    """Return the commit that the checkpoint holds, or None if it has none. Not a collective."""
+    key = f"train_state.{KEY}"
+    if key not in _keys(path):
+        return None
+    entries = {key: ""}
+    load(entries, storage_reader=_reader(path), no_dist=True)
+    saved = SavedHead.from_text(entries[key])
+    return Head(saved.step, saved.quorum_id)
 
 
 def _keys(path: str) -> Collection[str]:

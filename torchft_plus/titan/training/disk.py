@@ -17,11 +17,13 @@ from lighthouse.common.formats import FormatError
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.manager.job.named_start import OwnSaves, replacement_message
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
+from torchft_plus.titan.training import save_process
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
-from torchft_plus.titan.training.checkpoint_origin import other_version_advice
+from torchft_plus.titan.training.checkpoint_origin import head_in, other_version_advice
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.port import CheckpointPort
 
@@ -42,7 +44,10 @@ class Disk:
     def __init__(self, context: Context, checkpoints: CommittedCheckpoints) -> None:
         self._context, self._checkpoints = context, checkpoints
         self._has_staged = False
-        self._skipped_step: int | None = None
+        self._own: OwnSaves | None = None
+        """On rank 0, the saves that replace the checkpoint of ``load_step``."""
+        self._unwritten_step: int | None = None
+        """The step of the last save, if this group has skipped it or has failed to write it in the foreground."""
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
         self.source: str | None = None
@@ -50,8 +55,14 @@ class Disk:
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
+    def begins_with(self, step: int) -> None:
+        """Call with ``load_step``, also in a group that loads nothing."""
+        port = self._context.port.checkpoints
+        if port is not None and step != -1 and dist.get_rank() == 0:
+            self._own = OwnSaves(port.path_of(step), self._context.plugin.replica_name)
+
     def load(self, step: int) -> bool:
-        """Load the checkpoint of ``step`` or, for -1, the newest intact one.
+        """Load the checkpoint of ``step``, or a newer one of this run. For -1, load the newest intact one.
 
         Raises:
             ConfigError: Checkpoints exist, but training cannot resume from any of them.
@@ -71,9 +82,11 @@ class Disk:
                     " version: correct checkpoint.initial_load_path, or convert the weights through Hugging Face's"
                     " format."
                 ) from error
+        if step != -1:
+            steps = [*by_leader(self._own_steps, self._context.port.device), step]
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
         # damaged checkpoint.
-        steps = ([saved_step for saved_step in steps if saved_step] or steps) if step == -1 else [step]
+        steps = [saved_step for saved_step in steps if saved_step] or steps
         try:
             newest_usable(
                 steps,
@@ -84,6 +97,12 @@ class Disk:
         except NoUsableCheckpoint as error:
             raise ConfigError(f"{error}: restore one, or set another checkpoint.folder.") from error
         return True
+
+    def _own_steps(self) -> list[int]:
+        if self._own is None or not (paths := self._own.newest(head_in)):
+            return []
+        self.warnings.append(replacement_message(self._own.named, paths[0]))
+        return [int(path.rpartition("-")[2]) for path in paths]
 
     def _load(self, port: CheckpointPort, step: int) -> None:
         """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
@@ -114,11 +133,15 @@ class Disk:
         if is_verifying() and "://" in port.path_of(step):
             raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
         job = job_of(self._context.manager)
+        if self._own is not None:
+            self._own.add(port.path_of(step), self._context.manager.head())
         may_take_over = job.checkpoints.stands_by and not last_step
         as_requested = port.keep_train_state() if may_take_over else contextlib.nullcontext()
 
         def write(save: RunningSave) -> None:
             self._await_upload(port)
+            if port.is_asynchronous():
+                save_process.replace_if_dead(job.exchange)
             if save.moment is not None:
                 with as_requested, save.moment.objects_restored():
                     self._checkpoints.save(step, last_step)
@@ -142,7 +165,8 @@ class Disk:
             # A partial checkpoint would use disk space and count among the newest ones that are kept.
             discard=lambda: port.remove(step),
         )
-        self._skipped_step = step if save.skipped else None
+        has_failed = save.is_writer_group and not save.written
+        self._unwritten_step = step if save.skipped or has_failed else None
         return save.written
 
     def save_before_leaving(self, step: int) -> None:
@@ -154,9 +178,14 @@ class Disk:
             logger.warning("step %d: %s", step, text)
             context.warn(text)
             return
+        job = job_of(context.manager)
         with context.manager.busy("saving"):
-            is_missing = step == self._skipped_step or not port.is_due(step, False)
-            if is_missing and job_of(context.manager).role.is_leaving:
+            job.checkpoints.await_background()  # A failed write is removed before it is repeated.
+            upload_failed = any(job.exchange(not self._await_upload(port))) and job.is_writer_group
+            # The checkpoint process may be dead, and a group that takes over would have to pin its memory first.
+            port.stop_writing_in_background()
+            is_missing = upload_failed or step == self._unwritten_step or not port.is_due(step, False)
+            if is_missing and job.role.is_leaving:
                 port.make_due()
                 self.save(step, False)
             elif is_missing and by_leader(lambda: self._claim(port.path_of(step)), context.port.device):
@@ -172,11 +201,16 @@ class Disk:
             return True
         return not os.path.exists(path)  # Saving will then fail too, and report why.
 
-    def _await_upload(self, port: CheckpointPort) -> None:
-        """Wait for an asynchronous save and clear it, since torchtitan would raise its failure again in every later save."""
-        if (upload := port.upload()) is not None:
-            upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
-            port.upload(forget=True)
+    def _await_upload(self, port: CheckpointPort) -> bool:
+        """Wait for an asynchronous save, and return False if it has failed.
+
+        It is cleared, since torchtitan would raise its failure again in every later save.
+        """
+        if (upload := port.upload()) is None:
+            return True
+        error = upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
+        port.upload(forget=True)
+        return error is None
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
