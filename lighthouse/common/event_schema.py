@@ -125,7 +125,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "left": {"reason": str},
     "autoresumed": {"step": int, "exact": bool},
     "last_holder": {"step": int},
-    "fatal": {"reason": str, "status": int | None, "silent_rank": int | None},
+    "fatal": {"reason": str, "status": int | None, "silent_rank": int | None, "raised": bool | None},
     "nonfinite": {"step": int, "in_a_row": int},
     "spike": {
         "step": int,

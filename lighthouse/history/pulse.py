@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from lighthouse.common.messages import SILENT
 from lighthouse.history.event import Event
 
 _SIGNS = frozenset(
@@ -33,10 +34,17 @@ class Pulse:
     """The number of events so far that show progress."""
     held_step: int | None = 0
     """The step of the state that it holds, or None while it catches up."""
+    reached_step: int | None = None
+    """The last step that it has committed or joined at, or None before its first quorum."""
+    own_timeout_s: float = 0.0
+    """The timeout that its script has given torch's process group, or 0."""
     is_busy: bool = False
     is_in_phase: bool = False
     stuck_ranks: tuple[int, ...] = ()
     """The ranks that its Manager has reported as overdue, until they move again."""
+    stuck_phase: str = ""
+    is_awaited: bool = False
+    """The phase of ``stuck_ranks``, and whether other ranks have done their part of that step."""
     waits: bool = False
     """Whether its step is overdue only because it waits for other groups."""
     is_evicted: bool = False
@@ -56,6 +64,11 @@ class Pulse:
         """Whether the group is known to stand still for a reason of its own."""
         return bool(self.stuck_ranks) or self.is_unheard
 
+    @property
+    def is_stuck_in_program(self) -> bool:
+        """Whether ranks stand still although their processes run, which rules out a pause of their host."""
+        return bool(self.stuck_ranks) and self.stuck_phase != SILENT and not self.is_unheard
+
     def of_group(self, event: Event) -> None:
         """Process an event from the log of one of the group's ranks."""
         self.signs += event.kind in _SIGNS
@@ -63,9 +76,14 @@ class Pulse:
             case "overdue":
                 self.stuck_ranks = tuple(int(rank) for rank in event.texts("ranks") if rank.isdecimal())
                 self.waits = not self.stuck_ranks
+                self.stuck_phase = event.text("phase")
+                self.is_awaited = bool(event.fields.get("awaited"))
+            case "own_timeout":
+                self.own_timeout_s = event.number("seconds")
             case "resumed":
                 self.stuck_ranks, self.waits = (), False
             case "commit":
+                self.reached_step = event.integer("step")
                 self.stuck_ranks, self.waits = (), False
                 self.is_evicted = self.has_left = False
                 if self.held_step is not None or event.did_its_part:
@@ -75,6 +93,7 @@ class Pulse:
             case "in_sync":
                 self.held_step = event.integer("step")
             case "quorum":
+                self.reached_step = event.integer("base_step", self.reached_step or 0)
                 self.is_evicted = self.has_left = False
             case "busy":
                 self.is_busy = bool(event.text("activity"))

@@ -89,8 +89,8 @@ class RunRecord:
         """How often each ``[[chaos]]`` entry has fired, by its index."""
         self.fatal_messages: dict[int, str] = {}
         """The last error message that a trainer logged for each exit status."""
-        self.kept_out: set[str] = set()
-        """The groups that have ended because they did not compute what the others do."""
+        self.kept_out: dict[str, str] = {}
+        """The groups whose script keeps them from returning, each with the reason."""
         self.spikes: Counter[str] = Counter()
         """The number of gradient spikes by their ``action``."""
         self.applied_outliers: set[str] = set()
@@ -164,7 +164,9 @@ class RunRecord:
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
                 if event.integer("status") == exit_status.NOT_REPRODUCIBLE:
-                    self.kept_out.add(event.replica_id)
+                    self.kept_out[event.replica_id] = "its results differed after a restart"
+            case "kept_out":
+                self.kept_out[event.subject] = event.text("reason")
             case "exit" if event.fields.get("first") and event.text("last_line"):
                 self.fatal_messages.setdefault(event.integer("status"), event.text("last_line"))
             case "killing" if event.text("cause") == "unfinished":

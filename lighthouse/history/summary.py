@@ -220,8 +220,11 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         found.append("it took no step, since it resumed from its last one")
     elif absent := record.absences.absent:
         found.append(f"it ended without {', '.join(absent)}")
-    if kept_out := sorted(record.kept_out & _names(summary.abandoned)):
-        found.append(f"{', '.join(kept_out)} stayed out, because its results differed after a restart")
+    for reason in sorted(set(record.kept_out.values())):
+        if kept_out := sorted(
+            name for name in _names(summary.abandoned) if record.kept_out.get(name) == reason
+        ):
+            found.append(f"{', '.join(kept_out)} stayed out, because {reason}")
     if joiners := record.absences.not_yet_counted:
         found.append(f"{', '.join(joiners)} had not contributed since joining")
     if summary.stalls:
@@ -238,9 +241,9 @@ def _names(listed: str) -> set[str]:
 
 
 def _were_only_kept_out(abandoned: str, record: RunRecord) -> bool:
-    """Return whether these groups were given up to protect the model, while the others computed their batches."""
+    """Return whether these groups could not return because of their script, while the others computed their batches."""
     is_constant = record.last_commit is not None and record.last_commit.integer("micro_batches") > 0
-    return is_constant and _names(abandoned) <= record.kept_out
+    return is_constant and _names(abandoned) <= set(record.kept_out)
 
 
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:

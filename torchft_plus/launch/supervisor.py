@@ -24,6 +24,7 @@ from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
 from lighthouse.history.faults import is_crash_while_leaving
+from lighthouse.history.pulse import Pulse
 from lighthouse.history.run import RunHistory
 from lighthouse.history.shares import OwnShares
 from lighthouse.history.summary import Summary
@@ -32,7 +33,7 @@ from torchft_plus.config import RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.launch.backends.choice import make_fleet
 from torchft_plus.launch.clock import LoopClock
-from torchft_plus.launch.cluster.exit_cause import cause_of
+from torchft_plus.launch.cluster.exit_cause import cause_of, is_own_error
 from torchft_plus.launch.cluster.fleet import Arrival
 from torchft_plus.launch.cluster.host_checks import HostChecks
 from torchft_plus.launch.cluster.host_watch import HostWatch
@@ -49,6 +50,7 @@ from torchft_plus.launch.own_lighthouse.lighthouse_keeper import LighthouseKeepe
 from torchft_plus.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 from torchft_plus.launch.policy.core import RestartPolicy
+from torchft_plus.launch.policy.faults import Fault, StartFault, fault_of_exit
 from torchft_plus.launch.policy.incarnation import Departure
 from torchft_plus.launch.policy.interface import (
     BlockHosts,
@@ -549,7 +551,7 @@ class Supervisor:
         for effect in effects:
             match effect:
                 case Start(replica_id, hosts):
-                    incarnations.start(replica_id, hosts)
+                    incarnations.start(replica_id, hosts, self._policy.groups[replica_id].fault_step)
                 case StartStandby(replica_id, hosts):
                     incarnations.start_standby(replica_id, hosts)
                 case Promote(replica_id):
@@ -698,7 +700,9 @@ class Supervisor:
             first=is_cause,
             last_line=cause_of(exit_.rank, status, incarnation.errors, exit_.last_lines),
         )
-        if is_cause and not incarnation.injected:
+        # The rank with the traceback may exit after those that have lost it.
+        crashed = next((error.group_rank for error in incarnation.errors if is_own_error(error)), None)
+        if (is_cause or (is_failure and exit_.rank == crashed)) and not incarnation.injected:
             place = "" if self._run.launch.is_local else f"hosts/{host}/"
             self._last_lines[f"{place}logs/{incarnation.replica_id}.{exit_.rank}"] = list(exit_.last_lines)
         # If this incarnation is no longer current, another rank's exit has already promoted the standby.
@@ -709,7 +713,8 @@ class Supervisor:
                     error.integer("status") for error in incarnation.errors if error.group_rank == exit_.rank
                 )
                 announced = announced or next(told, 0)
-            is_done = self._job_end.is_done(incarnation)
+            fault = self._fault_of(incarnation, exit_)
+            is_done = self._job_end.is_done(incarnation) and fault is None
             is_behind = (
                 self._history.progress.replicas[incarnation.replica_id].step < self._history.record.step
             )
@@ -721,6 +726,7 @@ class Supervisor:
                 incarnation.injected,
                 alone,
                 is_behind,
+                fault,
             )
             if self._updater is not None:
                 cause = cause_of(exit_.rank, status, incarnation.errors, exit_.last_lines)
@@ -728,6 +734,33 @@ class Supervisor:
                     incarnation, exited, signal_name(status) or cause or f"exit status {status}"
                 )
             self._decide(exited, now_s)
+
+    def _fault_of(self, incarnation: Incarnation, exit_: pb.RankExit) -> Fault | None:
+        replica = self._history.progress.replicas[incarnation.replica_id]
+        has_manager = replica.logged_incarnation == incarnation.id
+        has_left = replica.done is False and not any(error.kind == "fatal" for error in incarnation.errors)
+        if has_left or incarnation.made_to_leave:
+            return None
+        if exit_.status == 0:
+            groups = self._policy.groups
+            if has_manager or self._policy.is_ending or not groups[incarnation.replica_id].has_trained:
+                return None
+            trains_on = any(group.trains and not group.incarnation.finishing for group in groups.values())
+            return (
+                StartFault("it exited with status 0 before training", refuses_output=True)
+                if trains_on
+                else None
+            )
+        statuses = [other.status for part in incarnation.parts.values() for other in part.exits]
+        statuses += [error.integer("status", 1) for error in incarnation.errors if is_own_error(error)]
+        cause = cause_of(exit_.rank, exit_.status, incarnation.errors, exit_.last_lines)
+        return fault_of_exit(
+            statuses,
+            replica.pulse if has_manager else Pulse(),
+            self._history.progress.step,
+            cause or signal_name(exit_.status) or f"exit status {exit_.status}",
+            exit_.last_lines,
+        )
 
     def _lose_successor(self, exited: SuccessorExited, now_s: float) -> None:
         successor = self._incarnations.successors[exited.replica_id]

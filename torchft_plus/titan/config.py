@@ -18,6 +18,7 @@ from lighthouse.common.addresses import IN_FILE
 from lighthouse.common.security import Security
 from torchft_plus.communicators.backends import BACKENDS
 from torchft_plus.config import FaultTolerance, RunFile, apply_overrides, check_lighthouse
+from torchft_plus.config.options import Options
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.run_file import AUTOSAVE_UNDER_TITAN
 from torchft_plus.config.strict_table import ConfigError, load_table, parse_overrides
@@ -166,14 +167,19 @@ _COMM_TIMEOUTS_S = {"init_timeout_seconds": 300, "train_timeout_seconds": 100}
 """torchtitan's defaults for the timeouts of the collectives within a group."""
 
 
+def default_comm_timeouts_s(options: Options) -> dict[str, int]:
+    """Return the plugin's values for these keys, which wait out a paused rank."""
+    patient_s = math.ceil((options.busy_timeout_ms + options.timeout_ms) / 1000)
+    return {key: max(default, patient_s) for key, default in _COMM_TIMEOUTS_S.items()}
+
+
 def _raise_watchdog_timeouts(config: TitanConfig) -> TitanConfig:
     """Let torch's groups wait out a paused rank by default, and on GPUs always outlast a collective between groups."""
     table, comm = config.fault_tolerance, config.tables.get("comm", {})
     on_gpus = table.process_group in BACKENDS and BACKENDS[table.process_group].needs_gpu
     floor_s = watchdog_floor_s(2 * table.timeout_ms) if on_gpus else 0
-    patient_s = max(floor_s, math.ceil((table.busy_timeout_ms + table.timeout_ms) / 1000))
     unset = {
-        key: max(default, patient_s)
+        key: max(default_comm_timeouts_s(table)[key], floor_s)
         for key, default in _COMM_TIMEOUTS_S.items()
         if key not in comm or (config.function and comm[key] == default)  # A function sets every key.
     }

@@ -16,6 +16,8 @@ from torch.distributed import ReduceOp
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.manager.job.before_fault import SaveBeforeFault
+from torchft_plus.manager.job.own_timeout import OwnTimeout
 from torchft_plus.manager.job.script_checkpoints import ScriptCheckpoints
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -190,6 +192,8 @@ class Manager(NativeManager):
             TransientBuffers(self, self.script_state.declared.transient),
             SameData(self, ranks.averages_everything),
             self._loss_collectives,
+            OwnTimeout(self._job),
+            SaveBeforeFault(self._job, self._autosave),
         )
         if world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
             # Such a script computes one batch in a step, so no group can take over a second one.

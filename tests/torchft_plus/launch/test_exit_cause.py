@@ -51,6 +51,8 @@ def test_a_rank_that_only_lost_a_peer_rank_reports_that_ranks_exception() -> Non
     ]
     assert cause_of(0, 75, events, ["noise"]) == "rank 1: KeyError: 'x'"
     assert cause_of(0, 75, events[:1], ["noise"]) == "rank 1 was lost"
+    killed_early = Event("a", 1, 0.1, "fatal", fields={"reason": "KeyError: 'x'", "raised": True})
+    assert cause_of(0, 75, [events[0], killed_early], ["noise"]) == "rank 1: KeyError: 'x'"
 
 
 @pytest.mark.slow

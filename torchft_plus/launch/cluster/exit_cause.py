@@ -22,7 +22,7 @@ _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 
 
 def explaining_lines(lines: Sequence[str], status: int) -> list[str]:
-    """Return a few of a process's last ``lines``, ending with the one that best explains its exit status."""
+    """Return a process's last ``lines`` up to the one that best explains its exit status: a few, or a whole traceback."""
     end = next((n for n, line in enumerate(lines) if line.startswith("nanobind: leaked")), len(lines))
     found, in_traceback = end, False
     for number, line in enumerate(_RANK_PREFIX.sub("", line) for line in lines[:end]):
@@ -32,7 +32,10 @@ def explaining_lines(lines: Sequence[str], status: int) -> list[str]:
             # A wrapper only reports that its child has failed.
             is_explained = found < end and _FAILED_CHILD.match(line) is not None
             found, in_traceback = found if is_explained else number + 1, False
-    return [shortened(line) for line in lines[max(0, found - _SHOWN_LINES) : found]]
+    first = max(0, found - _SHOWN_LINES)
+    while first and _RANK_PREFIX.sub("", lines[first]).startswith("  "):
+        first -= 1
+    return [shortened(line) for line in lines[first:found]]
 
 
 def shortened(text: str) -> str:
@@ -40,6 +43,11 @@ def shortened(text: str) -> str:
     if len(text) <= _MOST_CHARS:
         return text
     return (text[:_MOST_CHARS].rpartition(" ")[0] or text[:_MOST_CHARS]) + " ..."
+
+
+def is_own_error(event: Event) -> bool:
+    """Return whether a ``fatal`` or ``crashed`` event reports the script's error. A rank may be killed between the two."""
+    return event.kind == "crashed" or bool(event.fields.get("raised"))
 
 
 def cause_of(rank: int, status: int, events: Sequence[Event], lines: Sequence[str]) -> str:
@@ -55,9 +63,7 @@ def cause_of(rank: int, status: int, events: Sequence[Event], lines: Sequence[st
         return ""
     # The first rank to fail is the cause. The others then lose it, and may well exit before it does.
     told = [
-        candidate
-        for candidate in events
-        if candidate.kind == "crashed" or candidate.integer("status") == status
+        candidate for candidate in events if is_own_error(candidate) or candidate.integer("status") == status
     ]
     if event := next(iter(told or [candidate for candidate in events if candidate.group_rank == rank]), None):
         return shortened(f"rank {event.group_rank}: " * (event.group_rank != rank) + event.text("reason"))

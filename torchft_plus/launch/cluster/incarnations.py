@@ -165,11 +165,11 @@ class Incarnations:
 
     # --- orders ---------------------------------------------------------------------------------------------
 
-    def start(self, replica_id: str, hosts: tuple[str, ...]) -> None:
-        """Start a new incarnation that replaces the current one."""
+    def start(self, replica_id: str, hosts: tuple[str, ...], fault_step: int = 0) -> None:
+        """Start a new incarnation that replaces the current one. Its program has last failed after ``fault_step``."""
         incarnation = Incarnation(replica_id, self._new_id(), hosts)
         self._succeed(incarnation)
-        self._start(incarnation)
+        self._start(incarnation, fault_step=fault_step)
 
     def start_standby(self, replica_id: str, hosts: tuple[str, ...]) -> None:
         """Start an incarnation that waits for ``promote``."""
@@ -246,7 +246,9 @@ class Incarnations:
         if old is not None:
             self._discard(old)
 
-    def _start(self, incarnation: Incarnation, predecessor: str = "", dead_rank: int = 0) -> None:
+    def _start(
+        self, incarnation: Incarnation, predecessor: str = "", dead_rank: int = 0, fault_step: int = 0
+    ) -> None:
         self._all[incarnation.id] = incarnation
         overlaps = incarnation.origin in ("standby", "successor")
         incarnation.version, is_canary = self._version_for(incarnation.replica_id, overlaps)
@@ -260,6 +262,7 @@ class Incarnations:
             master_host=self._fleet.address_of(incarnation.hosts[0]),
             predecessor=predecessor,
             dead_rank=dead_rank,
+            fault_step=fault_step,
         )
         if incarnation.origin == "successor":
             incarnation.start.replaces = self.current[incarnation.replica_id].id

@@ -233,6 +233,7 @@ class HostAgent:
         place = Place(
             replica_index=order.replica_index,
             replaces=order.replaces,
+            fault_step=order.fault_step,
             slot=order.slot,
             incarnation=order.incarnation,
             master_port=order.master_port or self._ports.pick(),

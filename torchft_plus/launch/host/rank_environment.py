@@ -11,6 +11,7 @@ from pathlib import Path
 from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
+from torchft_plus.config.options import FAULT_STEP_VARIABLE
 from torchft_plus.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
 from torchft_plus.process import fault_orders, succession, version, witness_notes
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
@@ -34,6 +35,8 @@ class Place:
     """None if the run cannot be updated."""
     replaces: str = ""
     """For a successor, the running incarnation of its group."""
+    fault_step: int = 0
+    """The step after which the group's program has crashed or hung, or 0."""
 
 
 def with_own_python(command: Sequence[str]) -> list[str]:
@@ -130,6 +133,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
         **incarnation_variables(place),
         **({succession.VARIABLE: place.replaces} if place.replaces else {}),
+        **({FAULT_STEP_VARIABLE: str(place.fault_step)} if place.fault_step else {}),
     }
 
 

@@ -6,7 +6,7 @@ through these levels as their budgets run out, and each escalation is logged wit
     rank    is replaced alone if the run file says so; otherwise, or if that fails, the other ranks are killed
     group   is restarted, or its standby is promoted: at once the first time, then with a delay that doubles
     host    is lost or excluded, and its group moves to a spare; without one, a group that makes no progress is given up
-    run     ends if too few groups are left, or if there are too many failures in total
+    run     ends if too few groups are left, if all repeat a fault at the same step, or after too many failures in total
 
 Injected faults do not count against the budgets. Once training is over, nothing is restarted, because a restarted group
 might find no peer to fetch the state from. The scripts then have ``launch.finish_timeout_s`` to end.
@@ -22,6 +22,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, doubled
+from torchft_plus.launch.policy.faults import START_ADVICE, Fault, StartFault, attempts
 from torchft_plus.launch.policy.groups import (
     ACTIVE,
     ENDED,
@@ -319,6 +320,7 @@ class RestartPolicy:
     def _rank_exited(self, group: SupervisedGroup, event: RankExited) -> None:
         if group.phase not in ACTIVE:
             return
+        self._count_fault(group, event.fault, event.injected)
         if event.status == 0:
             self._rank_ended(group, event)
             return
@@ -353,6 +355,7 @@ class RestartPolicy:
     def _hung(self, group: SupervisedGroup, event: Hung) -> None:
         if group.phase not in ACTIVE:
             return
+        self._count_fault(group, event.fault, event.injected)
         group.suspect = group.hosts[min(event.rank, self._ranks - 1) * len(group.hosts) // self._ranks]
         if group.phase is Phase.RUNNING and not event.injected:
             self._charge(group)
@@ -379,6 +382,7 @@ class RestartPolicy:
         if group.phase is Phase.RUNNING and not group.incarnation.unwinding:
             group.incarnation.contributed()
             group.has_trained = True
+            group.forget_faults()
             group.failures, group.moved, group.refused, group.is_new = 0, False, False, False
             if self._ending:
                 self._grant_grace(group)  # The group may have more data than the one that finished first.
@@ -507,6 +511,7 @@ class RestartPolicy:
         group.incarnation.stay(Departure.REMOVED)
         if group.phase in ENDED:
             self._placement.revive(group)
+            group.forget_faults()
             group.incarnation = SupervisedIncarnation()
             group.failures, group.moved, group.moved_for_speed, group.is_new = 0, False, False, True
             self._enter(group, Phase.WAITING, 0)
@@ -643,6 +648,7 @@ class RestartPolicy:
         if (group := self._placement.group_on(host)) is None:
             return
         self._kill_standby(group)
+        group.forget_faults()  # The ranks on its other hosts may have crashed before the loss was known.
         if group.phase in ACTIVE:
             group.suspect = host
             if not injected:
@@ -708,7 +714,7 @@ class RestartPolicy:
     def _restart_or_give_up(self, group: SupervisedGroup) -> None:
         if group.incarnation.completed:
             group.incarnation.fail_after_completion()
-        elif not self._ending and (excess := self._run_excess()):
+        elif not self._ending and (excess := self._repeated_fault(group) or self._run_excess()):
             self._stop(f"The run ends: {excess}.")
         if self._ending or group.incarnation.completed:
             self._enter(group, Phase.STOPPED)
@@ -718,6 +724,10 @@ class RestartPolicy:
             self._make_idle(group)
         elif group.incarnation.departs(Departure.NOT_REPRODUCIBLE):
             self._give_up(group, "cannot reproduce the other groups' updates")
+        elif group.output_refusals >= attempts(self._options):
+            reason = f"its script refused to start again ({group.fault_cause})"
+            self._effects.append(Emit("kept_out", {"replica_id": group.replica_id, "reason": reason}))
+            self._give_up(group, f"seems to refuse the output of this run ({group.fault_cause})")
         elif group.successor_hosts:
             self._take_over(group, Arrival.STARTING)
         elif group.incarnation.departs(Departure.DRAINED):
@@ -748,6 +758,30 @@ class RestartPolicy:
         return (
             min(doubled(options.restart_delay_ms, excess - 1), options.restart_delay_max_ms) if excess else 0
         )
+
+    def _count_fault(self, group: SupervisedGroup, fault: Fault | None, injected: bool) -> None:
+        if fault is None or injected or group.has_notice or self._ending:
+            return
+        if group.phase is not Phase.RUNNING or group.incarnation.ended_ranks:
+            return  # Another rank has ended this incarnation.
+        last_cause = group.fault_cause
+        group.count_fault(fault)
+        if isinstance(fault, StartFault) and group.has_trained and group.fault_cause != last_cause:
+            self._effects.append(
+                Say(f"{group.replica_id} did not start again: {group.fault_cause}. {START_ADVICE}")
+            )
+
+    def _repeated_fault(self, failed: SupervisedGroup) -> str | None:
+        """Return why no restart can help, if every group keeps failing at the same step."""
+        live = [group for group in self.groups.values() if group.phase not in ENDED]
+        least = attempts(self._options)
+        if any(group.faults_at_step < least for group in (failed, *live)):
+            return None
+        if len(live) == 1 and not failed.moved and self._placement.has_spare(self._now_ms):
+            return None  # Only another host can show that the program is at fault.
+        times = "twice" if least == 2 else f"{least} times"
+        place = f"after step {failed.fault_step}" if failed.fault_step else "before its first step"
+        return f"every group has failed {times} at the same step, last {failed.replica_id} {place}: {failed.fault_cause}"
 
     def _run_excess(self) -> str | None:
         is_over = self._options.max_run_failures and self._budget.excess

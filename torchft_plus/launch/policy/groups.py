@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from torchft_plus.launch.policy.budgets import Budget, Host
+from torchft_plus.launch.policy.faults import Fault, StepFault
 from torchft_plus.launch.policy.incarnation import Departure, SupervisedIncarnation
 
 
@@ -43,6 +44,13 @@ class SupervisedGroup:
     """When the phase expires. RUNNING expires only while ranks unwind, after one has exited, and at the end of training."""
     failures: int = 0
     """Failures in a row without progress."""
+    fault_step: int = 0
+    faults_at_step: int = 0
+    """How often since its last progress the program has crashed or hung after ``fault_step``."""
+    output_refusals: int = 0
+    """How many starts in a row have refused the run's own output."""
+    fault_cause: str = ""
+    """The cause of its last fault since its last progress."""
     moved: bool = False
     """Whether it has moved to another host since its last progress. If it fails there too, the hosts are not to blame."""
     has_standby: bool = False
@@ -98,6 +106,23 @@ class SupervisedGroup:
     def trains(self) -> bool:
         """Whether the current incarnation is running and has contributed to a new step."""
         return self.phase is Phase.RUNNING and self.incarnation.progressed
+
+    def count_fault(self, fault: Fault) -> None:
+        """Count a failure that its program has caused."""
+        self.fault_cause = fault.cause.rstrip(".")
+        if isinstance(fault, StepFault):
+            self.faults_at_step = self.faults_at_step + 1 if fault.step == self.fault_step else 1
+            self.fault_step = fault.step
+            self.output_refusals = 0
+        else:
+            self.output_refusals = self.output_refusals + 1 if fault.refuses_output else 0
+
+    def forget_faults(self) -> None:
+        """Its faults have passed, or may have had another cause."""
+        self.fault_step = 0
+        self.faults_at_step = 0
+        self.output_refusals = 0
+        self.fault_cause = ""
 
     def deadline_ms(self) -> int | None:
         """Return when the phase expires, allowing time for a save or a validation."""

@@ -6,7 +6,11 @@ the quorum. Its time runs from then, and starts again with each sign of progress
 
 A suspect that the run does not need gets the short limit. Any other may hold the only state, and may only be evaluating, so
 it gets the long one. The run does not need a suspect while another group is known to run with a state that is at least as new.
-Both limits double with each failure in a row, so that a pause that recurs in each incarnation gets its time.
+Both limits double with each failure in a row, so that a pause that recurs in each incarnation gets its time. The long one
+does not for a forward or backward pass, which is never that slow.
+
+A script's own timeout replaces the long limit if it is longer. A shorter one does so only where it would have ended the
+stock job, which is while other ranks wait for the stuck ones.
 
 The short limit therefore does not run while the other groups are stuck, stand still in a save, or are quiet while the
 Lighthouse does not answer. After the last step, it applies only once the writer has finished. No limit of the launcher but
@@ -51,6 +55,11 @@ class Vitals:
     """The step of the state that it holds."""
     is_unconfirmed: bool = False
     """Whether it is quiet while the Lighthouse does not answer, so that it may be paused without being a suspect."""
+    is_computing: bool = False
+    """Whether it is stuck within a step, as opposed to an evaluation or a save between two."""
+    is_awaited: bool = False
+    """Whether it is stuck while other ranks have done their part of the step."""
+    own_timeout_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +72,8 @@ class Overrun:
     """Whether that was the short limit."""
     was_working: bool
     """Whether ``limit_ms`` includes ``HangLimits.busy_ms``."""
+    is_own: bool = False
+    """Whether that was the script's own timeout."""
 
 
 @dataclass(slots=True)
@@ -113,16 +124,14 @@ class HangClocks:
             )
             if not (is_safe and signs.is_suspect and signs.is_out):
                 clock.out_ms = 0
+            extra_ms = signs.is_working * self._limits.busy_ms
             for spent_ms, limit_ms, is_evicted in (
-                (clock.out_ms, self._limits.evicted_ms, True),
-                (clock.still_ms, self._limits.hang_ms, False),
+                (clock.out_ms, doubled(self._limits.evicted_ms, signs.failures), True),
+                (clock.still_ms, self.long_limit_ms(signs, is_needed=not clock.out_ms), False),
             ):
-                limit_ms, extra_ms = (
-                    doubled(limit_ms, signs.failures),
-                    signs.is_working * self._limits.busy_ms,
-                )
                 if limit_ms and spent_ms >= limit_ms + extra_ms:
-                    overruns.append(Overrun(name, limit_ms + extra_ms, is_evicted, bool(extra_ms)))
+                    is_own = not is_evicted and limit_ms == signs.own_timeout_ms
+                    overruns.append(Overrun(name, limit_ms + extra_ms, is_evicted, bool(extra_ms), is_own))
                     break
         still_ms = (
             self._clocks[name].still_ms - signs.is_working * self._limits.busy_ms
@@ -133,6 +142,13 @@ class HangClocks:
         )
         self.standstill_ms = 0 if is_over else max(0, min(still_ms, default=0))
         return overruns
+
+    def long_limit_ms(self, vitals: Vitals, is_needed: bool = True) -> int:
+        """Return a suspect's long limit, without the time of a ``busy`` block."""
+        if vitals.own_timeout_ms and vitals.is_awaited and is_needed and not vitals.is_working:
+            return vitals.own_timeout_ms
+        doublings = 0 if vitals.is_computing else vitals.failures
+        return max(doubled(self._limits.hang_ms, doublings), vitals.own_timeout_ms)
 
     def runs(self, incarnation: str) -> bool:
         """Return whether an incarnation's time was running at the last look."""

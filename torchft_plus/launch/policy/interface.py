@@ -7,6 +7,7 @@ from typing import Any
 
 from lighthouse.history.summary import End as End
 from torchft_plus.config.restarts import RestartOptions
+from torchft_plus.launch.policy.faults import Fault
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,7 @@ class RankExited:
     """Whether the group's other ranks are alive, as far as is known."""
     is_behind: bool = False
     """Whether other groups have committed later steps."""
+    fault: Fault | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,7 @@ class Hung:
     rank: int = 0
     """The rank that is stuck, if that is known."""
     injected: bool = False
+    fault: Fault | None = None
 
 
 @dataclass(frozen=True, slots=True)

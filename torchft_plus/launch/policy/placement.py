@@ -151,6 +151,10 @@ class Placement:
         """Make a spare of a host that a group or its successor has left."""
         self._spares.add(host, free_from_ms)
 
+    def has_spare(self, now_ms: int) -> bool:
+        """Return whether one host could be replaced."""
+        return self._spares.count_free(now_ms) > 0
+
     def has_room(self, now_ms: int) -> bool:
         """Return whether the free spares suffice for a whole group."""
         return self._spares.count_free(now_ms) >= self._size

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.progress import ReplicaProgress
+from lighthouse.history.pulse import Pulse
 from lighthouse.history.run import RunHistory
 from torchft_plus.config import RunFile
 from torchft_plus.launch.cluster.fleet import Fleet
@@ -21,6 +22,7 @@ from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
 from torchft_plus.launch.policy.core import RestartPolicy
+from torchft_plus.launch.policy.faults import StepFault
 from torchft_plus.launch.policy.groups import ACTIVE, Phase, SupervisedGroup
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vitals
 from torchft_plus.launch.policy.interface import Hung
@@ -34,6 +36,7 @@ MOVED_BYTES = 16 << 10
 """Less than this between two measurements of a host is not progress. Heartbeats and logs of a hung rank stay far below it."""
 START_TIMEOUTS = 5
 """A group without a Manager is reported after this many ``timeout_ms`` without progress."""
+_OWN_TIMEOUT = "the timeout of the script's process group"
 
 
 def hang_limits(run: RunFile) -> HangLimits:
@@ -94,6 +97,7 @@ class Watchdog:
         self._history, self._policy, self._incarnations, self._fleet = history, policy, incarnations, fleet
         self._probe, self._job_end, self._warn = probe, job_end, warn
         self._limits = hang_limits(run)
+        self._follows_script = run.launch.restarts.hang_timeout_s is None
         self._clocks = HangClocks(self._limits)
         self._quiet_s = min(run.fault_tolerance.timeout_ms / 2000, deadlines.QUIET_GROUP.s)
         """After this time without a sign, the Lighthouse is asked about a group."""
@@ -107,7 +111,7 @@ class Watchdog:
     def poll(self, now_s: float) -> list[Hung]:
         """Return the groups that must be killed."""
         every_s = min(LOOK_S + len(self._watched) / 1000, LONGEST_LOOK_S)
-        if now_s - self._looked_s < every_s or self._policy.is_stopping:  # A stop has its own limits.
+        if now_s - self._looked_s < every_s:
             return []
         self._looked_s, before, self._watched = now_s, self._watched, {}
         # Nothing is known about a group on an unreachable host. ``HostWatch`` decides its fate.
@@ -126,8 +130,11 @@ class Watchdog:
         )
         is_over = self._final_step(running) >= max((signs.step for signs in vitals.values()), default=0)
         overruns = self._clocks.advance(vitals, is_over, int(1000 * now_s))
-        self._watch_standstill(now_s)
-        self._watch_starts(running, now_s)
+        if self._policy.is_stopping:  # A stop has its own limits in place of ours.
+            overruns = [overrun for overrun in overruns if overrun.is_own]
+        else:
+            self._watch_standstill(vitals, now_s)
+            self._watch_starts(running, now_s)
         return [self._condemn(running[overrun.incarnation], overrun) for overrun in overruns]
 
     def _final_step(self, running: Mapping[str, Incarnation]) -> int:
@@ -164,13 +171,15 @@ class Watchdog:
         pulse.is_unheard = not replica.exited and self._probe.has_missed(
             incarnation.id, watched.signed_s + self._quiet_s
         )
-        is_stopped = watched.moved_bytes is not None and any(
-            part.stopped for part in incarnation.parts.values()
-        )
+        is_stopped = self._is_stopped(incarnation)
+        hangs = pulse.is_stuck_in_program and pulse.held_step is not None and not (is_stopped or is_at_end)
         vitals = replace(
             vitals,
             holds_state=group.trains and pulse.held_step is not None,
             step=pulse.held_step or 0,
+            is_computing=hangs and pulse.stuck_phase in ("compute", "post"),
+            is_awaited=hangs and (pulse.is_awaited or pulse.is_evicted),
+            own_timeout_ms=round(1000 * pulse.own_timeout_s) if self._follows_script else 0,
             is_unconfirmed=self._probe.is_unanswered and now_s - watched.signed_s >= self._quiet_s,
         )
         is_needed = self._job_end.may_hold_output(incarnation)
@@ -187,6 +196,10 @@ class Watchdog:
             is_out=is_out and not is_needed,
             is_working=(pulse.is_busy or pulse.is_in_phase) and not is_stopped and (is_out or not is_at_end),
         )
+
+    def _is_stopped(self, incarnation: Incarnation) -> bool:
+        is_measured = self._watched[incarnation.id].moved_bytes is not None
+        return is_measured and any(part.stopped for part in incarnation.parts.values())
 
     def _has_no_manager(self, replica_id: str) -> bool:
         """Return whether a group's lack of events proves that. A script may give its Managers other names."""
@@ -207,12 +220,16 @@ class Watchdog:
         for host in incarnation.hosts:
             self._fleet.send(host, pb.HostOrder(measure=incarnation.id))
 
-    def _watch_standstill(self, now_s: float) -> None:
+    def _watch_standstill(self, vitals: Mapping[str, Vitals], now_s: float) -> None:
         still_s, limit_s = self._clocks.standstill_ms / 1000, self._limits.hang_ms / 1000
         is_due = still_s >= min(self._quiet_s, limit_s / 2 or self._quiet_s)
         if is_due and not self._has_warned:
+            limit = f"launch.hang_timeout_s = {limit_s:g}"
+            for signs in vitals.values():
+                if signs.own_timeout_ms == self._clocks.long_limit_ms(signs):
+                    limit = f"{signs.own_timeout_ms / 1000:g} s ({_OWN_TIMEOUT})"
             plan = (
-                f"If that lasts for launch.hang_timeout_s = {limit_s:g}, the run restarts from its last checkpoint."
+                f"If that lasts for {limit}, the run restarts from its last checkpoint."
                 if limit_s
                 else "The launcher will not restart it, because launch.hang_timeout_s is 0."
             )
@@ -249,12 +266,17 @@ class Watchdog:
         seconds, busy = f"{overrun.limit_ms / 1000:g} s", " plus busy_timeout_ms" * overrun.was_working
         is_starting = self._watched[incarnation.id].is_starting
         what = "has created no Manager, and has" if is_starting else "has"
+        key = _OWN_TIMEOUT if overrun.is_own else "launch.hang_timeout_s"
         reason = (
             f"it has been out of the quorum without progress for {seconds} (launch.evicted_timeout_s{busy})"
             if overrun.is_evicted
-            else f"it {what} made no progress for {seconds} (launch.hang_timeout_s{busy})"
+            else f"it {what} made no progress for {seconds} ({key}{busy})"
         )
-        ranks = (
-            () if is_starting else self._history.progress.replicas[incarnation.replica_id].pulse.stuck_ranks
+        pulse = Pulse() if is_starting else self._history.progress.replicas[incarnation.replica_id].pulse
+        may_be_cut_off = overrun.is_evicted and not pulse.is_stuck_in_program
+        fault = None
+        if not (self._is_stopped(incarnation) or may_be_cut_off):
+            fault = StepFault(pulse.reached_step or 0, reason)
+        return Hung(
+            incarnation.replica_id, reason, min(pulse.stuck_ranks, default=0), incarnation.injected, fault
         )
-        return Hung(incarnation.replica_id, reason, min(ranks, default=0), incarnation.injected)

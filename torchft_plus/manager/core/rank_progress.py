@@ -85,6 +85,14 @@ class RankProgress:
         least = min(places.values(), default=None)
         return [rank for rank, place in places.items() if place == least]
 
+    def has_rank_waiting(self) -> bool:
+        """Return True if a rank has computed its gradients, and so waits for those that are furthest behind."""
+        behind = self.furthest_behind()
+        return bool(behind) and any(
+            rank not in behind and thread.phase in ("reduce", NOT_WAITING["reduce"])
+            for rank, thread in enumerate(self.threads)
+        )
+
     def all_moved(self, since: Marks) -> bool:
         """Return True if there was progress after ``since``, and every rank that is working took part in it."""
         marks = self.marks()

@@ -117,8 +117,15 @@ class StallWatch:
         phase = self._attendance.ranks.threads[behind[0]].phase if is_masked else progress.phase
         if self._is_in_stalled_batch():
             reason += ", in a batch that has stalled another group too, so it may take up to busy_timeout_ms"
+        awaited = self._is_in_stalled_batch() or self._attendance.ranks.has_rank_waiting()
         self._out.emit(
-            "overdue", step=step, ranks=behind, phase=phase, limit_s=limit_ms / 1000, reason=reason
+            "overdue",
+            step=step,
+            ranks=behind,
+            phase=phase,
+            limit_s=limit_ms / 1000,
+            reason=reason,
+            awaited=awaited,
         )
         self._out.tell(pb.Command(overdue=pb.OverdueCommand(step=step, limit_ms=limit_ms, ranks=behind)))
 

@@ -16,6 +16,7 @@ from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.start import group_store
 from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.process import group_timeout
 from torchft_plus.reduce.within_group import WithinGroup
 
 logger = logging.getLogger(__name__)
@@ -39,6 +40,8 @@ class GroupExchange:
         """The default limit of a wait. One rank alone may be busy saving, or slow to start."""
         runtime = self._runtime
         limit_ms = runtime.settings.busy_timeout_ms + runtime.timeouts.current.timeout_ms
+        if (own_s := group_timeout.read_s()) > max(group_timeout.DEFAULTS):
+            limit_ms = max(limit_ms, round(1000 * own_s))
         return max(limit_ms, round(1000 * START_S)) if runtime.loop.core.quorum is None else limit_ms
 
     def __call__(self, value: object, timeout_ms: int | None = None, advice: str = "") -> list[Any]:

@@ -1,0 +1,53 @@
+"""A fault of the script ends the run, or keeps one group out, instead of causing a crash loop."""
+
+import os
+from pathlib import Path
+
+import forks
+import pytest
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
+
+WEIGHT = str(-sum(range(20)) / 2)
+"""Each step subtracts the mean of its two samples."""
+
+
+def launch(folder, fault, *flags, groups=2):
+    command = [forks.LAUNCHER, "run", f"--replicas={groups}", f"--ranks-per-replica={2 // groups}", *flags]
+    command += [f"--launch.folder={folder}/run-{fault}", "--", "python"]
+    command += [str(Path(__file__).with_name("faulty_trainer.py")), str(folder)]
+    status = forks.Forked(command, os.environ | {"FAULT": fault}, folder / "console").wait(300)
+    return status, (folder / "console").read_text()
+
+
+@pytest.mark.parametrize("groups", [2, pytest.param(1, marks=pytest.mark.long)])
+def test_a_repeated_exception_ends_the_run_with_its_traceback_and_loses_no_step(tmp_path, groups):
+    autosave = f"--autosave={tmp_path}/saves"
+    status, console = launch(tmp_path, "raise", autosave, groups=groups)
+    end = console.partition("every group has failed twice at the same step")[2]
+    assert status == 1 and "Traceback (most recent call last)" in end and "in read_sample" in end, console
+    assert "The checkpoint of step 6 is on disk" in end, console
+    (tmp_path / "steps").unlink()
+    status, console = launch(tmp_path, "mended", autosave, groups=groups)
+    assert status == 0 and (tmp_path / "steps").read_text().split()[0] == "7", console
+    assert (tmp_path / "weight").read_text() == WEIGHT
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("groups", [1, 2])
+def test_a_repeated_hang_ends_the_run_at_the_scripts_own_timeout(tmp_path, groups):
+    status, console = launch(tmp_path, "hang", groups=groups)
+    end = console.partition("every group has failed twice at the same step")[2]
+    assert status == 1 and "in read_sample" in end, console
+    assert "8 s (the timeout of the script's process group)" in end, console
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [("refuse", "is not empty"), pytest.param("skip", "status 0 before training", marks=pytest.mark.long)],
+)
+def test_the_others_finish_if_a_restarted_script_refuses_the_output_folder(tmp_path, fault, cause):
+    status, console = launch(tmp_path, fault)
+    assert status == 0 and (tmp_path / "weight").read_text() == WEIGHT, console
+    assert console.count("runs the script from the top") == 1 and cause in console.splitlines()[-1], console
+    assert (tmp_path / f"run-{fault}/logs/replica_1.0.log").read_text().count("--- incarnation") == 3

@@ -1,0 +1,77 @@
+"""Tells the failures that a program causes itself, and may repeat, from those that happen to it. Pure.
+
+A kill, a pause, a preemption and a lost host say nothing about the program, and only use up the restart budgets. So does
+a crash during start-up, which is cheap to retry, unless the script refuses the output that the run itself has written.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from lighthouse.common import exit_status
+from lighthouse.history.pulse import Pulse
+from torchft_plus.config.restarts import RestartOptions
+from torchft_plus.launch.policy.crashes import is_crash
+
+_KILLS = {-signal.SIGKILL, -signal.SIGTERM, 128 + signal.SIGKILL, 128 + signal.SIGTERM}
+_OUTPUT_EXISTS = re.compile(
+    r"FileExistsError|File exists|already (exist|contain)|(not|non|n't|must be)[ -]?empty|overwrite"
+    r"|assert not .*(exists|is_?dir|listdir|iterdir)",
+    re.IGNORECASE,
+)
+START_ADVICE = (
+    "A restarted group runs the script from the top, and finds the files that this run has written. If the script checks"
+    " for those, turn the check off or move it into your job script. Do not let it clear the folder."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StepFault:
+    """The program has crashed or hung."""
+
+    step: int
+    """The last committed step, or 0."""
+    cause: str
+
+
+@dataclass(frozen=True, slots=True)
+class StartFault:
+    """The script has ended before it joined a run that has already trained."""
+
+    cause: str
+    refuses_output: bool
+    """Whether it seems to object to existing files."""
+
+
+Fault = StepFault | StartFault
+
+
+def attempts(options: RestartOptions) -> int:
+    """Return how often a fault must occur to count as repeatable. A user who raises ``max_restarts`` expects it to pass."""
+    return options.max_restarts + 1 if options.max_restarts > RestartOptions().max_restarts else 2
+
+
+def fault_of_exit(
+    statuses: Collection[int], pulse: Pulse, run_step: int, cause: str, lines: Sequence[str]
+) -> Fault | None:
+    """Return the program's fault that has ended an incarnation, if there is one.
+
+    Args:
+        statuses: those with which its ranks have exited or are exiting. The others may crash because one was killed.
+        pulse: the incarnation's.
+        run_step: the furthest step of the run.
+        cause, lines: the reason for the first exit, and that rank's last lines.
+    """
+    if _KILLS.intersection(statuses):
+        return None
+    has_crashed = any(map(is_crash, statuses))
+    if pulse.reached_step is None:
+        refuses_output = any(_OUTPUT_EXISTS.search(text) for text in (cause, *lines[-3:]))
+        return StartFault(cause, refuses_output) if has_crashed and run_step else None
+    has_ended_hang = exit_status.TRY_AGAIN in statuses and pulse.is_stuck_in_program
+    if pulse.held_step is not None and (has_crashed or has_ended_hang):
+        return StepFault(pulse.reached_step, cause)
+    return None
