@@ -123,6 +123,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_share": {"loader": str, "groups": int},
     "ordered": {"order": str},
     "left": {"reason": str},
+    "autosaving": {"folder": str, "epoch": int, "named": bool, "continues_earlier": bool},
     "autoresumed": {"step": int, "exact": bool},
     "last_holder": {"step": int},
     "fatal": {"reason": str, "status": int | None, "silent_rank": int | None, "raised": bool | None},

@@ -77,6 +77,8 @@ class RunRecord:
         self.total_losses: deque[str] = deque(maxlen=KEPT)
         self.unrepaired_losses = 0
         """The total losses after which the job did not resume by itself, or with steps that may differ."""
+        self.autosave_folders: deque[Event] = deque(maxlen=KEPT)
+        """The ``autosaving`` events."""
         self._autoresumed_step: int | None = None
         """The step from which a group has last resumed by itself, with steps that are exactly the lost ones."""
         self.ignored_checkpoint = ""
@@ -157,6 +159,8 @@ class RunRecord:
                 self._count(event, event.text("text"))
             case "quorum" if event.fields.get("reload") and "lighthouse" not in self._writers:
                 self._reload(event)
+            case "autosaving":
+                self.autosave_folders.append(event)
             case "autoresumed":
                 self._autoresumed_step = event.integer("step") if event.fields.get("exact") else None
             case "formed":

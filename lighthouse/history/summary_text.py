@@ -59,7 +59,14 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
-    if is_over and with_verdict and not summary.finished and summary.saved_step is not None:
+    # The groups commit one step to agree that they refuse an autosave, and never apply it.
+    has_only_refused = summary.exit_code == ExitCode.REFUSED and summary.first_step == summary.steps - 1
+    if (
+        is_over
+        and with_verdict
+        and not (summary.finished or has_only_refused)
+        and summary.saved_step is not None
+    ):
         lines.append(_saved_line(summary.saved_step, summary.steps, unit))
     return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
 

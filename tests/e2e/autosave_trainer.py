@@ -34,7 +34,7 @@ def loader_of(rank, ranks):
 
 
 def loss_of(model, batch):
-    return (model(batch[0]) - batch[0][:, :64]).square().mean()
+    return (model(batch[0]) - float(os.environ.get("TARGET", "1")) * batch[0][:, :64]).square().mean()
 
 
 def stock(rate):
@@ -58,7 +58,7 @@ def disturb(step):
         if entry.startswith(f"{step}:") and not mark.exists():
             name = entry.partition(":")[2]
             while name == "SIGKILL" and not list(
-                FOLDER.glob(f"autosave/step-{step - 1}-*/rank-0.safetensors")
+                FOLDER.glob(f"autosave/*/step-{step - 1}-*/rank-0.safetensors")
             ):
                 time.sleep(0.01)
             mark.touch()
@@ -74,15 +74,15 @@ def main(rate):
     for _ in loader.epochs(EPOCHS):
         for step in loader.steps():
             number = manager.current_step() + 1
-            if os.environ["RANK"] == "0" and os.environ["REPLICA_ID"] == "replica_0":
-                with (FOLDER / "steps").open("a") as trace:
-                    print(number, file=trace)
             if manager.data_rank() == 0 or "SIGKILL" in os.environ.get("AT", ""):
                 disturb(number)
             optimizer.zero_grad()
             for batch in step:
                 loss_of(model, batch).backward()
             optimizer.step()
+            if os.environ["RANK"] == "0" and os.environ["REPLICA_ID"] == "replica_0":
+                with (FOLDER / "steps").open("a") as trace:
+                    print(number, file=trace)
             # The launcher needs a moment to pass its signal on, and this run has few steps.
             while manager.data_rank() == 0 and list(FOLDER.glob("done *SIGUSR1*")) and not was_stopped():
                 time.sleep(0.01)
@@ -91,7 +91,7 @@ def main(rate):
         if save.is_writer:
             torch.save(inner.state_dict(), FOLDER / "final.pt")
     manager.shutdown()
-    sys.exit(int(os.environ.get("STATUS", "0")))
+    return int(os.environ.get("STATUS", "0"))
 
 
 def was_stopped():
@@ -102,4 +102,4 @@ def was_stopped():
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]))
+    sys.exit(main(float(sys.argv[1])))

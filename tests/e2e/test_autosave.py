@@ -21,7 +21,7 @@ RATE, STEPS = "0.01", 12
 
 class Job:
     def __init__(self, folder):
-        self.folder, self.autosave, self.launches = folder, folder / "autosave", 0
+        self.folder, self.autosave, self.launches = folder, folder / "autosave/torchft-plus-autosave", 0
 
     def launch(self, *flags, groups=1, ranks=2, rate=RATE, **variables):
         """Return the status and the console's text."""
@@ -29,7 +29,7 @@ class Job:
         run, console = self.folder / f"run {self.launches}", self.folder / f"console {self.launches}"
         command = [forks.LAUNCHER, "run", f"--replicas={groups}", f"--ranks-per-replica={ranks}", *flags]
         command += [
-            f"--autosave={self.autosave}",
+            f"--autosave={self.autosave.parent}",
             f"--launch.folder={run}",
             "--fault_tolerance.batch=constant",
         ]
@@ -73,7 +73,8 @@ def test_a_time_limit_costs_no_step_and_a_finished_job_leaves_no_autosave(stoppe
     assert status == 0, console
     assert stopped.steps() == list(range(1, STEPS + 1))
     stopped.assert_stock_model()
-    assert not stopped.autosave.exists()
+    assert not stopped.autosave.parent.exists()
+    assert f"resumed by itself from step {stopped.saved}" in console and "not proven" not in console
 
 
 @pytest.mark.long
@@ -96,8 +97,9 @@ def test_only_trained_tensors_are_written_and_only_once(stopped):
     [
         ({"rate": "0.02"}, "lr of the optimizer (0.01 to 0.02)"),
         pytest.param({"FACTOR": "3"}, "lr of the optimizer (0.01 to 0.03)", marks=pytest.mark.long),
-        pytest.param({"rate": "0.010"}, "differs in the command", marks=pytest.mark.long),
-        ({"SEED": "1"}, "omits the frozen tensor"),
+        ({"TARGET": "-1"}, "another gradient"),
+        pytest.param({"SEED": "1"}, "the seed is 1 instead of 0", marks=pytest.mark.long),
+        ({"SEED": "1", "TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}, "omits the frozen tensor"),
         pytest.param({"ranks": 1}, "the same number of ranks", marks=pytest.mark.long),
     ],
 )
@@ -150,6 +152,16 @@ def test_a_crash_of_all_groups_costs_only_the_steps_since_the_autosave(tmp_path)
     assert status == 0 and "steps were computed again" in console, console
     assert job.steps().count(1) == 1
     job.assert_stock_model()
+
+
+@pytest.mark.long
+def test_all_groups_refuse_a_difference_that_one_has_found(tmp_path):
+    job = Job(tmp_path)
+    job.launch(groups=2, ranks=1, AT="4:SIGUSR1")
+    files, steps = job.files(), job.steps()
+    status, console = job.launch(groups=2, ranks=1, TARGET="-1")
+    assert status == 2 and "another gradient" in console and "NOT SAVED" not in console, console
+    assert (job.files(), job.steps()) == (files, steps)
 
 
 @pytest.mark.long

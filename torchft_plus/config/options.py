@@ -29,8 +29,11 @@ class Options(OldOptions):
     """Compare the groups' whole state once in this many commits. 0 disables it; None picks a rate that costs little time."""
     on_divergence: Literal["end", "warn"] = "end"
     """Whether to end the run or only warn when replicas differ and there is no majority."""
-    on_program_change: Literal["warn", "refuse"] = "warn"
-    """Whether a group may join if its source files, settings or packages differ from those that the run began with."""
+    on_program_change: Literal["warn", "refuse"] | None = None
+    """Whether a group may join if its source files, settings or packages differ from those that the run began with.
+
+    None warns of such a group, but refuses the autosave of another job.
+    """
     catch_up_max_mb: float | None = number(None, 0, above=True)
     """Host memory for the gradients that a rank buffers while it downloads state. None: its share of a quarter of the RAM.
 

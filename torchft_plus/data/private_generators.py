@@ -108,6 +108,11 @@ class PrivateGenerators:
         return dict(first.values())
 
 
+def private_generators_of(**roots: object) -> list[object]:
+    """Return the generators of their own that ``roots`` lead to, used or not."""
+    return [found for _, get in _search(roots) if _is_private(found := get())]
+
+
 def _search(roots: Mapping[str, object]) -> list[_Place]:
     """Return the places that hold a generator or None, which a script may replace by one. The nearest come first."""
     places: list[_Place] = []

@@ -21,6 +21,11 @@ class DataReservations:
         self._withheld = ""
         """A doubt of a process that has not contributed. It may have other files, and then its proof keeps it out."""
 
+    @property
+    def has_doubts(self) -> bool:
+        """Whether this process is known to read batches that may not be those of an undisturbed job."""
+        return not self.is_repeatable or bool(self._reported or self._withheld)
+
     def contributed(self) -> None:
         """Call when a gradient of this process has counted."""
         self._has_contributed = True

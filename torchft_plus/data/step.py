@@ -10,15 +10,16 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
 from torchft_plus.data.batch_digest import contents_of
 from torchft_plus.data.fingerprint import MAX_NORMS, fingerprint, turn_result
+from torchft_plus.data.resume_sample import ResumeSample
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.proof import REPEATS, THOROUGH_REPEATS
@@ -67,6 +68,10 @@ class Turns:
     """Returns False if two healthy processes may read different batches at one position, as with an unseeded shuffle."""
     weighed: bool | None = None
     """Whether the script calls ``Step.weigh``. None until a batch has had a backward."""
+    sample: ResumeSample | None = None
+    """Set in a job with a named autosave."""
+    leave: Callable[[], NoReturn] | None = None
+    """Set when the group has left. A last step then yields one batch for ``sample``, and calls this."""
 
     def by_shard(self, dealt: Sequence[int]) -> dict[int, set[int]]:
         """Return the parts of each shard's turn that the quorum's numbers stand for. Batch i is in part ``i % parts``."""
@@ -169,6 +174,9 @@ class Step:
     def _run(self, planned: Sequence[int]) -> Iterator[Any]:
         turns, order = self._turns, self._turns.calls.proof
         turns.sums.step_begins()
+        if turns.leave is not None:
+            yield from self._play_one_batch(planned[0] // turns.parts)
+            turns.leave()
         if turns.calls.audit_is_due:
             yield from self._audit()
         dealt = planned
@@ -177,6 +185,11 @@ class Step:
         elif order is not None and order.shard in planned:
             yield from self._witness(order)
             dealt = [number for number in planned if number != order.shard]
+        elif turns.sample and (expected := turns.sample.expected) and expected.shard * turns.parts in planned:
+            yield from self._play_expected(
+                turns.sample, expected.shard, turns.by_shard(planned)[expected.shard]
+            )
+            dealt = [number for number in planned if number // turns.parts != expected.shard]
         yield from self._compute(dealt, has_work=bool(planned))
         while (outcome := self._finish()).top_up:
             yield from self._compute(outcome.top_up, has_work=True)
@@ -220,6 +233,48 @@ class Step:
             self._seed_batch()
             calls.audited(fingerprint(sums.gradients(), calls.audit_has_tolerance))
         sums.turn_dropped()
+
+    # --- the proof of a resumed job ---
+
+    def _play_one_batch(self, shard: int) -> Iterator[Any]:
+        """Yield the first batch of a turn, whose other batches a framework may count."""
+        self._turns.open(shard)
+        batches = self._take(shard)
+        if self._turns.sample is None or not self._turns.sample.watches(shard):
+            return
+        with contextlib.closing(self._play(Role.PROVES, shard, batches, None)) as turn:
+            yield next(turn)
+            next(turn, None)
+
+    def _play_expected(self, sample: ResumeSample, shard: int, parts: Collection[int]) -> Iterator[Any]:
+        """Compute a turn before all others, as often as ``sample`` wants. Only the last time counts."""
+        turns = self._turns
+        self._read_anew(shard)
+        with turns.calls.computing():
+            while True:
+                yield from self._play(Role.COUNTS, shard, self._copy_of(shard), parts)
+                if not sample.wants_repeat:
+                    break
+                self._role = Role.PROVES
+                self._weight = 0.0
+                self._added.clear()
+            self._count_turn(shard)
+            self._await_device()
+
+    @contextlib.contextmanager
+    def _sampling(self) -> Generator[None]:
+        """Give ``Turns.sample`` the result of the batch that the block yields, if it wants that."""
+        turns = self._turns
+        if turns.sample is None or not turns.sample.watches(self._shard):
+            yield
+            return
+        compared = self._losses
+        losses = self._losses = [] if compared is None else compared
+        yield
+        self._losses = compared
+        turns.sample.computed(
+            self._shard, turns.sums.gradients(), sum(map(_as_float, losses)), len(self._played) == 1
+        )
 
     # --- the proof of a returning group (rule M29) ---
 
@@ -286,13 +341,15 @@ class Step:
 
     def _play(
         self, role: Role, shard: int, batches: list[Any], parts: Collection[int] | None, is_last: bool = False
-    ) -> Iterator[Any]:
+    ) -> Generator[Any]:
         """Yield these parts of one turn, or for None all. Gradients are sent during the backward only if it ``is_last``."""
         turns, sums = self._turns, self._turns.sums
         own = [index for index in range(len(batches)) if parts is None or index % turns.parts in parts]
         self._is_played = bool(own)
         if not own:
             return
+        # Only the gradient of a first batch can be told from the others.
+        may_sample = turns.sample is not None and self._role is not Role.COUNTS and role is not Role.FILLS
         if self._turn and self._role is not Role.COUNTS:
             sums.clear()
         self._turn, self._played, self._role, self._shard = batches, own, role, shard
@@ -315,8 +372,9 @@ class Step:
                 else:
                     self._set_weight(1.0, self._before_turn + done / len(batches))
                 sums.batch_begins()
-                yield batches[self._index]
-                self._check_batch()
+                with self._sampling() if may_sample and not self._index else contextlib.nullcontext():
+                    yield batches[self._index]
+                    self._check_batch()
         self._forwards.turn_ended()
 
     def _count_turn(self, shard: int) -> None:

@@ -8,8 +8,9 @@ import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NoReturn
 
+import torch
 from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
@@ -24,17 +25,20 @@ from torchft_plus.data.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.layout import Layout, legacy_key
 from torchft_plus.data.place import declare_fixed_split, home_group, rank_in_group
 from torchft_plus.data.policy import batch_policy
+from torchft_plus.data.private_generators import private_generators_of
+from torchft_plus.data.resume_sample import ResumeSample
 from torchft_plus.data.run_seed import SEED_POSITION, propose_seed, script_seed
 from torchft_plus.data.same_batches import SameBatches
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.source import Cursors, Read
 from torchft_plus.data.step import Step, Turns
 from torchft_plus.manager.job.autosave import autosave_of
+from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.place import group_in_run
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
+from torchft_plus.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.manager.training.shard_step import TurnCalls
 from torchft_plus.pb import peer_pb2 as pb
@@ -187,6 +191,9 @@ class StepLoader(EpochLoop):
             if (autosave := autosave_of(manager)) is not None:
                 autosave.save_within(changes.autosaving)
             manager._observe(changes)  # pyright: ignore[reportPrivateUsage]
+        self._sample: ResumeSample | None = None
+        if (autosave := autosave_of(manager)) is not None and autosave.is_named:
+            self._sample = ResumeSample(manager, autosave, name, self._data_may_vary, self.batch == "elastic")
         self._absent: float = 0
         self._has_drawn = False
         """The last step began with a draw, and was not a further step for the same batch."""
@@ -276,12 +283,20 @@ class StepLoader(EpochLoop):
                 'with batch="constant", or after loader.steps(), a step has a varying number of batches: write the loop as '
                 '`for step in loader.steps(): for batch in step: ...`, or keep this loop and pass batch="wait"'
             )
+        try:
+            yield from self._batches()
+        except Left:
+            if self.batch == "wait" and self._sample is not None and self._sample.is_due:
+                self._take_one(self._group, self._position(), begins_step=True)
+            raise
+
+    def _batches(self) -> Iterator[Any]:
+        assert self._group is not None
         for number, draw in enumerate(self._draws()):
             if self._is_complete(draw):
                 raise self._too_many()
             self._seeded.close()
-            self._open(self._group, draw.end)
-            reads = self._cursors.take(self._share(self._group), draw.end, 1)
+            reads = self._take_one(self._group, draw.end, begins_step=not draw.count)
             if not reads:
                 raise self._no_batch(self._group, draw.end)
             if not number:  # It may be a peek.
@@ -293,6 +308,15 @@ class StepLoader(EpochLoop):
                 self._compare(self._group, reads)
             draw.count, draw.end, draw.ends_epoch = draw.count + 1, reads[0].end, reads[0].ends_epoch
             yield reads[0].batch
+
+    def _take_one(self, shard: int, position: int, begins_step: bool) -> list[Read]:
+        self._open(shard, position)
+        if self._sample is None or not begins_step or self.batch != "wait":
+            return self._cursors.take(self._share(shard), position, 1)
+        reads = self._take_first(shard, position, 1)
+        if self._sample.watches(shard):
+            self._sample.computed(shard)
+        return reads
 
     # --- for the Manager (DataOfSteps) ---
 
@@ -523,6 +547,34 @@ class StepLoader(EpochLoop):
     # --- steps ---
 
     def _steps(self, stop: int | None) -> Iterator[Step]:
+        try:
+            yield from self._steps_of_run(stop)
+        except Left as left:
+            if self._turns is not None and self._sample is not None and self._sample.is_due:
+                yield from self._step_after_leaving(self._turns, left)
+            raise
+
+    def _step_after_leaving(self, turns: Turns, left: Left) -> Iterator[Step]:
+        """Yield a step that raises ``left`` after one batch. A job that resumes from the autosave must repeat its result."""
+        manager = self._manager
+        held = HeldValues()
+        held.hold(manager.state)
+
+        def leave() -> NoReturn:
+            self._draw = None
+            turns.sums.vote_begins()
+            manager._loop.drop_inputs()  # pyright: ignore[reportPrivateUsage]
+            held.restore(manager.state)
+            raise left
+
+        turns.leave = leave
+        start = self._position()
+        self._draw = Draw(self._committed(), start, start, self.accumulate)
+        yield self._new_step(
+            turns, [self._home // self._ranks * turns.parts], self._source.batches_before(start)
+        )
+
+    def _steps_of_run(self, stop: int | None) -> Iterator[Step]:
         manager = self._manager
         for draw in self._draws():
             if stop is not None and manager.current_step() >= stop:
@@ -565,6 +617,7 @@ class StepLoader(EpochLoop):
             self._parts,
             self._chosen.is_stream,
             lambda: self._chosen.reservations.is_repeatable,
+            sample=self._sample,
         )
         return self._turns
 
@@ -638,12 +691,35 @@ class StepLoader(EpochLoop):
     def _read(self, shard: int) -> list[Any]:
         draw = self._draw
         assert draw is not None
-        reads = self._cursors.take(self._share(shard), draw.start, self.accumulate)
+        reads = self._take_first(shard, draw.start, self.accumulate)
         if not reads and not self._source.batches_before(draw.start):
             raise self._no_batch(shard, draw.start)
         draw.ends_epoch |= not reads or reads[-1].ends_epoch
         self._compare(shard, reads)
         return [read.batch for read in reads]
+
+    def _take_first(self, shard: int, position: int, count: int) -> list[Read]:
+        """Return the batches with which ``shard`` begins a step."""
+
+        def take() -> list[Read]:
+            return self._cursors.take(self._share(shard), position, count)
+
+        return take() if self._sample is None else self._sample.read(shard, take, self._chosen.is_stream)
+
+    def _data_may_vary(self) -> bool:
+        """Reading a batch again does not show a private generator in a worker, because new workers all begin alike."""
+        if self.batch == "elastic" or self._chosen.reservations.has_doubts:
+            return True
+        if isinstance(self._data, Split):
+            parts: dict[str, object] = {**self._data.options, "sampler": self._data.sampler}
+        else:
+            own = getattr(self._chosen, "own", None)
+            parts = {name: getattr(own, name, None) for name in ("collate_fn", "sampler", "batch_sampler")}
+        if private_generators_of(dataset=self._chosen.dataset, collate=parts.get("collate_fn")):
+            return True
+        # The samplers of torch and Accelerate keep a generator that follows the seed.
+        of_order = private_generators_of(sampler=parts["sampler"], batches=parts.get("batch_sampler"))
+        return not all(isinstance(generator, torch.Generator) for generator in of_order)
 
     def _compare(self, shard: int, reads: Sequence[Read]) -> None:
         """A ``Split`` needs no comparison, because its shares are disjoint."""

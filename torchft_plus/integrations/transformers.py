@@ -44,6 +44,7 @@ from torchft_plus.integrations.hf.trainer_schedule import SharedSchedule
 from torchft_plus.integrations.hf.trainer_totals import CountedOnce, JobTotals
 from torchft_plus.integrations.hf.trainer_turns import TrainerTurns
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
+from torchft_plus.manager.job.autosave_proof import seeding_now
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
@@ -132,6 +133,8 @@ class FaultTolerantMixin(HubUploads):
         """None unless the batch is constant."""
         self._job_totals: JobTotals | None = None
         """None if the batch is constant, where the turns do the counting."""
+        self._script_seeding = seeding_now()
+        """Trainer is about to set a seed of its own."""
         self._set_up = ExitStack()
         """Ends when the trainer has been constructed."""
         with self._set_up:
@@ -359,6 +362,7 @@ class FaultTolerantMixin(HubUploads):
             GracefulExit: this group was asked to leave, or training ended before it had caught up.
         """
         refuse({"a second call of train()": self._job.models}, _INSTEAD)
+        self._job.note_start(self.model, self._script_seeding)
         self._resume_from = self._find_own_checkpoint(resume_from_checkpoint)
         if self._resume_from is None and resume_from_checkpoint:
             self._resume_from = self._find_checkpoint(resume_from_checkpoint)

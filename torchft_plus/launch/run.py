@@ -27,6 +27,7 @@ from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
+from torchft_plus.launch import autosaves
 from torchft_plus.launch.backends.kubernetes import KubernetesRun
 from torchft_plus.launch.check import check
 from torchft_plus.launch.display.launcher_page import LauncherPage
@@ -233,6 +234,9 @@ def supervise(
     except LighthouseFailed as error:
         console.print(Text(str(error)), soft_wrap=True)
         return None
+    has_succeeded = outcome.summary.exit_code == ExitCode.GOOD
+    for line in autosaves.clean_up(run_file, history.record.autosave_folders, has_succeeded):
+        console.print(Text(line), soft_wrap=True)
     _conclude(folder, outcome, console, with_verdict=chaos is None)
     return outcome.summary
 

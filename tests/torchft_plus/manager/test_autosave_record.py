@@ -1,40 +1,85 @@
 """What tells one job from another, and when a chain of jobs ends."""
 
 import json
+import random
+from dataclasses import replace
 
 import pytest
 
 from lighthouse.common.formats import FormatError
 from torchft_plus.commands import chain
 from torchft_plus.manager.job import autosave_record as records
+from torchft_plus.manager.job.autosave_evidence import (
+    Answer,
+    Finding,
+    Result,
+    Seeding,
+    Start,
+    compare_results,
+    compare_starts,
+)
+from torchft_plus.manager.job.autosave_identity import changes_between, identity_of
 from torchft_plus.manager.job.folder import RankFolder
 
 COMMAND = ["/a/train.py", "--hub_token", "secret", "--epochs=3"]
 
 
 def identity(argv=COMMAND, **program):
-    return records.Identity(records.digests_of(records.command_of(argv)), program, {})
+    return identity_of(argv, "/a", program, {})
 
 
 @pytest.mark.parametrize(
-    ("argv", "change"),
+    ("new", "name", "refused_from"),
     [
-        (["/b/train.py", "--local_rank", "1", *COMMAND[1:], "--launch.folder=x"], ""),
-        ([*COMMAND[:2], "other", COMMAND[3]], "the command, at or after --hub_token"),
-        ([*COMMAND[:3], "--epochs=4"], "the command, at or after --epochs"),
-        ([*COMMAND, "--bf16"], "the command, at or after --bf16"),
-        (COMMAND[:3], "the command, which had more arguments"),
+        (identity(["/b/train.py", "--local_rank", "1", *COMMAND[1:], "--launch.folder=x"]), "", None),
+        (identity([*COMMAND, "--output_dir", "out", "hydra.run.dir=x"], **{"train.py": "2"}), "", None),
+        (identity([*COMMAND[:3], "--epochs=4"]), "--epochs", Answer.SAME),
+        (identity([*COMMAND[:2], "other", COMMAND[3]]), "--hub_token", Answer.UNCLEAR),
+        (identity(**{"sft.yaml": "2"}), "sft.yaml", Answer.UNCLEAR),
+        (identity([*COMMAND, "--dropout"]), "--dropout", Answer.UNTESTED),
+        (identity(COMMAND[:3]), "--epochs", Answer.UNTESTED),
     ],
 )
-def test_a_changed_command_is_named_without_its_values(argv, change):
-    assert records.changed_settings(identity(), identity(argv), records.command_of(argv)) == change
+def test_a_change_counts_where_the_evidence_does_not_answer(new, name, refused_from):
+    changes = changes_between(identity(**{"sft.yaml": "1", "train.py": "1"}), new)
+    for answer in (Answer.SAME, Answer.UNCLEAR, Answer.UNTESTED):
+        is_refused = refused_from is not None and answer >= refused_from
+        expected = (Answer.DIFFERENT, f"it differs in {name}") if is_refused else (answer, "")
+        assert changes.settle(Finding(answer)) == expected
 
 
-def test_a_settings_file_makes_another_job_but_source_code_does_not():
-    old = identity(**{"sft.yaml": "1", "train.py": "1", "package torch": "2.13"})
-    new = identity(**{"sft.yaml": "2", "train.py": "2", "package torch": "2.16"})
-    assert records.changed_settings(old, new, COMMAND) == "sft.yaml"
-    assert records.changed_code(old, new) == "package torch, train.py"
+def test_another_pretrained_model_is_told_from_weights_without_a_seed():
+    generator = random.Random(0)
+
+    def drawn(base=(0.0,) * 256, spread=1.0):
+        return [generator.gauss(value, spread) for value in base]
+
+    def answer(weights, seeding=Seeding.NONE):
+        return compare_starts(Start("a", 0, seeding, base), Start("a", 0, seeding, weights)).answer
+
+    base = [drawn() for _ in range(4)]
+    assert answer([drawn(values, 1e-7) for values in base]) is Answer.SAME
+    assert answer([drawn(values, 0.01) for values in base]) is Answer.DIFFERENT
+    assert answer([drawn() for _ in base]) is Answer.UNCLEAR
+    assert answer([drawn() for _ in base], Seeding.USED) is Answer.DIFFERENT
+    assert answer([*base[:3], drawn()], Seeding.USED) is Answer.UNCLEAR
+
+
+@pytest.mark.parametrize(
+    ("factor", "place", "answer"),
+    [
+        (1.01, {}, Answer.DIFFERENT),
+        (1.01, {"processor": "other"}, Answer.UNCLEAR),
+        (1.2, {"processor": "other"}, Answer.DIFFERENT),
+        (1.2, {"kernels": "other"}, Answer.UNCLEAR),
+    ],
+)
+def test_other_hardware_explains_only_what_it_can_change(factor, place, answer):
+    old = Result(1.0, [1.0, 2.0], processor="one")
+    assert (
+        compare_results(old, [replace(old, loss=factor, sketch=[factor, 2 * factor], **place)]).answer
+        is answer
+    )
 
 
 @pytest.mark.parametrize("scheme", ["", "memory://"])
@@ -44,14 +89,20 @@ def test_the_record_is_read_back_and_holds_no_argument(tmp_path, scheme):
     record = records.Record(identity(), {"data": 4}, [(4, 7, "/out/checkpoint-4")])
     records.write_record(folder, record)
     assert records.read_record(folder) == record
-    assert "secret" not in records.read_text(folder, records.RECORD)
+    assert "secret" not in str(records.read_json(folder, "job.json"))
 
 
 @pytest.mark.parametrize(
-    ("text", "error"), [("{", OSError), ('{"format": 1}', OSError), ('{"format": 2}', FormatError)]
+    ("text", "error"),
+    [
+        ("{", OSError),
+        ('{"format": 1}', OSError),
+        ('{"format": 2}', FormatError),
+        pytest.param("[" * 200_000, OSError, id="deep"),
+    ],
 )
 def test_a_bad_record_is_never_taken_for_none(tmp_path, text, error):
-    (tmp_path / records.RECORD).write_text(text)
+    (tmp_path / "job.json").write_text(text)
     with pytest.raises(error, match=r"job\.json"):
         records.read_record(RankFolder(tmp_path, 0))
 

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 import subprocess
 import threading
 from dataclasses import replace
@@ -11,28 +12,28 @@ from unittest import mock
 import pytest
 import torch
 from checkpoint_jobs import lone_job, lone_manager, plain_weights, run_all, steps_in
+from fsspec.core import url_to_fs
 
 from lighthouse.calls import LighthouseUnreachable
 from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
+from torchft_plus.config.options import Options
+from torchft_plus.launch.autosaves import clean_up
 from torchft_plus.manager.job import autosave, autosave_guards, folder_save
 from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.folder import RankFolder
 from torchft_plus.manager.job.services import job_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+OF_ANY_RESUME = ("the job resumed by itself", "the autosave is not proven")
 TAKEN = "another run has taken the autosave folder"
-
-
-@pytest.fixture(autouse=True)
-def no_removal_at_exit(monkeypatch):
-    monkeypatch.setattr(autosave, "process_end", SimpleNamespace(end_with_process=lambda _: None))
 
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", str(tmp_path / "autosave"))
-    return tmp_path / "autosave"
+    return tmp_path / "autosave" / "torchft-plus-autosave"
 
 
 @pytest.fixture
@@ -46,11 +47,11 @@ def apart(monkeypatch):
 
 
 def reports_of(job):
-    """Return a list that receives the texts for the verdict."""
+    """Return a list that receives the texts for the verdict, but for those that test_autosave_proof.py checks."""
     texts = []
 
     def on_event(kind, fields):
-        if kind in ("not_saved", "warning"):
+        if kind in ("not_saved", "warning") and not fields["text"].startswith(OF_ANY_RESUME):
             texts.append(fields["text"] + fields.get("reservation", ""))
 
     job_of(job.manager).listeners[:] = [on_event]
@@ -74,7 +75,17 @@ def autosave_step(job, step):
 
 def finish(job):
     job.manager.shutdown()
-    autosave_of(job.manager).end(None)
+    fields = {
+        "folder": os.environ["TORCHFT_PLUS_AUTOSAVE"],
+        "epoch": job.manager.head().quorum_id >> COUNTER_BITS,
+    }
+    assert not clean_up_after(fields, has_succeeded=True)
+
+
+def clean_up_after(fields, has_succeeded):
+    """Do what the launcher does at its end, after an ``autosaving`` event with these fields."""
+    event = SimpleNamespace(fields=fields, text=fields.get, integer=fields.get)
+    return clean_up(SimpleNamespace(fault_tolerance=Options()), [event], has_succeeded)
 
 
 def contents(folder):
@@ -140,6 +151,74 @@ def test_the_states_of_two_jobs_are_never_mixed(folder, apart, monkeypatch):
         assert reports and all(TAKEN in text for text in reports)
 
 
+@pytest.mark.parametrize("scheme", ["", "memory://"])
+def test_the_other_files_of_the_named_folder_are_neither_used_nor_touched(tmp_path, monkeypatch, scheme):
+    monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", location := f"{scheme}{tmp_path}/saves[1]")
+    files, root = url_to_fs(location)
+    files.makedirs(f"{root}/step-1-1", exist_ok=True)
+    names = ["job.json", "owner.json", "suspect.json", "marker-1", "step-1-1/rank-0.safetensors"]
+    for name in names:
+        files.pipe_file(f"{root}/{name}", b"{}")
+    with lone_job() as job:
+        for step in (2, 4, 6):
+            autosave_step(job, step)
+        assert len([path for path in files.find(root) if path.endswith(".safetensors")]) == 3
+        finish(job)
+    assert {path: files.cat_file(path) for path in files.find(root)} == {
+        f"{root}/{name}": b"{}" for name in names
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("job.json", None, "no job.json"),
+        ("owner.json", '{"format": 2}', "format version 2"),
+        ("suspect.json", "[", "may be bad"),
+    ],
+)
+def test_a_folder_that_cannot_be_understood_is_refused(folder, apart, name, text, message):
+    with lone_job() as job:
+        autosave_step(job, 2)
+    (folder / name).unlink() if text is None else (folder / name).write_text(text)
+    with pytest.raises(SettingsError, match=message), lone_job() as job:
+        job.train(1)
+
+
+@pytest.mark.parametrize(
+    ("checkpoint_step", "exists", "stays"), [(2, True, False), (1, True, True), (2, False, True)]
+)
+def test_an_unfinished_run_leaves_its_default_autosave_only_as_the_newest_state(
+    folder, tmp_path, checkpoint_step, exists, stays
+):
+    with lone_job() as job:
+        autosave_step(job, 2)
+        progress = job.manager.progress() | {"step": checkpoint_step}
+        autosave_of(job.manager).note_checkpoint(tmp_path if exists else tmp_path / "pruned", progress)
+    fields = {"folder": str(folder.parent), "named": False}
+    lines = clean_up_after(fields, has_succeeded=False)
+    assert folder.exists() == stays == (f"--autosave {folder.parent}" in "".join(lines))
+
+
+def test_a_finished_job_of_the_earlier_layout_keeps_its_states_and_starts_over(folder, apart):
+    with lone_job() as job:
+        autosave_step(job, 2)
+    record = json.loads((folder / "job.json").read_text())
+    del record["identity"]["options"]
+    (folder / "job.json").write_text(json.dumps(record))
+    for path in list(folder.iterdir()):
+        path.rename(folder.parent / path.name)
+    for first_step in (2, 4):
+        with lone_job() as job:
+            events = {}
+            job_of(job.manager).listeners.append(events.__setitem__)
+            job.manager.start_quorum()
+            assert job.manager.current_step() == first_step
+            autosave_step(job, first_step + 2)
+    clean_up_after(events["autosaving"], has_succeeded=True)
+    assert steps_in(folder.parent) == [2] and len(os.listdir(folder.parent)) == 1
+
+
 def test_a_dead_owner_whose_clock_was_ahead_does_not_block_the_folder(folder, apart):
     with lone_job() as job:
         autosave_step(job, 2)
@@ -182,12 +261,12 @@ def test_a_group_that_does_not_see_the_writers_folder_warns(folder, monkeypatch,
     assert all(isinstance(texts, list) for texts in results), results
     reports = [text for texts in results for text in texts]
     assert len(reports) == (not is_shared) and all("does not see what replica_" in text for text in reports)
-    assert len(list(folder.parent.glob("autosave*/marker-*"))) == 1
+    assert len(list(folder.parents[1].glob("autosave*/*/marker-*"))) == 1
 
 
 @pytest.fixture
 def small_disk(folder):
-    folder.mkdir()
+    folder.mkdir(parents=True)
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "autosave", folder], check=False).returncode:
         pytest.skip("no file system can be mounted here")
     yield folder

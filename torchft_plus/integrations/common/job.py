@@ -31,6 +31,7 @@ from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep, LoaderHooks
 from torchft_plus.manager.job.autosave import autosave_of
+from torchft_plus.manager.job.autosave_evidence import Seeding
 from torchft_plus.manager.job.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
@@ -120,6 +121,11 @@ class Job:
             self.autosave.save_within(self._own_decisions)
 
     # --- set-up ---
+
+    def note_start(self, model: nn.Module, seeding: Seeding | None = None) -> None:
+        """See ``ResumeProof.note_start``."""
+        if self.autosave is not None:
+            self.autosave.proof.note_start(model.parameters(), seeding)
 
     def wrap_model(self, model: nn.Module, sharded: bool = False, **options: Any) -> DistributedDataParallel:
         """Return ``model`` in a ``DistributedDataParallel`` with ``options``. With ``sharded``, the framework uses FSDP2."""
@@ -217,7 +223,9 @@ class Job:
                 self.loader = kind(
                     manager,
                     build or split(),
-                    LoaderHooks(split, lambda: self._expected, self.before_backward, self.after_backward),
+                    LoaderHooks(
+                        split, lambda: self._expected, self.before_backward, self.after_backward, self.leave
+                    ),
                     splits_turns,
                     batch=mode,
                     accumulate=accumulate,

@@ -17,7 +17,7 @@ from torchft_plus.data.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.step import Role, Step, Turns
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.manager.training.outcome import Left, UnsupportedLoopError
 from torchft_plus.reduce.turn_sums import ScriptSums
 
 
@@ -31,6 +31,8 @@ class LoaderHooks(NamedTuple):
     before_vote: Callable[[], None]
     """Runs once in a step, after its first turn."""
     after_vote: Callable[[], None]
+    leave: Callable[[Left], None] = lambda _: None
+    """Saves the framework's checkpoint, if the group has to. It may be called twice."""
 
 
 class FrameworkStep(Step):
@@ -194,6 +196,10 @@ class FrameworkLoader(StepLoader):
 
     def _as_split(self, function: LoaderFunction) -> Split:
         return self._hooks.split()
+
+    def _step_after_leaving(self, turns: Turns, left: Left) -> Iterator[Step]:
+        self._hooks.leave(left)
+        return super()._step_after_leaving(turns, left)
 
     def _is_known_code(self) -> bool:
         return self._splits_turns()

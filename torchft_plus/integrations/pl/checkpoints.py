@@ -253,6 +253,8 @@ class Checkpointing(_Base):
     def _resume(self, start: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load the named checkpoint or the newest intact one, or else rely on the other groups."""
         connector, storage = self._trainer._checkpoint_connector, self._job.storage
+        if self._fitting:
+            self._job.note_start(self._trainer.lightning_module)
         own = self._own_checkpoints(path) if self._fitting else []
         if not self._fitting or not (path or self._wants_last or own):
             with storage.within_group():

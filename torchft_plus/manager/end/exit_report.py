@@ -114,16 +114,10 @@ def _exit(status: Any = None, /) -> NoReturn:
     _python_exit(status)
 
 
-def watch_exit_code() -> None:
-    """Notice a ``sys.exit`` with an error from now on. A launcher sees the status by itself."""
-    if sys.exit is _python_exit:
-        sys.exit = _exit
-
-
 def exit_code() -> object:
     """Return the argument of a ``sys.exit`` with an error that is ending this process, if that was noticed."""
     return _reporter.exit_code
 
 
 if not os.environ.get("TORCHFT_PLUS_LAUNCHED"):
-    watch_exit_code()
+    sys.exit = _exit

@@ -13,7 +13,6 @@ import logging
 import math
 import os
 import shutil
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -27,11 +26,12 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
-from torchft_plus.manager.end import exit_report, process_end
 from torchft_plus.manager.job import autosave_guards as guards
 from torchft_plus.manager.job import autosave_record as records
 from torchft_plus.manager.job.autosave_claim import Claim, ClaimLost
-from torchft_plus.manager.job.autosave_record import Identity, Record
+from torchft_plus.manager.job.autosave_evidence import Sample
+from torchft_plus.manager.job.autosave_proof import ResumeProof
+from torchft_plus.manager.job.autosave_record import Record
 from torchft_plus.manager.job.autosave_sharing import Sharing
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.contents import Selection
@@ -42,13 +42,14 @@ from torchft_plus.manager.job.folder_writer import FolderWriter, Target
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.omissions import checksums, find_omissions, untrained
 from torchft_plus.manager.job.services import JobServices
-from torchft_plus.manager.job.storage import MARKER, LocalStorage
+from torchft_plus.manager.job.storage import LocalStorage
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.start import fixed_settings
 from torchft_plus.manager.training.outcome import Ended, StepOutcome, StepPlan
-from torchft_plus.process.loaded_program import fingerprint
+from torchft_plus.process.autosave_layout import RECORD, SUBFOLDER
 from torchft_plus.process.verify_orders import AUTOSAVE, own_autosave
+from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 
@@ -67,8 +68,6 @@ class _Stage(Enum):
     NOTES_ONLY = auto()
     """It writes no states, but still notes the framework's checkpoints."""
     OFF = auto()
-    FINISHED = auto()
-    """The script has shut its Manager down without an error, and was not told to leave."""
 
 
 def make_autosave(job: JobServices, runtime: Runtime) -> Autosave | None:
@@ -77,29 +76,43 @@ def make_autosave(job: JobServices, runtime: Runtime) -> Autosave | None:
     location = settings.autosave if settings.names_autosave else settings.default_autosave
     if not location or settings.autosave == "off":
         return None
-    folder = RankFolder(own_autosave() or location, settings.group_rank)
-    if folder.looks_named():
+    location = own_autosave() or location
+    given = RankFolder(location, settings.group_rank)
+    if given.looks_named() or given.root.endswith(f"/{SUBFOLDER}"):
         raise SettingsError(
-            f"autosave is {folder.name!r}, which is one checkpoint: name the folder that holds it"
+            f"autosave is {given.name!r}, which is one checkpoint or a part of an autosave folder: name the folder that holds it"
         )
-    return Autosave(job, runtime, folder)
+    return Autosave(job, runtime, given)
 
 
 class Autosave(StepObserver):
     """The autosaves of one rank. All ranks of a group make the same calls, on the training thread.
 
     A folder that the user has named carries the job across launches, and its problems are errors. The launcher's default
-    folder serves one run, which its problems must not end.
+    folder serves one run, which its problems must not end. Only the launcher removes a folder.
+
+    Args:
+        job, runtime: the Manager's.
+        given: the user's folder, which is only read, for the autosaves of release 0.4.0. Ours is a subfolder.
     """
 
-    def __init__(self, job: JobServices, runtime: Runtime, folder: RankFolder) -> None:
-        self._job, self._runtime, self._folder = job, runtime, folder
+    def __init__(self, job: JobServices, runtime: Runtime, given: RankFolder) -> None:
+        self._job = job
+        self._runtime = runtime
+        folder = self._folder = given.subfolder(SUBFOLDER)
+        self._given = given
         self.is_named = runtime.settings.names_autosave
         self._writer = FolderWriter(job, runtime, _NAME)
         self._stage = _Stage.SAVES
         self._record = self._read_record()
         """What the folder held when this process started."""
-        self._identity = Identity([], {}, {})
+        self._continues_earlier = self._record is not None and self._record.continues_earlier
+        place = f"{given.name}/{RECORD} and any {folder.name}" if self._continues_earlier else folder.name
+        self.proof = ResumeProof(job, place)
+        self._attached: list[AttachedReduction] = []
+        self.unsampled: Head | None = None
+        """The state that this group has just saved, until a loader has recorded the next batch."""
+        self._announced_epoch: int | None = None
         self._claim = Claim(folder, runtime.settings, self._holds_other_job)
         self._claimed_epoch: int | None = None
         """The last epoch in which this process has tried to claim the folder."""
@@ -116,9 +129,6 @@ class Autosave(StepObserver):
         self._took_own_checkpoint = False
         job.expected_positions = {} if self._record is None else self._record.positions
         fixed_settings.watch_loads()
-        process_end.end_with_process(self)
-        if self.is_named:
-            exit_report.watch_exit_code()
 
     @property
     def _settings(self) -> Settings:
@@ -179,16 +189,33 @@ class Autosave(StepObserver):
             return
         self._claim.follow(head.quorum_id)
         try:
-            self._update_record(progress["positions"], (head.step, head.quorum_id, os.path.abspath(path)))
+            self._update_record(
+                progress["positions"], checkpoint=(head.step, head.quorum_id, os.path.abspath(path))
+            )
         except OSError as error:
             self._job.warn(f"the checkpoint {path} could not be noted in {self._folder.name} ({error})")
         else:
             self._covered_step = head.step
 
+    # --- for the loaders ---
+
+    def note_sample(self, sample: Sample) -> None:
+        """Record the batch that follows ``unsampled``. If the storage fails, a resume from there is unproven."""
+        self.unsampled = None
+        positions = self._job.progress()["positions"]
+        writing = start_reading(lambda: self._update_record(positions, sample=sample))
+        if self._runtime.loop.core.ended:
+            ends_within(writing, deadlines.LISTING.s)
+
     # --- loading ---
 
+    def attached(self, reduction: AttachedReduction) -> None:
+        self._attached.append(reduction)
+
     def _read_record(self) -> Record | None:
-        reading = start_reading(lambda: records.read_record(self._folder))
+        reading = start_reading(
+            lambda: records.read_record(self._folder) or records.read_earlier_record(self._given)
+        )
         while not ends_within(reading, deadlines.LISTING.s):
             logger.warning("%s does not answer", self._folder.name)
             if self._job.peers_hold_state():
@@ -197,7 +224,9 @@ class Autosave(StepObserver):
             return reading.result()
         except (OSError, FormatError) as error:
             if self.is_named and not self._job.peers_hold_state():
-                raise SettingsError(f"the autosave folder cannot be read: {error}") from error
+                raise SettingsError(
+                    f"the autosave folder cannot be read: {error}. Repair it, or name another to start over"
+                ) from error
             logger.warning("the autosave folder cannot be read: %s", error)
             return None
 
@@ -218,15 +247,13 @@ class Autosave(StepObserver):
             self._stage = _Stage.OFF
             return None
         reshard_all()
-        self._identity = Identity(
-            records.digests_of(records.command_of(sys.argv)),
-            fingerprint(),
-            fixed_settings.built_values(state),
-        )
+        self.proof.note_identity(state)
+        if not self._runtime.loop.core.head.step:
+            self.proof.note_start(tensor for part in self._attached for _, tensor in part.held_parameters())
         self._frozen_at_start = checksums(untrained(state.snapshot()))
         if isinstance(self._folder.storage, LocalStorage) and not self.is_named:
             self._free_bytes = start_reading(
-                lambda: shutil.disk_usage(os.path.dirname(self._folder.root)).free
+                lambda: shutil.disk_usage(os.path.dirname(self._given.root)).free
             )
         has_saved = any(job.exchange(self._record is not None))
         if job.from_leader(job.peers_hold_state):
@@ -234,6 +261,8 @@ class Autosave(StepObserver):
                 self._runtime.rely_on_peers()
             return None
         try:
+            if self.is_named:
+                self.proof.compare_start(self._record)
             if problem := self._obstacle(has_saved):
                 raise SettingsError(problem)
             return self._load() if has_saved else None
@@ -250,9 +279,12 @@ class Autosave(StepObserver):
         def check() -> str:
             if not self.is_named or settings.group_rank:
                 return ""
-            problem = (
-                guards.other_owner(folder, settings) or self._other_job() or guards.suspect_state(folder)
-            )
+            problem = guards.unrecorded_states(folder)
+            try:
+                for used in (folder, self._given) if self._continues_earlier else (folder,):
+                    problem = problem or guards.other_owner(used, settings) or guards.suspect_state(used)
+            except FormatError as error:
+                return str(error)
             if not problem:
                 guards.claim(folder, settings)
             return problem
@@ -268,51 +300,49 @@ class Autosave(StepObserver):
             job.warn(f"the autosave folder {folder.name} is full ({error})")
             return ""
 
-    def _other_job(self) -> str:
-        if self._record is None or self._settings.version > 1:  # An update may change the command.
-            return ""
-        old, new = self._record.identity, self._identity
-        refuses_code = self._settings.on_program_change == "refuse"
-        problem = guards.other_job(self._folder, old, new, records.command_of(sys.argv), refuses_code)
-        if not problem and (changed := records.changed_code(old, new)):
-            self._job.warn(
-                f"the program differs in {changed} from the one that has saved in {self._folder.name}"
-            )
-        return problem
-
     def _holds_other_job(self) -> bool:
         try:
             record = records.read_record(self._folder)
         except FormatError:
             return True
-        if record is None or self._settings.version > 1:
+        if record is None:
             return False
-        return bool(records.changed_settings(record.identity, self._identity, records.command_of(sys.argv)))
+        known = self._record
+        is_known = known is not None and (known.identity, known.start) == (record.identity, record.start)
+        return not is_known and self.proof.is_other_job(record)
 
     def _load(self) -> Head | None:
         job, loaded = self._job, self._runtime.loop.core.head.step
         search = Search(job, self._runtime.state, self._folder, lambda: None)
         found = search.newer_than(loaded)
         self._writer.damaged.update(search.damaged)
+        if found is None and any(job.exchange(self._continues_earlier)):
+            found = Search(job, self._runtime.state, self._given, lambda: None).newer_than(loaded)
         if found is None:
             if self._took_own_checkpoint:
-                self._report_resumed(loaded)
+                self._report_resumed(self._runtime.loop.core.head)
+            else:
+                self.proof.resumed(None)
             return None
-        found.apply(self._runtime.state)
         head = found.plan.manifest.head
+        self._report_resumed(head)
         logger.info("resuming from step %d of the autosave %s", head.step, found.name)
-        self._report_resumed(head.step)
+        found.apply(self._runtime.state)
         return head
 
-    def _report_resumed(self, step: int) -> None:
-        """Log that the job continues from ``step`` although its script has not asked for that."""
+    def _report_resumed(self, head: Head) -> None:
+        """Log that the job continues from ``head`` although its script has not asked for that. Raises SettingsError."""
+        self.proof.resumed(head)
         if self._settings.group_rank == 0:
-            self._job.emit("autoresumed", step=step, exact=self._runtime.loop.core.batch.shards > 0)
+            self._job.emit("autoresumed", step=head.step, exact=self._runtime.loop.core.batch.shards > 0)
 
     # --- saving ---
 
     def notes(self) -> Mapping[str, float]:
         job = self._job
+        if (quorum := self._runtime.loop.core.quorum) is not None and quorum.replica_world_size == 1:
+            self.proof.refuse_now()
+        self.proof.offer()
         if self._stage is _Stage.SAVES and self._settings.group_rank == 0 and job.is_writer_group:
             is_time = time.monotonic() >= self._saved_at_s + self._every_s
             # The script may not load its own checkpoints, so the autosave must not stay behind them.
@@ -323,6 +353,7 @@ class Autosave(StepObserver):
         return {}
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
+        self.proof.step_committed()
         if self._job.notes.chosen(_NAME):
             self._is_due = True
             self._saved_at_s = time.monotonic()
@@ -330,10 +361,26 @@ class Autosave(StepObserver):
         epoch = self._claim.follow(outcome.head.quorum_id)
         if self._stage is _Stage.OFF or self._settings.group_rank:
             return
+        self._announce(outcome.head.quorum_id)
         self._sharing.step_committed(outcome.head)
         if self.is_named and self._job.role.is_writer_group and epoch != self._claimed_epoch:
             self._claimed_epoch = epoch
             start_reading(self._claim_early)
+
+    def _announce(self, quorum_id: int) -> None:
+        """Tell the launcher which folder this run uses, and under which epoch."""
+        epoch = self._claim.follow(quorum_id)
+        if self._stage is _Stage.OFF or self._settings.group_rank or epoch == self._announced_epoch:
+            return
+        self._announced_epoch = epoch
+        given = self._given
+        self._job.emit(
+            "autosaving",
+            folder=given.root if isinstance(given.storage, LocalStorage) else given.name,
+            epoch=epoch,
+            named=self.is_named,
+            continues_earlier=self._continues_earlier,
+        )
 
     def _claim_early(self) -> None:
         """Stop an earlier run now instead of at the first save, which tries again if the storage fails."""
@@ -347,12 +394,15 @@ class Autosave(StepObserver):
             self._claim.hold()
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
+        if (quorum := self._runtime.loop.core.quorum) is not None:  # A resumed run may commit no step.
+            self._announce(quorum.quorum_id)
         is_due, self._is_due = self._is_due, False
         if is_due and at_boundary and not plan.catching_up:
             self._save(within_step=False, background=True)
 
     def save_last_state(self, within_step: bool) -> None:
         if self._stage is _Stage.SAVES:
+            self.unsampled = None
             self._save(within_step, background=False)
 
     def _save(self, within_step: bool, background: bool) -> None:
@@ -376,6 +426,8 @@ class Autosave(StepObserver):
             if save.background is not None and self._settings.autosave_every_s is None:
                 delay_s = time.monotonic() - began_s
                 save.background.add_done_callback(lambda _: self._learn_interval(delay_s, began_s))
+        if save.written and self.is_named and not within_step:
+            self.unsampled = self._runtime.loop.core.head
 
     def _learn_interval(self, delay_s: float, began_s: float) -> None:
         self._every_s = max(_LEAST_EVERY_S, _DELAYS_BETWEEN_SAVES * delay_s, 2 * (time.monotonic() - began_s))
@@ -392,15 +444,27 @@ class Autosave(StepObserver):
                 " set fault_tolerance.autosave to a larger place"
             )
 
-    def _update_record(self, positions: Mapping[str, int], *checkpoints: tuple[int, int, str]) -> None:
+    def _update_record(
+        self,
+        positions: Mapping[str, int],
+        checkpoint: tuple[int, int, str] | None = None,
+        sample: Sample | None = None,
+    ) -> None:
         if self._settings.group_rank:
             return
         with self._record_lock:
             self._hold_claim()
-            old = records.read_record(self._folder) or Record(self._identity, dict(positions))
-            earlier = [entry for entry in old.checkpoints if all(entry[2] != new[2] for new in checkpoints)]
-            kept = [*checkpoints, *earlier][:_KEPT_CHECKPOINTS]
-            records.write_record(self._folder, replace(old, identity=self._identity, checkpoints=kept))
+            record = (
+                records.read_record(self._folder)
+                or self._record
+                or Record(self.proof.identity, dict(positions))
+            )
+            if checkpoint is not None:
+                others = [entry for entry in record.checkpoints if entry[2] != checkpoint[2]]
+                record = replace(record, checkpoints=[checkpoint, *others][:_KEPT_CHECKPOINTS])
+            if sample is not None:  # Its own state may still be unwritten.
+                record = replace(record, samples=[sample, *record.samples[:_KEEP]])
+            records.write_record(self._folder, self.proof.signed(record))
             self._hold_claim()  # A run that has claimed the folder meanwhile may not have seen the record.
 
     # --- the end ---
@@ -416,26 +480,6 @@ class Autosave(StepObserver):
 
     def before_shutdown(self) -> None:
         self._sharing.stop()
-        if self._stage is not _Stage.OFF and not self._runtime.loop.core.ended and sys.exception() is None:
-            self._stage = _Stage.FINISHED
-
-    def end(self, reason: str | None) -> None:
-        """Remove the autosaves when the writer's script has succeeded. See ``process_end.Ending``."""
-        has_succeeded = self._stage is _Stage.FINISHED and reason is None and not exit_report.exit_code()
-        if not (has_succeeded and self._job.role.head is not None and self._job.role.is_writer_group):
-            return
-        self._stage, folder = _Stage.OFF, self._folder
-        self._claim.give_up()
-        try:
-            self._claim.require()
-            if self._settings.group_rank == 0:  # Without the record, no state counts.
-                names = [name + suffix for name in (records.RECORD, guards.OWNER) for suffix in ("", MARKER)]
-                folder.storage.remove(folder.root, names + self._sharing.markers())
-            for head, names in folder.listing().items():
-                folder.remove(head, names)
-            folder.storage.remove(folder.root, [])
-        except OSError as error:
-            logger.warning("the autosaves in %s could not be removed: %s", folder.name, error)
 
 
 def autosave_of(manager: Any) -> Autosave | None:

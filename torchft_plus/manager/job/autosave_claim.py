@@ -7,13 +7,12 @@ erases the epoch, so a dead owner never blocks the folder, whatever its clock wa
 
 from __future__ import annotations
 
-import json
 import threading
 from collections.abc import Callable
 
+from lighthouse.common.formats import FormatError
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus.manager.job import autosave_guards as guards
-from torchft_plus.manager.job.autosave_record import read_text
 from torchft_plus.manager.job.folder import RankFolder
 from torchft_plus.manager.settings import Settings
 
@@ -35,7 +34,6 @@ class Claim:
         self._epochs: tuple[int, ...] = ()
         """Those of this run that this process has seen."""
         self._lock = threading.Lock()
-        self._is_given_up = False
 
     def follow(self, quorum_id: int) -> int:
         """Note a quorum of this run, and return its epoch."""
@@ -53,7 +51,7 @@ class Claim:
         """
         with self._lock:
             own, found = max(self._epochs), self._read()
-            if found == own or self._is_given_up:
+            if found == own:
                 return
             is_takeover = found not in self._epochs
             if (found or 0) > own or (is_takeover and self._holds_other_job()):
@@ -71,16 +69,12 @@ class Claim:
         if found > max(self._epochs, default=0) or self._holds_other_job():
             raise self._lost()
 
-    def give_up(self) -> None:
-        """Wait for a running ``hold``, and make later ones do nothing."""
-        with self._lock:
-            self._is_given_up = True
-
     def _read(self) -> int | None:
         try:
-            return int(json.loads(read_text(self._folder, guards.OWNER) or "")["epoch"])
-        except (ValueError, LookupError, TypeError):
-            return None
+            epoch = guards.read_owner(self._folder).get("epoch")
+        except FormatError as error:
+            raise self._lost() from error
+        return epoch if isinstance(epoch, int) else None
 
     def _lost(self) -> ClaimLost:
         return ClaimLost(

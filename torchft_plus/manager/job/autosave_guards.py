@@ -3,46 +3,35 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import uuid
-from collections.abc import Sequence
+from typing import Any
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
-from torchft_plus.manager.job.autosave_record import (
-    Identity,
-    changed_code,
-    changed_settings,
-    read_text,
-    write_json,
-)
+from torchft_plus.manager.job.autosave_record import read_json, read_record, write_json
 from torchft_plus.manager.job.folder import RankFolder
 from torchft_plus.manager.job.folder_save import on_all_ranks
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.storage import MARKER
 from torchft_plus.manager.settings import Settings
-
-OWNER = "owner.json"
-SUSPECT = "suspect.json"
+from torchft_plus.process.autosave_layout import OWNER, RECORD, SUSPECT, Damaged
 
 
-def other_job(
-    folder: RankFolder, old: Identity, new: Identity, words: Sequence[str], refuses_code: bool
-) -> str:
-    """Compare the job that has saved with this one, whose command is ``words``."""
-    change = changed_settings(old, new, words) or (changed_code(old, new) if refuses_code else "")
-    return change and (
-        f"the autosave in {folder.name} is of another job, which differs in {change}: restore that to resume, or"
-        " name another folder to start a new job"
+def unrecorded_states(folder: RankFolder) -> str:
+    """Look for states whose record is lost. Raises OSError."""
+    if not folder.committed(folder.listing()) or read_record(folder) is not None:
+        return ""
+    return (
+        f"{folder.name} has autosaves, but no {RECORD}: restore that file, or remove the folder to start over"
     )
 
 
 def suspect_state(folder: RankFolder) -> str:
-    """Look for the note of ``mark_suspect``. Raises OSError."""
-    if (text := read_text(folder, SUSPECT)) is None:
-        return ""
+    """Look for the note of ``mark_suspect``. Raises OSError or FormatError."""
     reason = "an error"
-    with contextlib.suppress(ValueError, LookupError, TypeError):
-        reason = json.loads(text)["reason"]
+    with contextlib.suppress(Damaged):
+        if (note := read_json(folder, SUSPECT)) is None:
+            return ""
+        reason = str(note.get("reason", reason))[:1000]
     return (
         f"the states in {folder.name} may be bad, because the last run ended with this: {reason}. Remove the steps"
         f" that you do not trust, and then {SUSPECT}"
@@ -54,10 +43,18 @@ def mark_suspect(folder: RankFolder, reason: str) -> None:
     write_json(folder, SUSPECT, {"reason": reason})
 
 
+def read_owner(folder: RankFolder) -> dict[str, Any]:
+    """Return what ``claim`` has written, or nothing if that is missing or damaged. Raises OSError or FormatError."""
+    try:
+        return read_json(folder, OWNER) or {}
+    except Damaged:
+        return {}
+
+
 def other_owner(folder: RankFolder, settings: Settings) -> str:
     """Ask the Lighthouse of the run that has last claimed the folder whether that run lives. Raises OSError."""
+    owner = read_owner(folder)
     try:
-        owner = json.loads(read_text(folder, OWNER) or "")
         address, job_id = str(owner["lighthouse"]), str(owner["job_id"])
         # Different addresses can reach the same Lighthouse, so compare the processes of the two runs instead.
         theirs = _processes(address, job_id, settings)

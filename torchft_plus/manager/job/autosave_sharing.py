@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.manager.job.autosave_record import write_json
-from torchft_plus.manager.job.backlog import ends_within, start_reading
+from torchft_plus.manager.job.backlog import start_reading
 from torchft_plus.manager.job.folder import RankFolder
 from torchft_plus.manager.job.services import JobServices
 
@@ -57,14 +57,8 @@ class Sharing:
             self._looking = start_reading(lambda: self._look_for(name, writer))
 
     def stop(self) -> None:
-        """Call when training has ended, since the writer may then remove its marker."""
+        """Call when training has ended, since the folder may then be removed."""
         self._is_over = True
-
-    def markers(self) -> list[str]:
-        """Return the names of all markers in the folder, also those of earlier writers. Raises OSError."""
-        if self._writing is not None:
-            ends_within(self._writing, deadlines.LISTING.s)
-        return [name for name in self._folder.storage.names(self._folder.root) if name.startswith(_PREFIX)]
 
     def _look_for(self, name: str, writer: str) -> None:
         folder, is_absent = self._folder, False

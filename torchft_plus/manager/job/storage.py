@@ -7,6 +7,7 @@ import os
 import re
 import uuid
 from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol
 
@@ -50,6 +51,10 @@ class Storage(Protocol):
 
     def read(self, path: str) -> torch.Tensor:
         """Return the bytes of a file as a uint8 tensor on the host."""
+        ...
+
+    def opened(self, path: str) -> AbstractContextManager[BinaryIO]:
+        """Open a file for reading."""
         ...
 
     def remove(self, folder: str, names: list[str], keeps_folder: bool = False) -> None:
@@ -130,6 +135,9 @@ class LocalStorage:
         with contextlib.suppress(OSError):
             self.remove(os.path.dirname(staged), [os.path.basename(staged)])
 
+    def opened(self, path: str) -> AbstractContextManager[BinaryIO]:
+        return open(path, "rb")
+
     def read(self, path: str) -> torch.Tensor:
         return torch.from_file(path, size=os.stat(path).st_size, dtype=torch.uint8, device="cpu")
 
@@ -202,6 +210,11 @@ class RemoteStorage:
 
     def discard(self, staged: str) -> None:
         """Leave the file until it is pruned. Another group, or an earlier save of this step, may have committed it."""
+
+    @contextlib.contextmanager
+    def opened(self, path: str) -> Generator[BinaryIO]:
+        with _as_os_error(), self._files.open(path, "rb") as file:
+            yield file
 
     def read(self, path: str) -> torch.Tensor:
         with _as_os_error():
