@@ -25,7 +25,9 @@ Place: TypeAlias = str | os.PathLike[str]
 
 OWN_FOLDER = ".torchft_plus"
 """The name of our folder within one of the user's."""
-_OWN_NAME = re.compile(r"\.torchft_plus.*|\..*\.partial|.*\.[0-9a-f]{32}\.tmp", re.DOTALL)
+_OWN_NAME = re.compile(
+    r"\.torchft_plus.*|torchft-plus-autosave|\..*\.partial|.*\.[0-9a-f]{32}\.tmp", re.DOTALL
+)
 
 
 class NotOwned(RuntimeError):

@@ -9,11 +9,15 @@ If all groups die, the standbys exit, and new processes load the newest checkpoi
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import threading
 
 from lighthouse.common import exit_status
 from torchft_plus.process import loaded_program
+from torchft_plus.process.shelter import shelter_of_run
+
+logger = logging.getLogger(__name__)
 
 VARIABLE = "TORCHFT_PLUS_STANDBY"
 """``launch.standby_memory``: "full" or "none"."""
@@ -49,6 +53,8 @@ def wait() -> None:
     """
     if not is_waiting():
         return
+    if os.environ.get("RANK") == "0":
+        threading.Thread(target=_leave_shelter, name="storage-reader", daemon=True).start()
     with contextlib.suppress(OSError):  # The launcher stops reading once it has sent TAKE_OVER.
         os.write(0, READY)
     try:
@@ -62,3 +68,11 @@ def wait() -> None:
     with open(os.devnull, "rb") as empty:
         os.dup2(empty.fileno(), 0)
     _taken_over.set()
+
+
+def _leave_shelter() -> None:
+    """The links of a standby's start would otherwise keep all later checkpoints on the disk."""
+    if (shelter := shelter_of_run()) is not None:
+        with contextlib.suppress(OSError):
+            for fields in shelter.close(os.environ["TORCHFT_PLUS_INCARNATION"]).warnings():
+                logger.warning("%s", fields["text"])

@@ -120,6 +120,12 @@ LISTING = Deadline(
     "The group fetches their state.",
     Cost.NOTHING,
 )
+SHELTER = Deadline(
+    3.0,
+    "Hard links to the checkpoints, before a group starts and around a save",
+    "They are made in the background, so a script that clears its output folder may be faster.",
+    Cost.CHECKPOINT,
+)
 AUTOSAVE_MARKER = Deadline(
     120.0,
     "A file of the writer to appear in another group's view of the autosave folder",

@@ -113,6 +113,7 @@ class Storage:
                 after_commit()
                 return
             staging.commit(staging.path / entry)
+            save.paths = [str(staging.target)]
             if resumes_by_itself and save.resumable and (autosave := autosave_of(self._manager)) is not None:
                 autosave.note_checkpoint(staging.target, save.progress)
             save.committed()
@@ -146,6 +147,7 @@ class Storage:
 
     def own_checkpoints(self) -> list[tuple[int, str]]:
         """See ``Autosave.own_checkpoints``. There are none without an autosave."""
+        self._services.saved_files.restore()
         autosave = autosave_of(self._manager)
         return [] if autosave is None else autosave.own_checkpoints()
 
@@ -170,6 +172,7 @@ class Storage:
             return [str(path) for path in find()], folder is not None and bool(leftovers(folder))
 
         def list_unless_silent() -> tuple[list[str], bool] | None:
+            services.saved_files.restore()
             listing = start_reading(list_checkpoints)
             if not ends_within(listing, deadlines.LISTING.s) and services.peers_hold_state():
                 return None

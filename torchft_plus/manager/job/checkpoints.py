@@ -12,7 +12,7 @@ import contextlib
 import logging
 import sys
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -23,6 +23,7 @@ from torchft_plus.manager.job.backlog import Backlog
 from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.member import Member
 from torchft_plus.manager.job.moment import Moment
+from torchft_plus.manager.job.saved_files import SavedFiles
 from torchft_plus.manager.job.storage_errors import cause_of, is_storage_error
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.state.errors import DisplacedError, StateError
@@ -65,6 +66,8 @@ class RunningSave(Save):
     """Set this if the write continues after the block. On rank 0 its result must cover all ranks."""
     committed: Callable[[], object] = staticmethod(lambda: None)
     """Call once all ranks have written, if older checkpoints are removed next. A death meanwhile then loses no save."""
+    paths: Sequence[str] = ()
+    """The absolute paths of the local files or folders that it writes, the checkpoint last. See ``SavedFiles``."""
     moment: Moment | None = None
     """Set if the save is taken over within the next step. The registered tensors and ``progress`` are those of the request."""
 
@@ -141,7 +144,8 @@ class _Pending:
 class Checkpoints:
     """Runs the saves of one rank. Unless a request is ``local``, all ranks of a group make the same calls."""
 
-    def __init__(self, member: Member, meetings: Meetings) -> None:
+    def __init__(self, member: Member, meetings: Meetings, files: SavedFiles) -> None:
+        self._files = files
         self._member = member
         self._role = member.role
         self._meetings = meetings
@@ -251,7 +255,7 @@ class Checkpoints:
             if not call.reported.is_set():
                 with self._member.busy("saving"):
                     if not call.reported.wait(self._member.settings.busy_timeout_ms / 1000):
-                        self._report(call, "the write did not end within busy_timeout_ms", discard=False)
+                        self._report(call, "the write did not end within busy_timeout_ms", None)
             self._mark(call, "failed" if call.failure else "written")
 
     def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
@@ -305,6 +309,7 @@ class Checkpoints:
             earlier.write(save)
 
     def _begin(self, request: Request) -> _Call:
+        self._files.save_requested(request.name, (self._role.head or Head()).step)
         self._in_background = [
             call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
         ]
@@ -338,7 +343,7 @@ class Checkpoints:
             True, member.settings.group_rank, lambda: moment.progress if moment else member.progress()
         )
         save.moment = moment
-        save.committed = lambda: self._log_as_saved(call, save.resumable)
+        save.committed = lambda: self._log_as_saved(call, save)
         call.failure, call.error, call.logged_as_saved = "", None, False
         self._emit("saving", call)
         self._mark(call, "reached")
@@ -348,6 +353,7 @@ class Checkpoints:
             if request.periodic and not request.last and not self._wait_for_storage(request):
                 yield self._skip(call)
                 return
+            self._files.restore()
             try:
                 yield save
                 if request.last and save.background is not None:
@@ -360,13 +366,13 @@ class Checkpoints:
             own = "" if call.error is None else cause_of(call.error)
             cause = own if request.local else next(filter(None, member.exchange(own)), "")
             if save.background is None or cause:
-                self._report(call, cause, save.resumable)
+                self._report(call, cause, save)
                 self._mark(call, "failed" if cause else "written")
         save.written = not cause
         if save.background is not None and not cause:
             self._in_background.append(call)
             self._backlog.add(save.background)
-            save.background.add_done_callback(lambda ended: self._ended(call, ended, save.resumable))
+            save.background.add_done_callback(lambda ended: self._ended(call, ended, save))
 
     def _wait_for_storage(self, request: Request) -> bool:
         """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
@@ -382,13 +388,14 @@ class Checkpoints:
         save.skipped = True
         return save
 
-    def _ended(self, call: _Call, future: Future[Any], resumable: bool) -> None:
+    def _ended(self, call: _Call, future: Future[Any], save: RunningSave) -> None:
         """Report a background write, on its own thread."""
         call.error = OSError("the write was cancelled") if future.cancelled() else future.exception()
-        self._report(call, "" if call.error is None else cause_of(call.error), resumable)
+        self._report(call, "" if call.error is None else cause_of(call.error), save)
 
-    def _report(self, call: _Call, cause: str, resumable: bool = False, discard: bool = True) -> None:
-        if cause:
+    def _report(self, call: _Call, cause: str, save: RunningSave | None) -> None:
+        """``save`` is None if the write has been given up, but may still be running."""
+        if cause or save is None:
             call.failure = f"a checkpoint could not be written ({cause})"
             text = call.failure
             if call.request.has_strict_option and not (call.request.strict or call.request.last):
@@ -397,20 +404,25 @@ class Checkpoints:
             self._emit("not_saved", call, text=text)
             if not call.is_taken_over:
                 self._role.save_failed(call.head.step)
-            if discard and call.request.discard is not None and self._member.settings.group_rank == 0:
+            if (
+                save is not None
+                and call.request.discard is not None
+                and self._member.settings.group_rank == 0
+            ):
                 with contextlib.suppress(OSError):
                     call.request.discard()
         else:
             self.any_written = True
-            self._log_as_saved(call, resumable)
-            if resumable and call.head.step:
+            self._log_as_saved(call, save)
+            if save.resumable and call.head.step:
                 self._member.disk_saved(call.head)
         call.reported.set()
 
-    def _log_as_saved(self, call: _Call, resumable: bool) -> None:
+    def _log_as_saved(self, call: _Call, save: RunningSave) -> None:
         if not call.logged_as_saved:
             call.logged_as_saved = True
-            self._emit("saved", call, resumable=resumable)
+            self._emit("saved", call, resumable=save.resumable)
+            self._files.saved(call.request.name, save.paths, call.head.step)
 
     def _await(self, call: _Call) -> Verdict:
         """Wait for the board's verdict on a last save."""

@@ -22,6 +22,7 @@ from torchft_plus.manager.job.files import Contents
 from torchft_plus.manager.job.folder import RankFolder
 from torchft_plus.manager.job.folder_save import Exchange
 from torchft_plus.manager.job.services import JobServices
+from torchft_plus.manager.job.storage import LocalStorage
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.process.memory import available_bytes
@@ -42,6 +43,8 @@ class Target:
     """Runs on each rank before its file is written, on the thread that writes. It may raise ``OSError``."""
     confirm: Callable[[], object] | None = None
     """Like ``prepare``, but runs before older checkpoints are removed."""
+    records: tuple[str, ...] = ()
+    """The names of further files in the folder without which the save is of no use."""
 
 
 class FolderWriter:
@@ -86,6 +89,9 @@ class FolderWriter:
         """Write a checkpoint. Call ``await_upload`` first. Raises OSError on all ranks."""
         state = self._runtime.state
         head = self._runtime.loop.core.head if save.moment is None else save.moment.head
+        if isinstance((folder := target.folder).storage, LocalStorage):
+            records = [f"{folder.root}/{name}" for name in target.records]
+            save.paths = [*records, os.path.dirname(folder.path(head))]
         if not background:
             self._store(target, save, live_contents(state, head, selection), self._job.exchange)
             return

@@ -17,6 +17,7 @@ from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.member import Member, Overridable
 from torchft_plus.manager.job.notes import Notes, offered_in
 from torchft_plus.manager.job.prelude import PRELUDE
+from torchft_plus.manager.job.saved_files import SavedFiles
 from torchft_plus.manager.job.shared_work import Parts
 from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.job.storage_errors import is_failure
@@ -66,7 +67,9 @@ class JobServices:
         self.notes = Notes()
         self._meetings = Meetings(runtime.settings, runtime.timeouts, self.role, self.emit, self.busy)
         PRELUDE.hand_over(self._meetings)
-        self.checkpoints = Checkpoints(member, self._meetings)
+        self.saved_files = SavedFiles(member, self.notes)
+        self.saved_files.restore()
+        self.checkpoints = Checkpoints(member, self._meetings, self.saved_files)
         self.script_writes_output = True
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
         self.finished = False
@@ -189,6 +192,7 @@ class JobServices:
         """Shut the Manager down, but take part in barriers and last saves until the process exits."""
         if not self._member.has_left:
             self.finished = True
+            self.saved_files.restore()
             self._settle_role()
             self._yield_role()
             self._meetings.note_finished()
@@ -213,7 +217,9 @@ class JobServices:
         """Call when a step has begun."""
         core = self._runtime.loop.core
         self._member.step_began()
+        self.saved_files.step_began(core.head)
         if self.role.head is None:
+            self.saved_files.start_is_over()
             # A restarted or resumed group writes only after a commit: its loop may still be skipping epochs.
             holds_state = first_of_run and not core.catching_up
             self.role.elect(core.quorum, core.head, holds_state, committed=False, bids={})

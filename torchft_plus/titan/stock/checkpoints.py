@@ -114,9 +114,8 @@ class StockCheckpoints:
     def is_due(self, step: int, last_step: bool) -> bool:
         return self._checkpointer._should_save(step, last_step)
 
-    def make_due(self) -> None:
-        self._checkpointer.interval = 1
-        self._checkpointer.keep_latest_k = 0
+    def made_due(self) -> AbstractContextManager[None]:
+        return replaced(self._checkpointer, interval=1, keep_latest_k=0)
 
     def stop_writing_in_background(self) -> None:
         if (mode := getattr(self._checkpointer, "async_mode", None)) is not None:

@@ -18,6 +18,7 @@ from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.manager.job.named_start import OwnSaves, replacement_message
+from torchft_plus.manager.job.saved_files import restore_without_manager
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
@@ -69,6 +70,8 @@ class Disk:
         """
         if (port := self._context.port.checkpoints) is None:
             return False
+        if dist.get_rank() == 0:
+            self.warnings += restore_without_manager()
         steps: list[int] = by_leader(lambda: port.complete_steps()[:_MAX_TRIES], self._context.port.device)
         if not steps:
             self.source = port.initial_path
@@ -128,11 +131,15 @@ class Disk:
     def save(self, step: int, last_step: bool, every_group: bool = False) -> bool:
         """Save if a checkpoint is due, and return whether this group has written it. See ``Checkpoints.run``."""
         port = self._context.port.checkpoints
+        job = job_of(self._context.manager)
+        if port is not None and job.saved_files.must_save_again:
+            job.saved_files.must_save_again = False
+            with port.made_due():
+                return self.save(step, last_step, every_group)
         if port is None or not port.is_due(step, last_step):
             return False
         if is_verifying() and "://" in port.path_of(step):
             raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
-        job = job_of(self._context.manager)
         if self._own is not None:
             self._own.add(port.path_of(step), self._context.manager.head())
         may_take_over = job.checkpoints.stands_by and not last_step
@@ -148,6 +155,8 @@ class Disk:
                     port.wait_for_staging()
             else:
                 save.resumable = self._checkpoints.save(step, last_step)
+            if "://" not in (path := port.path_of(step)):
+                save.paths = [os.path.abspath(path)]
             save.background = port.upload()
             if save.background is not None and not self._has_staged:
                 # The first copy also pins its memory. torchtitan would wait for that within the next step.
@@ -186,11 +195,11 @@ class Disk:
             port.stop_writing_in_background()
             is_missing = upload_failed or step == self._unwritten_step or not port.is_due(step, False)
             if is_missing and job.role.is_leaving:
-                port.make_due()
-                self.save(step, False)
+                with port.made_due():
+                    self.save(step, False)
             elif is_missing and by_leader(lambda: self._claim(port.path_of(step)), context.port.device):
-                port.make_due()
-                self.save(step, False, every_group=True)
+                with port.made_due():
+                    self.save(step, False, every_group=True)
             self._await_upload(port)
 
     def _claim(self, path: str) -> bool:

@@ -75,8 +75,8 @@ class CheckpointPort(Protocol):
         """Return whether the configuration asks for a checkpoint of this step."""
         ...
 
-    def make_due(self) -> None:
-        """Make a checkpoint due at every step from now on. Such checkpoints remove no older ones."""
+    def made_due(self) -> AbstractContextManager[None]:
+        """Make a checkpoint due at every step within the block. Such checkpoints remove no older ones."""
         ...
 
     def stop_writing_in_background(self) -> None:

@@ -1,0 +1,66 @@
+"""An agent's part in the shelter: it links the checkpoints before a start, and ends that if the start fails."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+
+from lighthouse.common.deadlines.storage import SHELTER
+from lighthouse.common.events import EventLog
+from lighthouse.common.spool import Spool
+from torchft_plus.launch.errands import errand
+from torchft_plus.process.shelter import Shelter
+
+
+@dataclass(frozen=True, slots=True)
+class _Task:
+    future: Future[None]
+    due_s: float
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has ended, or continues without being waited for."""
+        return self.future.done() or time.monotonic() > self.due_s
+
+
+class StartShelter:
+    """Touches files only on its own thread, in the order of the calls."""
+
+    def __init__(self, shelter: Shelter, events: EventLog) -> None:
+        self._shelter = shelter
+        self._events = events
+        self._spool = Spool("shelter")
+        self._openings: dict[str, _Task] = {}
+        self._last: _Task | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the agent may exit."""
+        return self._last is None or self._last.is_over
+
+    def prepare(self, incarnation: str) -> bool:
+        """Begin to link, unless that has begun. Return whether the incarnation may start."""
+        if incarnation not in self._openings:
+            self._openings[incarnation] = self._submit(partial(self._shelter.open, incarnation))
+        return self._openings[incarnation].is_over
+
+    def release(self, incarnation: str) -> None:
+        """Call when the incarnation's processes are gone."""
+        if self._openings.pop(incarnation, None) is not None:
+            self._submit(partial(self._close, incarnation))
+
+    def release_all(self) -> None:
+        """Call when all processes are gone."""
+        for incarnation in list(self._openings):
+            self.release(incarnation)
+
+    def _submit(self, work: Callable[[], None]) -> _Task:
+        self._last = _Task(errand(self._spool, work), time.monotonic() + SHELTER.s)
+        return self._last
+
+    def _close(self, incarnation: str) -> None:
+        for fields in self._shelter.close(incarnation).warnings():
+            self._events.emit("warning", **fields)
