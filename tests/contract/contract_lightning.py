@@ -18,18 +18,39 @@ def train(probe):
         def training_step(self, batch):
             # It improves at each step in one group, and never in the other, which is the writer.
             self.log("own", float(probe.group * -self.global_step))
-            return self(*batch)["loss"]
+            loss = self(*batch)["loss"]
+            if not self.automatic_optimization:
+                self.optimizers().zero_grad()
+                self.manual_backward(loss)
+                self.optimizers().step()
+            return loss
 
         def validation_step(self, batch):
+            probe.point("evaluation batch")
             self.log("score", probe.evaluate())
 
         def configure_optimizers(self):
-            return recipe.make_optimizer(self)
+            optimizer = recipe.make_optimizer(self)
+            if not (batches and self.automatic_optimization):
+                return optimizer
+            scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+            return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "score"}
 
     class Checkpoints(ModelCheckpoint):
         def on_train_batch_end(self, *args, **kwargs):
             super().on_train_batch_end(*args, **kwargs)
             probe.step_ended()
+
+    class Course(lightning.Callback):
+        def on_validation_end(self, trainer, module):
+            probe.note("evaluated", step=trainer.global_step)
+
+        def on_train_epoch_end(self, trainer, module):
+            probe.note("epoch ended", step=trainer.global_step)
+
+        def on_train_end(self, trainer, module):
+            for config in trainer.lr_scheduler_configs:
+                probe.note("scheduler", steps=config.scheduler.last_epoch)
 
     class Counter(lightning.Callback):
         steps = None
@@ -59,13 +80,24 @@ def train(probe):
         f"{probe.save_to}/best", "{own}", "own", every_n_train_steps=recipe.SAVE_EVERY
     )
     by_score = ModelCheckpoint(f"{probe.save_to}/best", "{step}", "score", mode="max")
-    optional = {"own_metric": by_own_metric, "counter": Counter(), "best": by_score}
-    validation = {"val_check_interval": recipe.SAVE_EVERY, "limit_val_batches": 1, "num_sanity_val_steps": 0}
+    optional = {
+        "own_metric": by_own_metric,
+        "counter": Counter(),
+        "best": by_score,
+        "evaluation_batches": Course(),
+    }
+    batches = probe.options.get("evaluation_batches", 0)
+    validation = {
+        "val_check_interval": recipe.SAVE_EVERY,
+        "limit_val_batches": batches or 1,
+        "num_sanity_val_steps": 0,
+    }
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=probe.ranks,
         strategy=FaultTolerantStrategy(),
         max_epochs=recipe.EPOCHS,
+        max_steps=recipe.STEPS if batches else -1,
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
@@ -76,8 +108,10 @@ def train(probe):
     loader = torch.utils.data.DataLoader(
         loader.dataset, recipe.BATCH, sampler=_in_order(loader.dataset, probe)
     )
-    validated = recipe.make_loader() if probe.options.get("best") else None
-    trainer.fit(Module(), loader, validated, ckpt_path=probe.options.get("named", {"path": "last"})["path"])
+    validated = recipe.make_loader(batches or 1) if probe.options.get("best") else None
+    module = Module()
+    module.automatic_optimization = not probe.options.get("manual")
+    trainer.fit(module, loader, validated, ckpt_path=probe.options.get("named", {"path": "last"})["path"])
     probe.note("best", path=by_score.best_model_path)
     trainer.save_checkpoint(f"{probe.save_to}/final.ckpt")
     probe.hand_over("after", lambda: trainer.is_global_zero, trainer.strategy.barrier)

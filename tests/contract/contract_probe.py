@@ -71,6 +71,16 @@ class Actions:
     def terminate(self):
         os.kill(os.getpid(), signal.SIGTERM)
 
+    def kill_group_once(self):
+        """With ``always``, all groups die in the same step."""
+        if not self._probe.restarted:
+            self._probe.note("dying")
+            wait_until(lambda: len(self._probe.rows("dying")) == self._probe.groups)
+            self.kill()
+
+    def terminate_job(self):
+        os.kill(os.getppid(), signal.SIGTERM)  # The launcher.
+
     def kill_job(self):
         os.kill(os.getppid(), signal.SIGKILL)  # The launcher, with which all ranks die.
         os.kill(os.getpid(), signal.SIGKILL)

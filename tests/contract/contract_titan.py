@@ -12,17 +12,19 @@ from ports import free_port
 
 RUN_FILE = 'run = "contract_titan:small_llama"'
 _TOKENS = 16
+_probe = None
 
 
 def small_llama():
     from tiny_llama import tiny_llama
     from torchtitan.components.data.loader import BaseDataLoader
     from torchtitan.components.data.types import TokenizedTrainingMicrobatch
+    from torchtitan.components.validator import Validator
 
     class SameBatch(BaseDataLoader):
         @dataclass(kw_only=True, slots=True)
         class Config(BaseDataLoader.Config):
-            pass
+            repeat: bool = True
 
         def __init__(self, config, **kwargs):
             self.max_num_documents = config.max_num_documents
@@ -30,6 +32,8 @@ def small_llama():
         def __iter__(self):
             tokens = torch.arange(_TOKENS)
             while True:
+                if not torch.is_grad_enabled():
+                    _probe.point("evaluation batch")
                 yield TokenizedTrainingMicrobatch(
                     input=tokens * 7,
                     labels=tokens * 3,
@@ -47,6 +51,8 @@ def small_llama():
 
     config = tiny_llama(_TOKENS)
     config.dataloader = SameBatch.Config(max_num_documents=config.dataloader.max_num_documents)
+    if _probe is not None and (batches := _probe.options.get("evaluation_batches")):
+        config.validator = Validator.Config(freq=14, steps=batches, dataloader=config.dataloader)
     config.training.mixed_precision_param, config.training.steps = "float32", recipe.STEPS
     config.optim.optimizer.optimizers[0].eps = 1e-3  # Rounding errors must not become whole updates.
     return config
@@ -58,6 +64,8 @@ def train(probe):
     from torchft_plus.titan import assets
     from torchft_plus.titan.__main__ import main
 
+    global _probe
+    _probe = probe
     stock = torchtitan.trainer.Trainer.should_continue_training
     trainers = []
 

@@ -14,6 +14,15 @@ def train(probe):
             if not control.should_save:
                 probe.step_ended()
 
+        def on_prediction_step(self, *args, **kwargs):
+            probe.point("evaluation batch")
+
+        def on_evaluate(self, args, state, *rest, **kwargs):
+            probe.note("evaluated", step=state.global_step)
+
+        def on_epoch_end(self, args, state, *rest, **kwargs):
+            probe.note("epoch ended", step=state.global_step)
+
         def on_save(self, *args, **kwargs):
             probe.step_ended()
 
@@ -37,13 +46,14 @@ def train(probe):
 
     best = {"eval_strategy": "steps", "eval_steps": recipe.SAVE_EVERY}
     best |= {"load_best_model_at_end": True, "metric_for_best_model": "score"}
+    batches = probe.options.get("evaluation_batches", 0)
     arguments = transformers.TrainingArguments(
         probe.save_to,
         use_cpu=True,
         per_device_train_batch_size=recipe.BATCH,
         num_train_epochs=recipe.EPOCHS,
         train_sampling_strategy="sequential",
-        lr_scheduler_type="constant",
+        lr_scheduler_type="reduce_lr_on_plateau" if batches else "constant",
         max_grad_norm=0.0,
         save_strategy=probe.options.get("save_strategy", "steps"),
         save_steps=recipe.SAVE_EVERY,
@@ -57,7 +67,7 @@ def train(probe):
         model,
         arguments,
         train_dataset=rows,
-        eval_dataset=rows[:4] if probe.options.get("best") else None,
+        eval_dataset=rows[:4] * (2 * probe.ranks * batches or 1) if probe.options.get("best") else None,
         optimizers=(recipe.make_optimizer(model), None),
         callbacks=[Steps(), *[Counter()] * bool(probe.options.get("counter"))],
     )
@@ -66,6 +76,7 @@ def train(probe):
     probe.point("train")
     trainer.train(resume_from_checkpoint=probe.options.get("named", {"path": True})["path"])
     probe.note("trained")
+    probe.note("scheduler", steps=trainer.lr_scheduler.last_epoch)
     probe.point("trained")
     if trainer.is_world_process_zero() or not probe.options.get("saves_on_main_only"):
         trainer.save_model(f"{probe.save_to}/final")

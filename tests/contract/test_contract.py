@@ -308,6 +308,18 @@ def test_a_named_checkpoint_is_loaded_and_may_be_pruned_later(job, lost_run):
 
 
 @pytest.mark.policy
+@pytest.mark.parametrize("saves", [pytest.param(0, marks=pytest.mark.long), 3])
+def test_a_named_checkpoint_is_used_until_the_run_has_saved_a_newer_one(job, lost_run, saves):
+    """The earlier run's checkpoint of a later step is still there, until this run overwrites it."""
+    newest = (2 + saves) * SAVE_EVERY
+    total_loss = Fault("kill_group_once", "step", newest + 2, always=True)
+    run = job.launch(total_loss, named=named(job, 2 * SAVE_EVERY))
+    assert run.status in (0, 4) and run.first_step() == 2 * SAVE_EVERY + 1, run
+    assert min(row["step"] for row in run.rows("step") if row["restarted"]) == newest + 1, run
+    job.assert_right_output()
+
+
+@pytest.mark.policy
 def test_a_damaged_named_checkpoint_is_refused(job, lost_run):
     checkpoint = job.checkpoints()[2 * SAVE_EVERY]
     damage(checkpoint)

@@ -89,6 +89,22 @@ def test_load_resumes_at_the_saved_batch(launch, tmp_path):
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
+def test_a_restart_loads_the_runs_own_checkpoint_in_place_of_the_named_one(launch, tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHFT_PLUS_OWN_SAVES", str(tmp_path / "own"))
+    loaded = []
+    for start in range(3):
+        fabric, model, optimizer = launch()
+        loader = fabric.setup_dataloaders(DataLoader(POINTS, 4, shuffle=True))
+        state = {"model": model, "optimizer": optimizer}
+        if start:
+            loaded.append(fabric.load(tmp_path / "0.ckpt", state))
+        train(fabric, model, optimizer, loader, 2 * start + 2)
+        fabric.save(tmp_path / f"{start}.ckpt", state | {"start": start})
+        fabric.save(tmp_path / "without the counter.ckpt", state)
+        fabric.strategy.end_training()
+    assert loaded == [{"start": 0}, {"start": 1}]
+
+
 def test_fabric_refuses(launch, tmp_path):
     fabric, model, optimizer = launch(accumulate=2)
     with pytest.raises(SettingsError, match="IterableDataset as Fabric's training data"):

@@ -15,7 +15,8 @@ USED = {
         "_evaluate _finalize_training _finish_current_push _get_dataloader _get_output_dir _init_training_state "
         "_inner_training_loop _load_best_model _load_from_checkpoint _load_optimizer_and_scheduler "
         "_load_rng_state _load_scaler _prepare_for_training _push_from_checkpoint _run_epoch _save_checkpoint "
-        "_save_optimizer_and_scheduler _set_sync_gradients _tr_loss _track_num_input_tokens _get_num_items_in_batch"
+        "_save_optimizer_and_scheduler _set_sync_gradients _tr_loss _track_num_input_tokens _get_num_items_in_batch "
+        "_maybe_log_save_evaluate"
     ),
     "accelerate": ("_prepare_deepspeed _prepare_fsdp2"),
     "deepspeed.runtime.zero.stage3": ("_pre_step"),
@@ -27,7 +28,8 @@ USED = {
         "_forward_cache _forward_redirection _get_distributed_sampler _layer_sync "
         "_loaded_checkpoint _module_mode _num_ready_batches_reached _on_before_batch_transfer "
         "_prepare_dataloader _requires_distributed_sampler _save_distributed_checkpoint _select_ckpt_path "
-        "_should_accumulate _should_check_val_fx _tensor_parallel_size _val_check_time_interval"
+        "_should_accumulate _should_check_val_fx _tensor_parallel_size _val_check_time_interval "
+        "_callback_metrics _is_training_done _logger_connector"
     ),
     "lightning.fabric": ("_convert_stateful_objects_in_state _flush_logs_every_n_steps _setup_dataloader"),
     "torch._compile": ("_disable_dynamo"),

@@ -35,6 +35,7 @@ from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.hf.snapshot import snapshot
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.named_start import named_start_of
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError
@@ -591,6 +592,8 @@ class Accelerator(_Accelerator):
             if is_sharded
             else {"local": True}
         )
+        if self._guard.reads_step:  # Other scripts take their step and epoch from the name that they load.
+            named_start_of(self._job.manager).saving(target, self._job.manager.head())
         written = storage.save_staged(
             target,
             staging,
@@ -666,10 +669,14 @@ class Accelerator(_Accelerator):
             raise ManagerError(
                 "load_state() was called after the first step: call it before training starts, or load only the weights"
             )
+        start = named_start_of(manager)
+        newer = start.replacements(str(named[0]) if named else None, checkpoint_folder.head_in)
+        named = [*map(Path, newer)] or named
         if (folder := self._job.storage.resume(find, load, parent)) is not None:
             self._shuffle_seed.load(loaded["progress"])
             self._job.load_progress(loaded["progress"])
             self._guard.counted = manager.current_step()
+        start.script_has_loaded(bool(newer))
         self._has_loaded = folder is not None or self._job.storage.from_peers
         has_own_random_state = (
             folder and Path(folder, f"random_states_{self.state.process_index}.pkl").exists()

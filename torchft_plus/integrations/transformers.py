@@ -30,7 +30,7 @@ from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, complete_update, local_path, standing_in
 from torchft_plus.integrations.common.support import check_hooks, refuse
-from torchft_plus.integrations.hf import checkpoint_folder, deepspeed, short_steps
+from torchft_plus.integrations.hf import checkpoint_folder, deepspeed, short_steps, trainer_interruption
 from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.hf.evaluation_loss import evaluating
 from torchft_plus.integrations.hf.token_weights import TokenWeights
@@ -47,6 +47,7 @@ from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoa
 from torchft_plus.manager.job.autosave_proof import seeding_now
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import CheckpointMismatch
+from torchft_plus.manager.job.named_start import named_start_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.errors import StateError
@@ -166,6 +167,7 @@ class FaultTolerantMixin(HubUploads):
         """
         self._marks: dict[str, bool] = {}
         """Further entries for the progress of the checkpoint that is being saved."""
+        self._ignore_keys_for_eval: list[str] | None = None
         self._staged_in: str | None = None
         """Stands in for ``output_dir`` while a checkpoint is written."""
 
@@ -370,6 +372,7 @@ class FaultTolerantMixin(HubUploads):
         return super().train(None, *args, **kwargs)
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
+        self._ignore_keys_for_eval = kwargs.get("ignore_keys_for_eval")
         if self._resume_from and not (self.is_fsdp_enabled or self.is_deepspeed_enabled):
             self._load_from_checkpoint(self._resume_from)
         has_progress = self._resume_from and self._progress
@@ -395,6 +398,7 @@ class FaultTolerantMixin(HubUploads):
             if self.manager.current_step() < self.state.max_steps:
                 job.locate()
             self._follow_run()
+            trainer_interruption.repeat(self, job, self._ignore_keys_for_eval)
             if self.manager.current_step() >= self.state.max_steps:
                 self.control.should_training_stop = True
             if self.control.should_training_stop or loader.epoch > epoch:
@@ -535,10 +539,12 @@ class FaultTolerantMixin(HubUploads):
             return super().predict(*args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        self._job.locate()  # for eval_on_start
+        if not self._job.up_to_date:
+            self._job.locate()  # for eval_on_start
         if not self._job.holds_state:
             return None
         with (
+            trainer_interruption.interruptible(self, self._job),
             self.manager.busy("validating"),
             evaluating(self, self._job.groups),
             sharing_evaluations(self, self._job.services, self._job.groups, self._share_evaluation),
@@ -547,6 +553,7 @@ class FaultTolerantMixin(HubUploads):
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         job = self._job
+        trainer_interruption.repeat(self, job, self._ignore_keys_for_eval)  # No epoch may have been left.
         job.finish()
         best = self._best_checkpoint()
         if self.args.save_total_limit == 1 and self.state.best_global_step:
@@ -581,7 +588,8 @@ class FaultTolerantMixin(HubUploads):
         if not step:
             return None
         folders = checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX)
-        if step in folders and (folders[step] / _STATE_FILE).exists():
+        is_saved = step in folders and (folders[step] / _STATE_FILE).exists()
+        if is_saved and not checkpoint_folder.is_unrequested(folders[step]):
             return str(folders[step])
         folders = {number: path for number, path in folders.items() if number <= self.state.global_step}
         # Trainer also takes a step for the best at which it only evaluates, and then keeps the earlier checkpoint.
@@ -684,7 +692,7 @@ class FaultTolerantMixin(HubUploads):
         staging, write_files = storage.staging(target), partial(super()._save_checkpoint, model, trial)
         is_best = state.best_global_step == state.global_step
         control = self.control
-        marks = self._marks
+        marks = self._marks | self._job.interruption()
         best: str | None = None
         # It may take the save over when the next step has changed these.
         if not self.manager.is_writer_group():
@@ -719,6 +727,8 @@ class FaultTolerantMixin(HubUploads):
             limit = self.args.save_total_limit
             return checkpoint_folder.surplus(target, _PREFIX, limit, Path(best) if best else None)
 
+        if not self.args.save_only_model:
+            named_start_of(self.manager).saving(target, self.manager.head())
         earlier_best = self.state.best_model_checkpoint
         written = storage.save_staged(
             target.name,
@@ -781,7 +791,7 @@ class FaultTolerantMixin(HubUploads):
         def find() -> list[Path]:
             if isinstance(wanted, bool):
                 return list(checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX).values())
-            return [named]
+            return [*map(Path, newer)] or [named]
 
         def check(name: str) -> None:
             folder = Path(name)
@@ -793,6 +803,9 @@ class FaultTolerantMixin(HubUploads):
             self._progress = self._read_progress(folder)
 
         named = Path() if isinstance(wanted, bool) else local_path(wanted, "resume_from_checkpoint")
+        newer = named_start_of(self.manager).replacements(
+            None if parent else str(named), checkpoint_folder.head_in
+        )
         return self._job.storage.resume(find, check, parent)
 
     def _read_progress(self, folder: Path) -> dict[str, Any]:

@@ -28,10 +28,13 @@ from torchft_plus.manager.injected import verify_observer
 from torchft_plus.manager.job import single_use
 from torchft_plus.manager.job.autosave import make_autosave
 from torchft_plus.manager.job.checkpoints import Save
+from torchft_plus.manager.job.evaluation import Evaluations
 from torchft_plus.manager.job.leaving import Leaving
+from torchft_plus.manager.job.named_start import NamedStart
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.place import group_in_run, refuse_split_if_alone
 from torchft_plus.manager.job.ranks import GroupRanks
+from torchft_plus.manager.job.rendezvous import Rendezvous
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.job.steps import iterate_steps
@@ -145,7 +148,13 @@ class Manager:
         self._autosave = make_autosave(self._job, self._runtime)
         if self._autosave is not None:
             self._observe(self._autosave)
+        self._named_start = NamedStart(self._job, self.state)
+        self._observe(self._named_start)
         self._leaving = Leaving(self._job, self._runtime, self._observers)
+        self._was_signalled = False
+        self._evaluations = Evaluations(
+            self._job, Rendezvous(self._runtime, "evaluation"), self._is_asked_to_leave, self._raise_if_told
+        )
         self._generators = GlobalGenerators()
         self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -353,11 +362,8 @@ class Manager:
 
         Call between two inner steps. Like ``window_is_due``, this is a collective over the ranks of the group.
         """
-        has_left = self._loop.core.leaving and self._loop.core.ended
         try:
-            if has_left or self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
-                self._loop.core.end()
-                raise Left(self._runtime.mailbox.save_is_wanted)
+            self._raise_if_told()
         except Left as left:
             self._leave(left)
             raise
@@ -1039,7 +1045,7 @@ class Manager:
 
     def _log_end(self, exception: str | None = None, at_exit: bool = False) -> None:
         if exception is not None:
-            self.events.emit("fatal", reason=exception)
+            self.events.emit("fatal", reason=exception, raised=True)
         else:  # Exit status 0 does not tell a launcher whether the script was done, or was made to leave.
             core = self._loop.core
             self.events.emit(
@@ -1200,6 +1206,15 @@ class Manager:
         self._healing.caught_up()
         self._publishing.caught_up()
 
+    def _is_asked_to_leave(self) -> bool:
+        return self._was_signalled or self._loop.core.leaving or self._job.is_ordered_to_stop
+
+    def _raise_if_told(self) -> None:
+        has_left = self._loop.core.leaving and self._loop.core.ended
+        if has_left or self._loop.poll(pb.RankPoll(to_leave=True), self._runtime.stall_limit_ms):
+            self._loop.core.end()
+            raise Left(self._runtime.mailbox.save_is_wanted)
+
     def _leave(self, left: Left) -> None:
         """Call before ``left`` reaches the script. If no group stays, this saves the state of the last commit."""
         self._leaving.has_left(left)
@@ -1213,6 +1228,7 @@ class Manager:
 
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         del frame
+        self._was_signalled = True
         logger.info(
             "%s: %s will finish its step and leave gracefully",
             signal.Signals(signum).name,

@@ -180,7 +180,9 @@ class Manager(NativeManager):
         self._outside = OutsideReductions(self, settings.group_rank)
         ranks = ScriptRanks(self, self.script_state.declared)
         self._loss_collectives = LossCollectives(self, self.script_state.declared, ranks.holds_parts)
-        self._checkpoints = ScriptCheckpoints(self._job, self._runtime, lambda: self.last_outcome)
+        self._checkpoints = ScriptCheckpoints(
+            self._job, self._runtime, self._named_start, lambda: self.last_outcome
+        )
         self._observe(
             chosen,
             self._checkpoints,
@@ -357,9 +359,8 @@ class Manager(NativeManager):
         and the step arrive only when the first step begins.
 
         Args:
-            folder: a path or an fsspec URL. If it names one checkpoint's folder or file, no other is considered. The run
-                keeps that checkpoint, because a restart of all groups loads it again, and its own checkpoints count as
-                newer than those that it left behind.
+            folder: a path or an fsspec URL. If it names one checkpoint's folder or file, that one is loaded and never removed.
+                Under the launcher, a restart of all groups loads the newest checkpoint that the run has saved since.
 
         Raises:
             StateError: all checkpoints are damaged, or were saved with other state or another number of ranks per group.

@@ -6,7 +6,7 @@ import json
 import logging
 import os
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar, cast
 
@@ -32,15 +32,19 @@ from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep, LoaderHooks
 from torchft_plus.manager.job.autosave import autosave_of
 from torchft_plus.manager.job.autosave_evidence import Seeding
+from torchft_plus.manager.job.evaluation import evaluations_of
 from torchft_plus.manager.job.held_values import HeldValues
+from torchft_plus.manager.job.moment import Moment
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER
+from torchft_plus.process.patching import replaced
 from torchft_plus.process.scaling import starting_groups
 from torchft_plus.script.loss_collectives import is_whole_job
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.boundary_source import BoundarySource
+from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 from torchft_plus.torchft_api.optim import Optimizer
@@ -49,6 +53,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _STOP, _DECISIONS = "stop", "decisions"
+INTERRUPTED = "interrupted_evaluation"
+"""The entry of a checkpoint's progress that says how to repeat the evaluation within which it was saved."""
 SAME_LAYOUT = (
     "resume with the stock job's batch size, accumulation and data, and with as many ranks in all groups together, which "
     "fault_tolerance.virtual_groups can set. Or load only the weights, and start a new run"
@@ -109,9 +115,12 @@ class Job:
         self._held = HeldValues()
         self._decisions = "null"
         """The decisions that the groups last agreed on, as JSON."""
+        self._interrupted: dict[str, Any] | None = None
+        """The step and the place of an evaluation that the state lacks. See ``evaluating``."""
+        sent = ("_decisions", "stopping", "_stop_requested", "_interrupted")
         self.manager.state.register_values(
             "decisions",
-            lambda: {name: getattr(self, name) for name in ("_decisions", "stopping", "_stop_requested")},
+            lambda: {name: getattr(self, name) for name in sent},
             vars(self).update,
             shared=False,
         )
@@ -292,6 +301,7 @@ class Job:
             SettingsError: the checkpoint's steps consist of other batches than this run's.
         """
         self.manager.load_progress(progress)
+        self._interrupted = progress.get(INTERRUPTED)
         self._refuse_other_layout()
 
     def progress_at(self, step: int, entry: Entry) -> dict[str, Any]:
@@ -443,6 +453,60 @@ class Job:
         if (offered or not was_up_to_date) and self._decisions != "null":
             self._hooks.set_decisions(json.loads(self._decisions))
 
+    @contextmanager
+    def evaluating(self, on_interruption: Callable[[], dict[str, Any]]) -> Generator[None]:
+        """Run an evaluation within which the group can leave. It then saves the state with which the evaluation began.
+
+        ``on_interruption`` runs on all ranks before that save. It returns the JSON values that ``take_interrupted`` returns
+        in the job that resumes. Their ``follows_checkpoint`` says whether the framework has saved this step already.
+        """
+        manager = self.manager
+        moment = None
+        # A framework's checkpoint would lose the decision to stop.
+        is_stopping = self.stopping or self._stop_requested
+        if manager.committed is not None and self.up_to_date and not (manager.in_step or is_stopping):
+            reshard_all()
+            with suppress(StateError):
+                moment = Moment(manager.state, manager.head(), manager.progress(), ())
+        if moment is None:
+            yield
+            return
+        decisions = self._hooks.get_decisions()
+        attributes = moment.progress.get("attributes", "")
+        try:
+            with evaluations_of(manager).interruptible(moment.has_changed_tensors):
+                yield
+        except GracefulExit as leaving:
+            self._interrupted = on_interruption() | {"step": manager.current_step()}
+            self._hooks.set_decisions(decisions)
+            with (
+                moment.objects_restored(),
+                replaced(attributes_of(manager.state), capture=lambda **_: attributes),
+            ):
+                manager._leave(leaving)  # pyright: ignore[reportPrivateUsage]
+                self.leave(leaving)
+            raise
+
+    def interruption(self) -> dict[str, Any]:
+        """Return the entries that a checkpoint adds to its progress."""
+        place = self._interrupted
+        return {INTERRUPTED: place} if place and place["step"] == self.manager.current_step() else {}
+
+    def take_interrupted(self) -> dict[str, Any] | None:
+        """After ``locate``, return the place of the evaluation that the caller must repeat before its first step, if any.
+
+        The decisions and saves that follow then count as if this group had committed the last step itself.
+        """
+        place = self.interruption().get(INTERRUPTED)
+        self._interrupted = None
+        if place is None or not self.holds_state:
+            return None
+        if self._decisions != "null":
+            self._hooks.set_decisions(json.loads(self._decisions))
+        self.up_to_date = True
+        self.services.role.holds_state = True
+        return place
+
     def barrier(self, between_steps: bool = False) -> None:
         """Call in a barrier of the framework. See ``JobServices.barrier``."""
         if not self.storage.active:
@@ -496,6 +560,8 @@ class Job:
         is_autosaved = (
             self.autosave is not None and self.autosave.is_named and not self.services.is_ordered_to_stop
         )
+        if self._interrupted is not None and self._interrupted["follows_checkpoint"]:
+            is_autosaved = False  # That checkpoint would be preferred, and says nothing of the evaluation.
         if leaving.save and self.up_to_date and not is_autosaved:
             self.up_to_date = False
             reshard_all()

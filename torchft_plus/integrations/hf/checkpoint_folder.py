@@ -10,7 +10,9 @@ from typing import Any
 
 import safetensors
 
-from torchft_plus.integrations.common.staging import UPDATE, files_in, is_preview
+from lighthouse.common.messages import Head
+from torchft_plus.integrations.common.staging import UPDATE, complete_update, files_in, is_preview
+from torchft_plus.manager.job.named_start import head_of
 from torchft_plus.state.errors import StateError
 
 PROGRESS_FILE = "torchft_plus.json"
@@ -45,6 +47,12 @@ def read_progress(folder: Path) -> dict[str, Any]:
     return progress
 
 
+def head_in(folder: str) -> Head:
+    """Return the commit of an intact checkpoint. Raises like ``read_progress``."""
+    complete_update(Path(folder))
+    return head_of(read_progress(Path(folder)))
+
+
 def check_unlisted(folder: Path) -> None:
     """Raise StateError if a file is cut in a checkpoint that does not list its files."""
     for path in folder.iterdir():
@@ -75,6 +83,11 @@ def _entry_in(folder: Path, key: str) -> Any:
         return None
 
 
+def is_unrequested(folder: Path) -> bool:
+    """Return whether the stock job lacks the checkpoint in ``folder``."""
+    return bool(_entry_in(folder, UNREQUESTED))
+
+
 def numbered(parent: Path, prefix: str) -> dict[int, Path]:
     """Return the folders that are named ``prefix`` and a step, newest first."""
     folders = (path for path in parent.glob(f"{prefix}*") if path.is_dir() and not is_preview(path))
@@ -87,13 +100,13 @@ def surplus(newest: Path, prefix: str, limit: int | None, best: Path | None = No
 
     An unrequested checkpoint takes the place of no other.
     """
-    if limit is None or limit < 1 or _entry_in(newest, UNREQUESTED):
+    if limit is None or limit < 1 or is_unrequested(newest):
         return []
     # A later checkpoint is another writer's, or belongs to a run that was rolled back.
     step = int(newest.name.removeprefix(prefix))
     older = [path for number, path in numbered(newest.parent, prefix).items() if number < step]
     others = [path for path in older if best is None or path.name != best.name]
-    unrequested = [path for path in others if _entry_in(path, UNREQUESTED)]
+    unrequested = [path for path in others if is_unrequested(path)]
     regular = [path for path in others if path not in unrequested]
     return unrequested + regular[max(0, limit - 1 - (len(older) - len(others))) :]
 

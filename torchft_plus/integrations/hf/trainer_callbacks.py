@@ -13,6 +13,7 @@ from transformers.trainer_utils import has_length
 
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.integrations.common.job import Job
+from torchft_plus.manager.job.evaluation import evaluations_of
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.model.registry import attributes_of
 
@@ -57,6 +58,10 @@ class Callbacks(CallbackHandler):
         self._training = self._reporting = self._has_begun_step = False
         self.batches_per_epoch = 1
         """As Trainer counts them. For a stream without a length, it takes those of the whole run."""
+        self.has_ended_epoch = False
+        """Whether ``on_epoch_end`` has run since the last step."""
+        self.saved_step = 0
+        """The step of the last ``on_save``."""
         self._step_epoch = 0
         self._step_batches = 0
         """The batches of ``_step_epoch``, with those of the running step that are known."""
@@ -98,6 +103,12 @@ class Callbacks(CallbackHandler):
 
     def _dispatch(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         job, manager = self._job, self._job.manager
+        if event == "on_prediction_step":
+            evaluations_of(manager).between_batches()
+        elif event == "on_save":
+            self.saved_step = state.global_step
+        elif event in ("on_step_end", "on_epoch_end"):
+            self.has_ended_epoch = event == "on_epoch_end"
         if job.loader:
             self._count_batches(event, job.loader)
         if event == "on_step_end" and job.loader:

@@ -16,16 +16,20 @@ from typing import Any
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from lighthouse.common.messages import Head
+from torchft_plus.integrations.common.job import INTERRUPTED
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.state_copy import with_own_containers
 from torchft_plus.integrations.common.storage import unchanged
 from torchft_plus.integrations.pl.entry import is_within_last_batch, stock_entry
 from torchft_plus.integrations.pl.file_names import STAMP_KEY, FileNames, Stamp
+from torchft_plus.integrations.pl.interruption import run_even_if_done
 from torchft_plus.integrations.pl.log_versions import SHARED_VERSION, Continues
 from torchft_plus.integrations.pl.manual import COPY
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.loading import recognizing_mismatch
+from torchft_plus.manager.job.named_start import head_of, named_start_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 
@@ -101,7 +105,9 @@ class Checkpointing(_Base):
         def write(save: RunningSave) -> None:
             self._saved_step = step
             save.resumable = is_resumable
-            content = checkpoint | {PROGRESS_KEY: save.progress | monitored | of_manual_loop | stamp}
+            content = checkpoint | {
+                PROGRESS_KEY: save.progress | monitored | of_manual_loop | self._job.interruption() | stamp
+            }
             if staging is None:
                 io = self.checkpoint_io
                 try:
@@ -136,6 +142,8 @@ class Checkpointing(_Base):
                     self._scores = {**self._scores, (index, filepath): float(saver.best_k_models[filepath])}
         is_in_background = isinstance(self.checkpoint_io, in_background)
         periodic = is_replaced_later and is_in_background and step != self._saved_step
+        if is_resumable:
+            named_start_of(self._job.manager).saving(filepath, self._job.manager.head())
         self._last_written = storage.save_staged(
             name,
             staging,
@@ -261,18 +269,28 @@ class Checkpointing(_Base):
                 start(path, *args, **kwargs)
             return
 
+        def head_in(candidate: str) -> Head:
+            file = os.path.join(candidate, "meta.pt") if os.path.isdir(candidate) else candidate
+            return head_of(self.checkpoint_io.load_checkpoint(file, **kwargs)[PROGRESS_KEY])
+
+        newer = named_start_of(self._job.manager).replacements(
+            str(path) if path and not own else None, head_in
+        )
+
         def load(candidate: str) -> None:
             with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
                 start(candidate, *args, **kwargs)
             if own:
                 storage.require_own(connector._loaded_checkpoint.get(PROGRESS_KEY, {}))
-            if own or not path:  # A user who names a checkpoint may want to keep the later ones.
+            if own or newer or not path:  # A user who names a checkpoint may want to keep the later ones.
                 progress = connector._loaded_checkpoint.get(PROGRESS_KEY, {})
                 self._file_names.resumes(progress.get(STAMP_KEY, ""))
 
         savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None
-        chosen = storage.resume(lambda: own or ([path] if path else _last_checkpoints(savers)), load, folder)
+        chosen = storage.resume(
+            lambda: own or newer or ([path] if path else _last_checkpoints(savers)), load, folder
+        )
         if chosen is None:
             connector._ckpt_path, connector._loaded_checkpoint = None, {}
             if not (storage.from_peers or any(saver.save_last for saver in savers)):
@@ -295,6 +313,8 @@ class Checkpointing(_Base):
         if PROGRESS_KEY in checkpoint:
             self._resumed = checkpoint[PROGRESS_KEY]
             self._job.load_progress(self._resumed)
+            if INTERRUPTED in checkpoint[PROGRESS_KEY]:
+                fit_loop.run = partial(run_even_if_done, fit_loop)
         else:  # The position follows from Lightning's counters and the loader, which come later.
             fit_loop.run = partial(self._run_from_stock, partial(type(fit_loop).run, fit_loop))
 

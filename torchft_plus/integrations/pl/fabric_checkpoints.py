@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import torch
 
+from lighthouse.common.messages import Head
 from torchft_plus.integrations.common.staging import local_path
 from torchft_plus.integrations.pl.checkpoints import PROGRESS_KEY
 from torchft_plus.manager.job.checkpoints import RunningSave
+from torchft_plus.manager.job.named_start import head_of, named_start_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError
 
@@ -20,6 +21,9 @@ _Base: Any = object
 
 class Checkpointing(_Base):
     """A state that includes an optimizer is a checkpoint of the run. Any other is only output, or initial weights."""
+
+    _loaded_keys: frozenset[str] = frozenset()
+    """The entries of the checkpoint that the script has resumed from. Only a save with all of them can replace it."""
 
     def save_checkpoint(
         self, path: Any, state: dict[str, Any], storage_options: Any = None, filter: Any = None
@@ -39,6 +43,9 @@ class Checkpointing(_Base):
                 place = target if staging is None else staging.path
                 self.checkpoint_io.save_checkpoint(content, place, storage_options)
 
+        if _has_optimizer(state) and filter is None and self._loaded_keys <= state.keys():
+            manager = self._launched().manager
+            named_start_of(manager).saving(target, manager.head())
         storage.save_staged(
             target, staging, write, last=None, after_commit=lambda: self._writer.saved(asked, target)
         )
@@ -67,12 +74,19 @@ class Checkpointing(_Base):
                     "the weights"
                 )
 
-        named: list[Path] = [local_path(path, "the path of fabric.load()")]
-        if job.storage.resume(lambda: named, load) is not None:
+        def head_in(candidate: str) -> Head:
+            return head_of(inherited(candidate, None, *args, **kwargs)[PROGRESS_KEY])
+
+        named = str(local_path(path, "the path of fabric.load()"))
+        start = named_start_of(job.manager)
+        newer = start.replacements(named, head_in)
+        if job.storage.resume(lambda: newer or [named], load) is not None:
             job.load_progress(rest.pop(PROGRESS_KEY))
             self._guard.counted = job.manager.current_step()
             if job.loader is not None:
                 job.loader.set_epoch(job.loader.epoch)
+        self._loaded_keys = frozenset([*state, *rest]) - {PROGRESS_KEY}
+        start.script_has_loaded(bool(newer))
         return rest
 
 

@@ -112,6 +112,11 @@ class ManualLoop(TrainingLoader):
 
     # --- for the strategy ---
 
+    @property
+    def repeats_batch(self) -> bool:
+        """Whether the state is that of a batch which has already begun, in another group or before an autosave."""
+        return self._has_fetched
+
     def training_step(self, run: Callable[[Any], Any], batch: Any) -> Any:
         """Return the result of ``run(batch)``, which is repeated if a group joins."""
         if self._has_fetched:

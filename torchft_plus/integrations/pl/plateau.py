@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.integrations.common.job import Job
+from torchft_plus.integrations.common.job import INTERRUPTED, Job
 
 _KEY = "plateau"
 
@@ -64,6 +64,8 @@ class Monitors:
 
     def resume(self, progress: Mapping[str, Any] | None) -> None:
         """Take the scheduler steps that followed the checkpoint with this ``progress``."""
+        if progress and INTERRUPTED in progress:  # Lightning takes them after the repeated validation.
+            return
         self._updated = dict.fromkeys(("step", "epoch"), self._job.manager.current_step())
         if not (self._configs and progress and _KEY in progress):
             return

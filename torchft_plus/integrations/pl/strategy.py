@@ -16,10 +16,11 @@ import torch
 from torchft_plus.config.batch import BatchMode
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
 from torchft_plus.integrations.common import one_turn_code
-from torchft_plus.integrations.common.job import Job, TrainerHooks
+from torchft_plus.integrations.common.job import INTERRUPTED, Job, TrainerHooks
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader
+from torchft_plus.integrations.pl import interruption
 from torchft_plus.integrations.pl.checkpoints import Checkpointing, refuse_unsafe_path
 from torchft_plus.integrations.pl.file_names import FileNames, leave_names_to_strategy
 from torchft_plus.integrations.pl.loaders import VirtualLoaders
@@ -33,6 +34,8 @@ from torchft_plus.integrations.pl.turns import Turns, can_split_turns, obstacle_
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
+_LAST_SAVED = "_last_checkpoint_saved"
+"""A ``ModelCheckpoint`` for which this is empty overwrites ``last.ckpt`` after training. Its ``state_dict`` lacks it."""
 _AVERAGE = "Keep the average in a callback of your own that has a state_dict"
 _UNSUPPORTED_CALLBACKS = {
     "BaseFinetuning": "Train each stage as a run of its own",
@@ -306,6 +309,9 @@ class FaultTolerant(Checkpointing):
         fit_loop.epoch_loop.val_loop.on_iteration_done()
         for epochs in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
             epochs.ready = epochs.started = epochs.processed
+        interrupted: dict[str, Any] | None = (self._resumed or {}).get(INTERRUPTED)
+        if interrupted is not None:
+            self._closed_epochs += interrupted["ends_epoch"]
         if self._manual is not None:
             self._manual.start(self._resumed, self._closed_epochs)
         else:
@@ -323,6 +329,19 @@ class FaultTolerant(Checkpointing):
         loader.locate()
         self._set_writing(self.is_global_zero)
         self._defer_stop()
+        self._repeat_validation(interrupted)
+        interruption.make_interruptible(trainer, job)
+
+    def _repeat_validation(self, of_checkpoint: dict[str, Any] | None) -> None:
+        """Run the validation within which the job has left, unless its state has moved on since."""
+        assert self._loader is not None
+        place = self._job.take_interrupted()
+        if self._manual is not None:  # It has taken a step to join.
+            place = None if self._manual.repeats_batch else of_checkpoint
+        if place is not None and place["global_step"] == self._trainer.global_step:
+            self._set_writing(self.is_global_zero)
+            interruption.repeat(self._trainer, self._job, place)
+            self._loader.locate()
 
     def on_exception(self, exception: BaseException) -> None:
         """Save before leaving, if the group has left within a step."""
@@ -486,11 +505,17 @@ class FaultTolerant(Checkpointing):
         return self._callbacks("EarlyStopping", "ModelCheckpoint")
 
     def _get_decisions(self) -> list[Any]:
-        return [_encode(decider.state_dict()) for decider in self._deciders()]
+        return [
+            _encode(decider.state_dict()) | {_LAST_SAVED: str(getattr(decider, _LAST_SAVED, ""))}
+            for decider in self._deciders()
+        ]
 
     def _set_decisions(self, decisions: list[Any]) -> None:
         for callback, state in zip(self._deciders(), decisions, strict=True):
-            callback.load_state_dict(_decode(state, self.root_device))
+            decoded = _decode(state, self.root_device)
+            if last_saved := decoded.pop(_LAST_SAVED, ""):
+                setattr(callback, _LAST_SAVED, last_saved)
+            callback.load_state_dict(decoded)
 
     # --- one writer ---
 

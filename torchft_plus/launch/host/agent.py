@@ -39,6 +39,7 @@ from torchft_plus.launch.updates import versions
 from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.process import own_stacks, standby
 from torchft_plus.process.fault_orders import send_fault
+from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
 
 
 class HostAgent:
@@ -68,6 +69,8 @@ class HostAgent:
         # Other backends' hosts do not share the run folder.
         if run.launch.patch_trainers and (run.launch.is_local or run.launch.cluster.backend == "slurm"):
             self._environment[DEFAULT_AUTOSAVE_VARIABLE] = str((run_folder or folder).absolute() / "autosave")
+        own_saves = own_saves_folder(run_folder or folder, run.launch.cluster.backend, environment)
+        self._environment[OWN_SAVES_VARIABLE] = str(own_saves)
         self._waiting_log = folder / "logs" / "waiting.log"
         self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()

@@ -90,6 +90,18 @@ class RankFolder:
         return f"{self.root}/step-{head.step}-{head.quorum_id}"
 
 
+def head_in(first_file: str) -> Head | None:
+    """Return the commit of rank 0's file, or None unless that is committed."""
+    storage, path = open_storage(first_file)
+    parent, _, name = path.rpartition("/")
+    match = _STEP.fullmatch(parent.rpartition("/")[2])
+    return (
+        Head(int(match[1]), int(match[2]))
+        if match and storage.is_committed(name, storage.names(parent))
+        else None
+    )
+
+
 def first_file_beside(path: str) -> str:
     """Return the file of rank 0 in the checkpoint of another rank's file."""
     return f"{path.rpartition('/')[0]}/rank-0.safetensors"

@@ -124,7 +124,7 @@ class Search:
         except NoUsableCheckpoint as error:
             cause = str(error).removesuffix(", and no other checkpoint is usable")
             raise NoUsableCheckpoint(
-                f"{cause}. A checkpoint that is named is never replaced by another: name an intact one, or pass"
+                f"{cause}. A checkpoint that is named is never replaced by an older one: name an intact one, or pass"
                 " the folder that holds all checkpoints"
             ) from error
         head = found.plan.manifest.head

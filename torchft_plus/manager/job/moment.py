@@ -60,6 +60,10 @@ class Moment:
             and not isinstance(self._source_of(name), OptimizerSource)
         }
 
+    def has_changed_tensors(self) -> bool:
+        """Return whether a tensor has been written to since, other than through ``.data``."""
+        return any(_version(entry.local) != self._versions[name] for name, entry in self._entries.items())
+
     @contextmanager
     def tensors_restored(self) -> Generator[None]:
         """Give the registered tensors their earlier contents within the block. Their version counters do not move.

@@ -23,16 +23,18 @@ from torchft_plus.manager.job import folder_save, unrequested_saves
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.contents import Selection
-from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.folder import RankFolder, head_in
 from torchft_plus.manager.job.folder_load import Search, Verified
 from torchft_plus.manager.job.folder_writer import FolderWriter, Target
 from torchft_plus.manager.job.loading import NoUsableCheckpoint
+from torchft_plus.manager.job.named_start import NamedStart
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.job.unrequested_saves import Heir
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome
+from torchft_plus.state.errors import StateError
 
 logger = logging.getLogger(__name__)
 
@@ -70,14 +72,19 @@ class ScriptCheckpoints(StepObserver):
     """The checkpoints of one rank. All ranks of a group make the same calls, on the training thread.
 
     Args:
-        job, runtime: the Manager's.
+        job, runtime, named_start: the Manager's.
         last_outcome: returns the outcome of the last step that this process has finished.
     """
 
     def __init__(
-        self, job: JobServices, runtime: Runtime, last_outcome: Callable[[], StepOutcome | None]
+        self,
+        job: JobServices,
+        runtime: Runtime,
+        named_start: NamedStart,
+        last_outcome: Callable[[], StepOutcome | None],
     ) -> None:
         self._job, self._runtime, self._last_outcome = job, runtime, last_outcome
+        self._named_start = named_start
         self.windows: Windows | None = None
         self._postponed: list[_Order] = []
         self._without_step: dict[str, _Order] = {}
@@ -149,6 +156,7 @@ class ScriptCheckpoints(StepObserver):
             self._writer.await_upload()
             place = folder.subfolder(folder_save.on_all_ranks(self._job.exchange, name_for)[0])
             self._unrequested.append(place)
+            self._list_as_own(place)
             order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
             self._write(order, save)
 
@@ -174,6 +182,7 @@ class ScriptCheckpoints(StepObserver):
         step = self._runtime.loop.core.head.step
         is_periodic = self._asked_at.get(series, step) < step
         self._asked_at[series] = step
+        self._list_as_own(order.folder)
         self._job.save(
             order.folder.name,
             lambda save: self._write(order, save),
@@ -191,6 +200,10 @@ class ScriptCheckpoints(StepObserver):
                 " Later failures are reported, and training continues."
             )
             raise order.failure
+
+    def _list_as_own(self, folder: RankFolder) -> None:
+        head = self._runtime.loop.core.head
+        self._named_start.saving(folder.storage.describe(folder.path(head)), head)
 
     def _write(self, order: _Order, save: RunningSave) -> None:
         order.failure = None
@@ -260,14 +273,18 @@ class ScriptCheckpoints(StepObserver):
         search = Search(job, state, place, register)
         try:
             left = None if place.looks_named() else self._find_unrequested(place, register)
-            found = left or search.run()
+            newer = self._find_replacement(place, register)
+            found = newer or left or search.run()
         except BaseException as error:
             if isinstance(error, ManagerError) or not (is_failure(error) and job.rely_on_peers(str(error))):
                 raise
             self._is_first = False
             self._searched = None if search.is_named else place
+            self._named_start.forget()
             return None
-        self._searched = None if search.is_named else place
+        self._searched = None if search.is_named or newer else place
+        if self._searched is not None:
+            self._named_start.forget()
         self._report_unfinished(search.unfinished, 0 if found is None else found.plan.manifest.head.step)
         if found is None:
             return None
@@ -276,10 +293,23 @@ class ScriptCheckpoints(StepObserver):
             self.windows.resume()
         self._resumed, self._is_first = (found.plan.manifest.head, found.path), False
         self._writer.damaged.update(search.damaged)
-        if search.is_named:  # A restart of all groups loads it again.
-            self._writer.spared.add(found.path)
+        if self._searched is None:  # The next launch loads the named one again.
+            self._writer.spared.add(place.named_file() or found.path)
+        self._named_start.script_has_loaded(newer is not None)
         logger.info("resuming from step %d of the checkpoint %s", self._resumed[0].step, found.name)
         return self._resumed[0]
+
+    def _find_replacement(self, named: RankFolder, register: Callable[[], object]) -> Verified | None:
+        """Return the newest checkpoint that this run has saved, if it began with the single checkpoint ``named``."""
+        job = self._job
+        for path in self._named_start.replacements(named.name, head_in):
+            try:
+                return Search(
+                    job, self._runtime.state, RankFolder(path, job.settings.group_rank), register
+                ).run()
+            except StateError as error:
+                job.warn(f"{path} is skipped: {error.__cause__ or error}")
+        return None
 
     def _find_unrequested(self, folder: RankFolder, register: Callable[[], object]) -> Verified | None:
         """Return the state that this job has saved on leaving, if no checkpoint in ``folder`` has followed it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -164,11 +165,32 @@ def _intercept_log(processor: Any, events: Events) -> None:
     processor.log = log_committed
 
 
+class _BatchCounter:
+    """Stands in for a validator's metrics processor. Validators have no hook, but count the tokens of each batch there."""
+
+    _processor: Any
+    _on_batch: Callable[[], None]
+
+    def __init__(self, processor: Any, on_batch: Callable[[], None]) -> None:
+        vars(self).update(_processor=processor, _on_batch=on_batch)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._processor, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._processor, name, value)
+        if name == "ntokens_since_last_log":
+            self._on_batch()
+
+
 def _intercept_validator(validator: Any, events: Events) -> None:
     should_validate, validate = validator.should_validate, validator.validate
 
     def validate_busy(*arguments: Any, **named: Any) -> Any:
-        with events.validating():
+        with events.validating(), ExitStack() as stack:
+            if (processor := vars(validator).get("metrics_processor")) is not None:
+                counter = _BatchCounter(processor, events.validation_batch_read)
+                stack.enter_context(replaced(validator, metrics_processor=counter))
             return validate(*arguments, **named)
 
     validator.should_validate = lambda step: events.may_validate() and should_validate(step)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, NoReturn
 
@@ -22,6 +22,7 @@ from torchft_plus.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.reader_state import from_stored, stored_attributes, to_stored
 from torchft_plus.manager import survivor
+from torchft_plus.manager.job.evaluation import evaluations_of
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
@@ -57,7 +58,7 @@ class Session:
     2. Before the first step: ``load_checkpoint`` if checkpoints are enabled, and ``join``.
     3. For each attempt at a step: ``train_step``. Within it the trainer reaches ``forward_backward`` one or more times,
        then ``backward_ended``, ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
-    4. Between steps: ``save_checkpoint``, ``may_validate`` and ``validating``.
+    4. Between steps: ``save_checkpoint``, ``may_validate``, ``validating`` and ``validation_batch_read``.
     5. At the end: ``training_ended`` and ``close``.
 
     Args:
@@ -261,8 +262,7 @@ class Session:
         except self.port.exhausted:
             self._end_out_of_data()
         except Left as left:
-            if left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm:
-                self._save_before_leaving()
+            self._save_before_leaving(left)
             raise
         # The first backward may compile for minutes, and a spare or a joiner takes steps without one.
         if self.counts and context.has_computed and not self._timeouts_lowered:
@@ -313,14 +313,28 @@ class Session:
 
     @contextmanager
     def validating(self) -> Generator[None]:
-        """Wrap a validation, so that the other groups do not wait for it."""
-        with self.manager.busy("validating"):
-            yield
+        """Wrap a validation, so that the other groups do not wait for it, and this one can leave within it."""
+        manager = self.manager
+        is_last = self.port.completed_steps >= self.port.total_steps  # Its checkpoint has been written.
+        try:
+            with (
+                manager.busy("validating"),
+                nullcontext() if is_last else evaluations_of(manager).interruptible(),
+            ):
+                yield
+        except Left as left:
+            manager._leave(left)  # pyright: ignore[reportPrivateUsage]
+            self._save_before_leaving(left)
+            raise
         # Without a backward, FSDP2 keeps the last layers unsharded. The model would then list those copies as its
         # parameters, and keep computing with them after its shards have changed.
         for module in (module for part in self.port.model_parts for module in part.modules()):
             if isinstance(module, FSDPModule):
                 module.reshard()
+
+    def validation_batch_read(self) -> None:
+        """Call before each batch of a validation is computed."""
+        evaluations_of(self.manager).between_batches()
 
     def _end_out_of_data(self) -> NoReturn:
         """Exit with ``OUT_OF_DATA``. torchtitan would exit with 0, which a launcher cannot distinguish from leaving."""
@@ -335,7 +349,8 @@ class Session:
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
     def load_checkpoint(self, step: int) -> bool:
-        """Load the checkpoint of ``step`` or, for -1, the newest intact one. Load nothing if peers hold the state."""
+        """See ``Disk.load``. Load nothing if peers hold the state."""
+        self._disk.begins_with(step)
         if self.relies_on_peers:
             logger.info("other groups hold the state: no checkpoint is read")
             return False
@@ -348,9 +363,10 @@ class Session:
             return self.port.checkpoints is not None and self.port.checkpoints.save(step, last_step)
         return self._mode.may_save() and self._disk.save(step, last_step)
 
-    def _save_before_leaving(self) -> None:
+    def _save_before_leaving(self, left: Left) -> None:
+        is_wanted = left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm
         head = self._mode.head()
-        if head.step and self.manager.is_participating():
+        if is_wanted and head.step and self.manager.is_participating():
             step = self.port.completed_steps = head.step * self._mode.steps_per_commit
             self._disk.save_before_leaving(step)
 

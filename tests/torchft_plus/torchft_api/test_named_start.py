@@ -1,0 +1,85 @@
+"""Which checkpoint a restart loads if the script names one. tests/contract covers the front ends under the launcher."""
+
+import shutil
+import signal
+
+import pytest
+import torch
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus import GracefulExit, Manager, prepare
+from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
+
+
+def start(source, output, stop, habit=""):
+    """Train up to ``stop``, with a save at every second step. Return the step that was loaded."""
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
+        try:
+            layer = torch.nn.Linear(2, 1)
+            model, optimizer = prepare(manager, layer, torch.optim.SGD(layer.parameters(), 0.1))
+            manager.load_checkpoint(source)
+            loaded = manager.current_step()
+            if habit == "lowers the rate":
+                optimizer.param_groups[0]["lr"] /= 10
+            for step in manager.steps(stop):
+                optimizer.zero_grad()
+                model(torch.ones(2)).sum().backward()
+                optimizer.step()
+                if step % 2:
+                    manager.save_checkpoint(output, keep=None)
+                elif habit == "saves other weights" and step + 1 < stop:
+                    layer.weight.data.neg_()
+                    manager.save_checkpoint(output.parent / "average")
+                    layer.weight.data.neg_()
+                elif habit == "leaves in an evaluation" and step + 1 == stop:
+                    manager._on_sigterm(signal.SIGTERM, None)
+                    with pytest.raises(GracefulExit):
+                        manager.exit_if_requested()
+            return loaded
+        finally:
+            manager.shutdown()
+
+
+@pytest.fixture
+def named(tmp_path, monkeypatch):
+    """The checkpoint of step 2, beside those that an earlier run has saved up to step 8."""
+    monkeypatch.setenv(OWN_SAVES_VARIABLE, str(tmp_path / "own"))
+    start(tmp_path / "out", tmp_path / "out", 8)
+    assert not (tmp_path / "own").exists()
+    return next(tmp_path.glob("out/step-2-*"))
+
+
+@pytest.mark.parametrize(
+    ("stop", "habit", "expected"),
+    [(3, "", 2), (5, "", 4), (5, "lowers the rate", 2), (5, "leaves in an evaluation", 5)],
+)
+def test_a_restart_loads_the_runs_own_checkpoint(named, stop, habit, expected):
+    assert start(named, named.parent, stop, habit) == 2
+    assert start(named, named.parent, 0) == expected
+
+
+def test_a_missing_checkpoint_and_one_of_other_weights_are_skipped(named, tmp_path):
+    start(named, tmp_path / "new", 7, "saves other weights")
+    shutil.rmtree(next(tmp_path.glob("new/step-6-*")))
+    assert start(named, tmp_path / "new", 0) == 4
+
+
+def test_the_list_serves_only_its_run_and_its_name(named, tmp_path, monkeypatch):
+    start(named, named.parent, 5)
+    assert start(next(tmp_path.glob("out/step-6-*")), named.parent, 0) == 6
+    with monkeypatch.context() as patch:
+        patch.setenv("TORCHFT_PLUS_CHAIN", "7")
+        assert start(named, named.parent, 0) == 2
+    (tmp_path / "own/replica_0.json").write_text("[" * 2_000_000)
+    assert start(named, named.parent, 0) == 2
+
+
+def test_only_the_jobs_of_one_chain_share_a_folder(tmp_path):
+    def folders(*chains):
+        return {
+            own_saves_folder(tmp_path / str(job), "slurm", {"TORCHFT_PLUS_CHAIN": chain})
+            for job, chain in enumerate(chains)
+        }
+
+    assert [len(folders(*chains)) for chains in (("7", "7"), ("7", "8"), ("", ""))] == [1, 2, 2]
