@@ -11,7 +11,10 @@ _DIGITS = 12
 def new_incarnation(sibling: str | None) -> str:
     """Return the id of a new incarnation in the launch of ``sibling``, or in a new launch."""
     own = uuid.uuid4().hex
-    return own if sibling is None else own[:-_DIGITS] + sibling[-_DIGITS:]
+    if sibling is None:
+        return own
+    # The placeholder of a group that was given up has a suffix.
+    return own[:-_DIGITS] + sibling.partition("-")[0][-_DIGITS:]
 
 
 def launch_id() -> str:

@@ -1,0 +1,39 @@
+"""Which changes to a group's command change which of its traits."""
+
+import sys
+
+import pytest
+
+from lighthouse.core.kinship import COMMAND, OPTIMIZER, SEED, differences
+from torchft_plus.manager.settings import Settings
+from torchft_plus.manager.start.identity import describe
+from torchft_plus.process.launch_id import launch_id, new_incarnation
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"),
+    [
+        ("--fault_tolerance.replica_id 0", "--fault_tolerance.replica_id=1", []),
+        ("--out a", "--out=a", []),
+        ("--out a", "--out b", [COMMAND]),
+        ("", "--debug.seed 7", [SEED]),
+        ("optim.lr=0.1", "optim.lr=0.2", [COMMAND, OPTIMIZER]),
+    ],
+)
+def test_flags(monkeypatch, one, other, expected):
+    settings = Settings.resolve(min_replica_size=1, lighthouse_address="127.0.0.1:1", environment={})
+
+    def traits(flags):
+        monkeypatch.setattr(sys, "argv", ["train.py", *flags.split()])
+        return describe(settings, [], 2, windowed=False).traits
+
+    assert differences(traits(one), [traits(other)]) == expected
+
+
+def test_a_launch_keeps_its_id_after_a_group_was_given_up(monkeypatch):
+    first = new_incarnation(None)
+    monkeypatch.setenv("TORCHFT_PLUS_LAUNCHED", "1")
+    monkeypatch.setenv("TORCHFT_PLUS_INCARNATION", first)
+    expected = launch_id()
+    monkeypatch.setenv("TORCHFT_PLUS_INCARNATION", new_incarnation(f"{first}-gone"))
+    assert launch_id() == expected
