@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import secrets
-import shutil
 import stat
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +16,7 @@ from rich.console import Console
 from rich.text import Text
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
+from lighthouse.common import ownership
 from lighthouse.common.command_line import complain
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
@@ -37,6 +37,9 @@ from torchft_plus.launch.faults.chaos import Schedule
 from torchft_plus.launch.handover import check_adoptable
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.supervisor import LighthouseFailed, RunResult, Supervisor
+from torchft_plus.launch.updates import versions
+
+_FIRST_VERSION = f"{versions.FOLDER}/1"
 
 
 class RunEnded(ConfigError):
@@ -199,6 +202,12 @@ def supervise(
     """
     run_file = for_launcher(run_file, environment)
     check(run_file, thorough=False)
+    earlier = folder_of(run_file)
+    created = [name for name in ("events", TOKEN_FILE, _FIRST_VERSION) if not os.path.lexists(earlier / name)]
+    if run_file.launch.copy_code and "events" in created and _FIRST_VERSION not in created:
+        raise ConfigError(
+            f"launch.folder {earlier} holds a {_FIRST_VERSION}, which launch.copy_code would replace: name another folder."
+        )
     folder = make_folder(run_file)
     backlog = Backlog(folder)
     history = backlog.history
@@ -216,10 +225,9 @@ def supervise(
         supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos)
     except ConfigError:
         if history.description is None:  # The same command must work once the error is fixed.
-            shutil.rmtree(folder / "events", ignore_errors=True)
-            with contextlib.suppress(OSError):
-                if not (folder / TOKEN_FILE).is_symlink():
-                    (folder / TOKEN_FILE).unlink()
+            for name in created:
+                with contextlib.suppress(OSError):
+                    ownership.remove_own(folder / name, within=folder)
         raise
     console.print(
         Text(f"to watch it: torchft-plus top {folder}, or torchft-plus dashboard {folder}"), soft_wrap=True
@@ -268,6 +276,4 @@ def _conclude(folder: Path, outcome: RunResult, console: Console, with_verdict: 
 
 def write_summary(path: Path, summary: Summary) -> None:
     """Write summary.json atomically."""
-    partial = path.with_suffix(".partial")
-    partial.write_text(json.dumps(summary.as_json(), indent=1) + "\n", encoding="utf-8")
-    partial.replace(path)
+    ownership.write_own(path, json.dumps(summary.as_json(), indent=1) + "\n")

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 import select
-import shutil
 import signal
 import time
 from collections.abc import Mapping
@@ -18,6 +17,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Protocol
 
+from lighthouse.common import ownership
 from lighthouse.common.addresses import candidates, is_wildcard, join_address, parse_address, publish
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.queued_logging import vital_thread
@@ -166,9 +166,8 @@ class Supervisor:
         self._handover = HandoverWriter(folder, self._follower.after_writes)
         saved = read_handover(folder, history)
         if run.launch.copy_code and not history.spawns:
-            shutil.rmtree(
-                folder / versions.FOLDER / "1", ignore_errors=True
-            )  # From a start that was refused.
+            # An earlier launcher of this run may have died while it copied.
+            ownership.remove_own(folder / versions.FOLDER / "1", within=folder)
             versions.create(folder / versions.FOLDER, 1, run)
         self._fleet = make_fleet(run, folder, environment, security, self._log, self._follower, history.hosts)
         external = run.fault_tolerance.lighthouse
@@ -871,7 +870,7 @@ class Supervisor:
 
     def _withdraw_address(self) -> None:
         with contextlib.suppress(OSError):
-            self._address_file.unlink()
+            ownership.remove_own(self._address_file, within=self._address_file.parent)
 
     def _lighthouse_address(self) -> str:
         return self._keeper.address if self._keeper else self._run.fault_tolerance.lighthouse

@@ -81,10 +81,12 @@ class RankFolder:
         """Write this rank's file without committing it. See ``Storage.stage``."""
         return self.storage.stage(self.path(contents.manifest.head), functools.partial(write_file, contents))
 
-    def remove(self, head: Head, names: Iterable[str]) -> None:
-        """Remove this rank's files among the ``names`` of a checkpoint, the marker first."""
+    def remove(self, head: Head, names: Iterable[str], by: str = "") -> None:
+        """Remove this rank's files among the ``names`` of a checkpoint, the marker first. See ``Storage.remove``."""
         own = [name for name in names if name.startswith(self._file)]
-        self.storage.remove(self._folder(head), sorted(own, key=lambda name: not name.endswith(MARKER)))
+        self.storage.remove(
+            self._folder(head), sorted(own, key=lambda name: not name.endswith(MARKER)), by=by
+        )
 
     def _folder(self, head: Head) -> str:
         return f"{self.root}/step-{head.step}-{head.quorum_id}"

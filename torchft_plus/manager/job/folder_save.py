@@ -87,7 +87,7 @@ def prune(
     try:
         for old in outdated(listing, common_heads(on_all_ranks(exchange, usable)), head, keep):
             if folder.path(old) not in spared:
-                folder.remove(old, listing[old])
+                folder.remove(old, listing[old], by=folder.path(head))
     except OSError as error:
         logger.warning("older checkpoints in %s could not be removed: %s", folder.name, error)
 

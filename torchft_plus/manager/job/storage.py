@@ -13,6 +13,7 @@ from typing import Any, BinaryIO, Protocol
 
 import torch
 
+from lighthouse.common import ownership
 from torchft_plus.config.urls import PACKAGES, local_path, protocol_problem, without_password
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
@@ -57,8 +58,11 @@ class Storage(Protocol):
         """Open a file for reading."""
         ...
 
-    def remove(self, folder: str, names: list[str], keeps_folder: bool = False) -> None:
-        """Remove these files in order, and then the folder if it is empty, unless it is kept."""
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
+        """Remove these files in order, and then the folder if it is empty, unless it is kept.
+
+        Outside our own folders, ``by`` must be the file that supersedes them.
+        """
         ...
 
 
@@ -122,7 +126,7 @@ class LocalStorage:
         return staged
 
     def commit(self, staged: str, path: str) -> None:
-        os.replace(staged, path)
+        ownership.put_in_place(staged, path)
         for folder in Path(path).parents[:2]:
             with contextlib.suppress(OSError):  # Some network file systems cannot sync a folder.
                 descriptor = os.open(folder, os.O_RDONLY)
@@ -141,12 +145,11 @@ class LocalStorage:
     def read(self, path: str) -> torch.Tensor:
         return torch.from_file(path, size=os.stat(path).st_size, dtype=torch.uint8, device="cpu")
 
-    def remove(self, folder: str, names: list[str], keeps_folder: bool = False) -> None:
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
         for name in names:
-            Path(folder, name).unlink(missing_ok=True)
+            _remove(f"{folder}/{name}", by)
         if not keeps_folder:
-            with contextlib.suppress(OSError):  # Other ranks still have files there, or have removed it.
-                os.rmdir(folder)
+            ownership.remove_if_empty(folder)
 
 
 class RemoteStorage:
@@ -226,14 +229,19 @@ class RemoteStorage:
                 memory[start:end] = self._files.cat_file(path, start=start, end=end)
         return content
 
-    def remove(self, folder: str, names: list[str], keeps_folder: bool = False) -> None:
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
         with _as_os_error():
             for name in names:
-                with contextlib.suppress(FileNotFoundError):
-                    self._files.rm_file(f"{folder}/{name}")
+                _remove(f"{folder}/{name}", by, self._files)
         if self._has_folders and not keeps_folder:
-            with contextlib.suppress(Exception):
-                self._files.rmdir(folder)
+            ownership.remove_if_empty(folder, self._files)
+
+
+def _remove(path: str, by: str, files: Any = None) -> None:
+    if by:
+        ownership.remove_superseded(path, by, files=files)
+    else:
+        ownership.remove_own(path, files=files)
 
 
 @contextlib.contextmanager
