@@ -76,6 +76,38 @@ def test_there_is_no_import_cycle() -> None:
     graphlib.TopologicalSorter(_imports()).prepare()
 
 
+_REMOVERS = {"unlink", "rmdir", "rmtree", "removedirs", "renames", "rm", "rm_file", "mv"}
+_REMOVERS_OF_MODULES = {"os.remove", "os.replace", "os.rename", "os.truncate", "shutil.move"}
+_REPLACE_HOSTS = {"self._fleet.replace", "self._backend.replace", "dataclasses.replace"}
+
+
+def _removals(source):
+    """Yield the lines that remove or replace a file. Unlike those of text, a path's ``replace`` has one argument."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(attr=name) if name in _REMOVERS:
+                yield node.lineno
+            case ast.Attribute(value=ast.Name(id=module), attr=name) if (
+                f"{module}.{name}" in _REMOVERS_OF_MODULES
+            ):
+                yield node.lineno
+            case ast.ImportFrom(module="os" | "shutil"):
+                yield node.lineno
+            case ast.Call(func=ast.Attribute(attr="replace" | "rename"), args=[_], keywords=[]):
+                if ast.unparse(node.func) not in _REPLACE_HOSTS:
+                    yield node.lineno
+
+
+def test_only_one_module_removes_or_replaces_files():
+    planted = "a.unlink()\nundo(shutil.rmtree)\nos.replace(a, b)\na.replace(b)\nfrom os import remove\na.replace(b, c)"
+    assert sorted(_removals(planted)) == [1, 2, 3, 4, 5]
+    assert {str(path.relative_to(ROOT)) for path in PRODUCT if any(_removals(path.read_text()))} == {
+        "lighthouse/common/ownership.py",
+        # Any Python imports this one, also without our packages. It removes only a version's own copies.
+        "torchft_plus/launch/updates/version_site.py",
+    }
+
+
 def test_every_cited_promise_rule_and_schedule_is_defined_in_the_protocol() -> None:
     protocol = (ROOT / "docs/protocol.md").read_text()
     rules = set(re.findall(r"^- \*\*([PMLRE]\d+)", protocol, re.MULTILINE))

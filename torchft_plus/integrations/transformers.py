@@ -655,6 +655,8 @@ class FaultTolerantMixin(HubUploads):
         def write(save: RunningSave) -> None:
             save.resumable = False
             write_files()
+            if save.is_writer and self._is_over:  # The folder may also hold checkpoints.
+                save.paths = [os.path.abspath(path) for path in folder.glob("*") if path.is_file()]
 
         folder = local_path(output_dir or self.args.output_dir, "the folder of save_model()")
         self._save_output(os.path.relpath(folder, self.args.output_dir), write)

@@ -68,7 +68,7 @@ class TrainerHooks:
     """What a Job asks of a framework that owns the training loop. The defaults suit a script's own loop."""
 
     save_on_stop: Callable[[], object] = lambda: None
-    """Saves a checkpoint when the last groups that hold the state leave."""
+    """Saves a checkpoint when the last groups that hold the state leave, or when one was lost."""
     get_decisions: Callable[[], object] = lambda: None
     """Returns the JSON values that follow from evaluations. They are kept equal in all groups, also in one that was away."""
     set_decisions: Callable[[Any], object] = lambda _: None
@@ -545,6 +545,17 @@ class Job:
         # Frameworks step their schedulers and scalers after a refused step too.
         self._held.restore(self.manager.state)
         self._held.release()
+        if self.services.saved_files.must_save_again and not self.manager.in_step:
+            self._save_again()
+
+    def _save_again(self) -> None:
+        """Make up for a checkpoint that a restarted script has removed."""
+        self.services.saved_files.must_save_again = False
+        if self.autosave is not None:
+            self.autosave.hasten()
+        if self.up_to_date:
+            reshard_all()
+            self._hooks.save_on_stop()
 
     def _begin_step(self) -> None:
         self._prepare_step()

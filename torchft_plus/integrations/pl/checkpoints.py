@@ -110,6 +110,7 @@ class Checkpointing(_Base):
             }
             if staging is None:
                 io = self.checkpoint_io
+                save.paths = [] if "://" in str(filepath) else [os.path.abspath(filepath)]
                 try:
                     write_files(content, filepath, storage_options)
                 except Exception as error:
@@ -193,6 +194,7 @@ class Checkpointing(_Base):
             self._replaced.append(filepath)
 
     def _remove(self, filepath: Any) -> None:
+        self._job.services.saved_files.pruned(filepath)
         remove, upload = partial(super().remove_checkpoint, filepath), self._upload
         if upload is not None:
             _after_uploads(self.checkpoint_io, lambda: upload.exception() or remove())

@@ -93,6 +93,8 @@ class _Versions:
             self._files.makedirs(f"{self._root}/{OWN_FOLDER}", exist_ok=True)
             text = json.dumps({"format": FORMAT, **asdict(self._own)})
             self._files.pipe_file(self._note_of(version), text.encode())
+            if self._is_local:
+                self._job.services.saved_files.keep([self._note_of(version)], 0)
         return version
 
     def _has_begun(self) -> bool:

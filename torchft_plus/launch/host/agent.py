@@ -6,7 +6,6 @@ On a cluster it runs as a separate process (``main``). In a local run it is an o
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import socket
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
+from lighthouse.common import ownership
 from lighthouse.common.events import EventLog
 from lighthouse.common.spool import Spool
 from lighthouse.history.stacks import RankName
@@ -32,12 +32,13 @@ from torchft_plus.launch.host.rank_environment import (
     rank_environment,
 )
 from torchft_plus.launch.host.stack_reader import StackReader
+from torchft_plus.launch.host.start_shelter import StartShelter
 from torchft_plus.launch.host.warm_starts import WarmStarts
 from torchft_plus.launch.host.worker_environment import worker_process
 from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.launch.updates import versions
 from torchft_plus.pb import host_pb2 as pb
-from torchft_plus.process import own_stacks, standby
+from torchft_plus.process import own_stacks, shelter, standby
 from torchft_plus.process.fault_orders import send_fault
 from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
 
@@ -71,6 +72,9 @@ class HostAgent:
             self._environment[DEFAULT_AUTOSAVE_VARIABLE] = str((run_folder or folder).absolute() / "autosave")
         own_saves = own_saves_folder(run_folder or folder, run.launch.cluster.backend, environment)
         self._environment[OWN_SAVES_VARIABLE] = str(own_saves)
+        sheltered = (run_folder or folder).absolute() / shelter.FOLDER
+        self._environment[shelter.VARIABLE] = str(sheltered)
+        self._shelter = StartShelter(shelter.Shelter(sheltered), events)
         self._waiting_log = folder / "logs" / "waiting.log"
         self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()
@@ -169,6 +173,8 @@ class HostAgent:
         match order.WhichOneof("body"):
             case "start" | "start_worker" if not self.lighthouse_address:
                 return False
+            case "start" if order.start.host_rank == 0 and not self._shelter.prepare(order.start.incarnation):
+                return False
             case "start" if (number := order.start.version) not in self._programs:
                 if number not in self._loading:
                     self._loading[number] = errand(self._reader, partial(self._load, number))
@@ -210,6 +216,8 @@ class HostAgent:
             if everything or state != self._reported.get(name):
                 updates.append(state)
             self._reported[name] = state
+            if state.gone:
+                self._shelter.release(name)
             if incarnation.discarded and state.gone:
                 del self._incarnations[name], self._reported[name]
                 self._version_of.pop(name, None)
@@ -226,10 +234,13 @@ class HostAgent:
         self.poll(0.0)
         if not self.checker.close() or self._incarnations or not zygote_gone:
             return False
+        self._shelter.release_all()
+        if not self._shelter.is_idle:
+            return False
         prctl.adopt_orphans(False)
         for left in (self._folder / "events").glob("faults-*"):
             with contextlib.suppress(OSError):
-                os.unlink(left)
+                ownership.remove_own(left, within=self._folder)
         return True
 
     def _start(self, order: pb.StartIncarnation) -> None:

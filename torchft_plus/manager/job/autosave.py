@@ -239,6 +239,7 @@ class Autosave(StepObserver):
             SettingsError: a named folder cannot be used, or belongs to another job.
         """
         job, state = self._job, self._runtime.state
+        job.saved_files.restore()
         if windowed and self.is_named:
             raise SettingsError(
                 "autosave does not support DiLoCo and LocalSGD: use save_checkpoint and load_checkpoint"
@@ -421,7 +422,13 @@ class Autosave(StepObserver):
             selection = Selection(snapshot, omissions)
             self._require_room(sum(job.exchange(selection.size_bytes)))
             positions = job.progress()["positions"]
-            target = Target(self._folder, _KEEP, lambda: self._update_record(positions), self._hold_claim)
+            target = Target(
+                self._folder,
+                _KEEP,
+                lambda: self._update_record(positions),
+                self._hold_claim,
+                (records.RECORD,),
+            )
             self._writer.write(save, target, selection, background)
             if save.background is not None and self._settings.autosave_every_s is None:
                 delay_s = time.monotonic() - began_s

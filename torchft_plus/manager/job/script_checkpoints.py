@@ -140,6 +140,9 @@ class ScriptCheckpoints(StepObserver):
         """Run the requested saves. Call when the state has received the whole update of the last step."""
         while self._postponed:
             self._save(self._postponed.pop(0), last=False)
+        if self._job.saved_files.must_save_again and self._orders:
+            self._job.saved_files.must_save_again = False
+            self.save_last_state(within_step=False)
 
     def save_last_state(self, within_step: bool) -> None:
         """Save beside the checkpoints that the script resumes from, or else beside its only ones."""
@@ -268,6 +271,7 @@ class ScriptCheckpoints(StepObserver):
         """Load a checkpoint, and return its head. ``register`` completes the registered state before that."""
         job, state = self._job, self._runtime.state
         place = RankFolder(folder, job.settings.group_rank)
+        job.saved_files.restore()
         if job.is_writer_group:
             job.attend()  # The board can then tell a pause from a death, even before the first save.
         search = Search(job, state, place, register)

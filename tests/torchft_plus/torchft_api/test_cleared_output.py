@@ -1,0 +1,110 @@
+"""A starting script clears the output folder of the live job. ``tests/differential`` does that under the launcher."""
+
+import errno
+import os
+import shutil
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from checkpoint_jobs import Job, lone_job, manager_of, plain_weights, steps_in
+
+from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.process.shelter import VARIABLE, Damage, Shelter
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+
+
+@pytest.fixture
+def shelter(tmp_path, monkeypatch):
+    monkeypatch.setenv(VARIABLE, str(tmp_path / "shelter"))
+    return Shelter(tmp_path / "shelter")
+
+
+@pytest.fixture
+def out(tmp_path):
+    return tmp_path / "project/out"
+
+
+def contents_of(folder):
+    return {path: (path.read_bytes(), path.stat().st_nlink) for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("background", [False, True])
+def test_checkpoints_from_before_and_during_a_start_are_put_back(shelter, out, background):
+    with lone_job() as job:
+        job.train(3, out, keep=None, background=background)
+        shelter.open("restart")
+        job.train(5, out, keep=None, background=background)
+    before = {path: (data, 1) for path, (data, _) in contents_of(out).items()}
+    shutil.rmtree(out)
+    assert len(shelter.close("restart").restored) == 2
+    assert contents_of(out) == before
+
+
+def test_a_job_resumes_although_its_script_has_cleared_the_folder(shelter, out):
+    with lone_job() as job:
+        job.train(4, out)
+    shelter.open("restart")
+    with lone_job() as job:
+        shutil.rmtree(out)
+        assert job.manager.load_checkpoint(out)
+        assert job.train(6) == plain_weights(6)
+
+
+def test_what_the_job_prunes_during_a_start_stays_away(shelter, out):
+    with lone_job() as job:
+        job.train(3, out, keep=1)
+        shelter.open("restart")
+        job.train(40, out, keep=1)
+    assert shelter.close("restart") == Damage()
+    assert steps_in(out) == [40]
+    assert len(contents_of(shelter.folder)) <= 2
+
+
+def test_the_links_stay_on_the_file_system_of_the_checkpoints(shelter):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as scratch:
+        (out := Path(scratch, "out")).mkdir()
+        (out / "last.ckpt").write_text("weights")
+        shelter.note(str(out / "last.ckpt"), 1)
+        shelter.open("restart")
+        shutil.rmtree(out)
+        shelter.close("restart")
+        assert contents_of(Path(scratch)) == {out / "last.ckpt": (b"weights", 1)}
+
+
+def test_without_hard_links_the_loss_is_reported_and_the_job_saves_again(shelter, out, monkeypatch, caplog):
+    def refuse(*args, **options):
+        raise OSError(errno.EPERM, "no links")
+
+    monkeypatch.setattr(os, "link", refuse)
+    with lone_job() as job:
+        job.train(3, out)
+        shelter.open("restart")
+        shutil.rmtree(out)
+        job.manager._job.saved_files.restore()
+        assert "are lost" in caplog.text
+        job.train(8)
+    with lone_job() as job:
+        assert job.manager.load_checkpoint(out)
+        assert job.train(9) == plain_weights(9)
+
+
+def test_without_a_launcher_the_writer_notices_the_loss_when_the_group_joins(out, caplog):
+    def train_until_saved(job):
+        while not list(out.rglob("*.safetensors")) and job.manager.current_step() < 5_000:
+            job.train(job.manager.current_step() + 1)
+        job.manager.shutdown()
+
+    with (
+        LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse,
+        ThreadPoolExecutor(2) as pool,
+    ):
+        writer = Job(manager_of(lighthouse))
+        writer.train(2, out)
+        writer.train(8)
+        shutil.rmtree(out)
+        list(pool.map(train_until_saved, [writer, Job(manager_of(lighthouse, 1))]))
+    assert caplog.text.count("are lost") == 1
+    assert list(out.rglob("*.safetensors"))
