@@ -11,6 +11,7 @@ random numbers differ from the stock job's. These are the checks:
 - ``weights``: Each saved model has the stock job's tensors, within 1e-5 in float32 and 0.01 in bf16. DeepSpeed's partitions
   are not read. A layer that counts the samples of each step (``jobs/tally.py``) must also agree within 5 % of each value.
 - ``files``: The names are the stock job's, apart from numbers of ranks, our metadata, and the checkpoint of a stop.
+- ``others``: The files of another run are as the stock job leaves them, byte for byte. A second job is judged like the first.
 - ``samples``: By the script's own trace, each of the stock job's batches is computed in its step.
 - ``steps``: No step is trained again, except those since the last checkpoint after a total loss.
 - ``status``: The exit status is the one in docs/configuration.md.

@@ -134,6 +134,8 @@ def _sit_out(launch, case):
 
 def kill(launch, case, group=0):
     """Group 0 is the first writer."""
+    if case.clears_output:
+        launch.until(lambda: launch.step > SAVE_EVERY)
     _kill_and_restart(launch, case, group)
     _until_admitted(launch, group)
     _until_whole(launch, case)

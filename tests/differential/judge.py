@@ -7,8 +7,9 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from differential import outputs
+from differential import other_runs, outputs
 from differential.jobs import SAVE_EVERY, STEPS
+from differential.traits import LIGHTNINGS
 
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
 """The largest difference of one weight. A missed hook or another data order gives 0.02 to 0.1."""
@@ -128,13 +129,33 @@ def files(case, stock, ours):
     extra = {name for name in own - theirs if not _OUR_FILES.fullmatch(name)}
     for launch in ours.launches[:-1]:  # A job that leaves may save its last step, or the one before it.
         step = max(one.step for one in launch.reports)
-        extra = {name for name in extra if not re.match(rf"\w+[-=]({step}|{step - 1})\b", name)}
+        extra = {
+            name
+            for name in extra
+            if not re.match(rf"(\.torchft_plus/left-\d+/)?\w+[-=]({step}|{step - 1})\b", name)
+        }
     return (extra or theirs - own) and f"missing: {sorted(theirs - own)}; extra: {sorted(extra)}"
+
+
+def others(case, stock, ours):
+    """Another run's files are as the stock job leaves them, and each of two Lightning jobs has its own logs."""
+    home = ours.output.parent
+    versions = sorted(one.name for one in home.glob("lightning_logs/version_*"))
+    launches = len(ours.launches) if case.asks_to_resume else 1  # An autosave continues its job's version.
+    expected = [f"version_{number}" for number in range(1 + launches)]
+    shares_logs = case.has(front_end=LIGHTNINGS, other_job=("before", "beside")) and home.name != "beside"
+    if shares_logs and versions != expected:
+        return f"the logs are in {versions} instead of {expected}"
+    changed = other_runs.intact(stock.output.parent) ^ other_runs.intact(home)
+    return changed and f"only one of the jobs has changed {sorted(changed)}"
 
 
 def weights(case, stock, ours):
     """Every checkpoint counts, and not only the final model."""
-    expected = {one: outputs.weights(one) for one in sorted(stock.output.rglob("*")) if one.is_file()}
+    saved = [
+        one for one in sorted(stock.output.rglob("*")) if one.is_file() and not other_runs.is_planted(one)
+    ]
+    expected = {one: outputs.weights(one) for one in saved}
     assert any(expected.values()), "the stock job has saved no weights"
     assert any(one.any(dim=1).all() for saved in expected.values() for one in _tallies(saved).values()), (
         "the stock job has saved no tally of all steps"
@@ -173,4 +194,4 @@ def _layout(tensors):
     return {(name, tuple(one.shape), str(one.dtype)) for name, one in tensors.items()}
 
 
-CHECKS = (status, verdict, recovery, restarts, steps, samples, files, weights)
+CHECKS = (status, verdict, recovery, restarts, steps, samples, files, others, weights)

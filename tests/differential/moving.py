@@ -1,6 +1,5 @@
 """Resumes the stock job and our run from the same checkpoint of the stock job."""
 
-import functools
 import shutil
 
 from differential import judge
@@ -19,7 +18,7 @@ _NAMES = {
 def compare_resumed(player, case, folder):
     """Return how the two runs differ: see ``judge``."""
     job = case.stock_job()
-    whole = player._shared(job, functools.partial(player._stock, job))
+    whole = player._stock_of(case)
     name, wanted = _NAMES[job.front_end]
     for home in (folder / "stock", folder):
         (home / "output").mkdir(parents=True)
@@ -29,8 +28,5 @@ def compare_resumed(player, case, folder):
     assert {one.step for one in stock.batches} == set(range(STEP + 1, STEPS + 1)), (
         "the stock job did not resume"
     )
-    # Beside the last.ckpt that it has loaded, Lightning writes last-v1.ckpt.
-    for copied in stock.output.glob("last*.ckpt"):
-        shutil.rmtree(copied) if copied.is_dir() else copied.unlink()
-    checks = (judge.status, judge.recovery, judge.restarts, judge.samples, judge.weights)
+    checks = (judge.status, judge.recovery, judge.restarts, judge.samples, judge.files, judge.weights)
     return {check.__name__: text for check in checks if (text := check(case, stock, ours))}

@@ -14,7 +14,8 @@ import forks
 from fake_cuda import build
 from ports import free_port
 
-from differential import disturbances, spellings
+from differential import disturbances, other_runs, spellings
+from differential.jobs import SAVE_EVERY
 from differential.jobs.data import count_samples
 from differential.judge import Record, Result, judge
 from differential.launch import Ended, Launch
@@ -35,21 +36,46 @@ class Player:
 
     def compare(self, case, folder):
         """Return how our run differs from the stock job: see ``judge``."""
+        if case.other_job == "beside":
+            return self._compare_both(case, folder)
+        return judge(case, self._stock_of(case), self._ours(case, folder))
+
+    def _compare_both(self, case, folder):
+        """The other job stands between two checkpoints for as long as the case runs."""
+        other, home = case.neighbour(), folder / "beside"
+        stock, stock_of_other = self._stock_of(case), self._stock_of(other)
+        with self._launch(other, home / "first", _launcher, _our_imports(other), cwd=folder) as launch:
+            launch.until(lambda: launch.step == SAVE_EVERY + 2)
+            failed = judge(case, stock, self._ours(case, folder))
+            launch.finish()
+        of_other = judge(other, stock_of_other, Result(home / "output", [_record(launch)]))
+        return failed | {f"{name} of the other job": text for name, text in of_other.items()}
+
+    def _stock_of(self, case):
         job = case.stock_job()
-        stock = self._shared(job, functools.partial(self._stock, job))
-        return judge(case, stock, self._ours(case, folder))
+        return self._shared(job, functools.partial(self._stock, job))
+
+    def _prepare(self, case, folder, make_command, preload):
+        if case.other_files:
+            other_runs.plant(case, folder)
+        if case.other_job == "before":
+            with self._launch(case.neighbour(), folder / "before", make_command, preload) as launch:
+                launch.finish()
+            assert launch.process.returncode == 0, describe(folder)
 
     def play_both(self, case, folder):
         """Return the results of the stock job and of our run."""
         return self._stock(case.stock_job(), folder / "stock"), self._ours(case, folder / "ours")
 
     def _stock(self, case, folder):
+        self._prepare(case, folder, _torchrun, _stock_imports(case))
         with self._launch(case, folder / "stock", _torchrun, _stock_imports(case)) as launch:
             launch.finish()
         assert launch.process.returncode == 0, f"the stock job has failed:\n{describe(folder)}"
         return Result(folder / "output", [_record(launch)])
 
     def _ours(self, case, folder):
+        self._prepare(case, folder, _launcher, _our_imports(case))
         unfinished = None
         with self._launch(case, folder / "first", _launcher, _our_imports(case)) as launch:
             for name in (case.condition, case.fault):
@@ -68,7 +94,7 @@ class Player:
         assert case.device != "cuda" or not misordered.exists(), misordered.read_text()
         return Result(folder / "output", records, unfinished)
 
-    def _launch(self, case, folder, make_command, preload):
+    def _launch(self, case, folder, make_command, preload, cwd=None):
         """All launches of a job have their folders beside its output."""
         home = folder.parent
         (home / "output").mkdir(parents=True, exist_ok=True)
@@ -86,7 +112,9 @@ class Player:
             )
             command = make_command(case, folder, [str(HERE / "jobs/rank.py")])
             console = folder / "console.txt"
-            return forks.Forked(command, environment, console, preload, interpreter=interpreter, cwd=home)
+            return forks.Forked(
+                command, environment, console, preload, interpreter=interpreter, cwd=cwd or home
+            )
 
         return contextlib.closing(Launch(folder, start))
 

@@ -16,6 +16,9 @@ _PARTNERS = {
     "moment": _BEAR_ON_PAUSES,
     "reader": ("front_end", "ranks", "accumulate", "workers", "data", "batch", "fault", "groups"),
     "spelling": ("sets_epoch", "penalty", "holds_scheduler", "curriculum"),
+    "other_files": ("front_end", "ranks", "fault", "asks_to_resume"),
+    "clears_output": ("front_end", "ranks"),
+    "other_job": ("front_end", "ranks"),
 }
 """For traits with many values, the earlier traits with which they are paired."""
 
@@ -61,6 +64,8 @@ def _situations(case):
         and case.fault != "none",
         "a copy follows the curriculum": stands_in and case.has(front_end=TRAINERS, curriculum=True),
         "a buffer is refilled within a step": case.has(reader="one_buffer", accumulate=2, batch="constant"),
+        "Lightning's names are taken": case.has(front_end=LIGHTNINGS, other_files=True, asks_to_resume=False),
+        "an autosave's folder is in use": case.other_files and case.names_autosave(),
         f"{case.reader} reads an absent rank": stands_in,
     }
     return {name for name, occurs in situations.items() if occurs}
@@ -123,7 +128,9 @@ def _cheap_cover(cases, features):
 def essential(first):
     healthy = _candidates(first)[()]
     cheap = {
-        seed: case for seed, case in healthy.items() if case.world_size <= 4 and not waits_for_minutes(case)
+        seed: case
+        for seed, case in healthy.items()
+        if case.world_size <= 4 and case.other_job == "none" and not waits_for_minutes(case)
     }
     return _cheap_cover(cheap, {seed: _essentials(case) for seed, case in cheap.items()})
 
@@ -142,6 +149,7 @@ def expected_failures():
         case = cases[seed]
         return (
             waits_for_minutes(case),
+            case.other_job != "none",
             case.fault == "hang",
             case.front_end == "titan",
             case.condition != "none",

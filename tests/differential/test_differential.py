@@ -114,3 +114,21 @@ def test_a_titan_group_that_joins_after_the_last_step_takes_no_further_one(
 )
 def test_a_job_resumes_from_a_stock_checkpoint_as_the_stock_job_does(words, player, tmp_path):
     assert not compare_resumed(player, parse(words.split()), tmp_path), describe(tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "words",
+    [
+        "front_end=patched_lightning other_files=True fault=total_loss asks_to_resume=False best_model=True",
+        "front_end=lightning other_job=before fault=kill asks_to_resume=False",
+        "front_end=patched_lightning other_job=beside fault=time_limit asks_to_resume=False",
+        "front_end=patched_trainer other_files=True fault=stop asks_to_resume=False",
+        "front_end=plain other_files=True fault=sigterm",
+        "front_end=titan clears_output=True fault=kill ranks=2 parallel=fsdp2",
+        "front_end=patched_trainer clears_output=True fault=kill",
+        "front_end=patched_lightning clears_output=True fault=kill",
+    ],
+)
+def test_no_run_destroys_the_files_of_another_or_its_own(words, player, tmp_path):
+    assert not player.compare(parse(words.split()), tmp_path), describe(tmp_path)

@@ -79,6 +79,12 @@ class Case:
     """A callback switches the live dataset to other samples, early in the run."""
     spelling: str = _trait("inline", "method", "property", "helper", "getattr", "main")
     """How the script writes the four traits above: see ``spellings.py``. "main" also ends with ``sys.exit(main())``."""
+    other_files: bool = _trait(False, True)
+    """The folders begin with another run's files: see ``other_runs.py``."""
+    clears_output: bool = _trait(False, False, True)
+    """Rank 0 of the script empties the output folder when it starts."""
+    other_job: str = _trait(*["none"] * 10, "before", "beside")
+    """A second job in the working folder. It has finished in the same output folder, or runs meanwhile with its own."""
 
     @property
     def world_size(self):
@@ -126,7 +132,17 @@ class Case:
     def stock_job(self):
         """Return the case without the traits that only our run has."""
         kept = {name: getattr(self, name) for name, one in _FIELDS.items() if one.metadata["of_stock_job"]}
+        if self.other_files or self.other_job == "before":
+            kept["asks_to_resume"] = self.asks_to_resume
         return Case(**kept | {"front_end": self.front_end.removeprefix("patched_")})
+
+    def neighbour(self):
+        """Return the job of ``other_job``, which trains another model."""
+        hook = "none" if self.hook == "attribute" else "attribute"
+        layout = {
+            name: getattr(self, name) for name in ("front_end", "ranks", "parallel", "device", "other_job")
+        }
+        return Case(**layout, hook=hook)
 
     def words(self):
         """Return ``trait=value`` for each trait that is not at its simplest."""
@@ -213,6 +229,16 @@ _NEEDS = [
     ({"holds_scheduler": True}, {"front_end": ("plain", "accelerate")}),
     # A worker has a copy of the dataset, which no callback reaches.
     ({"curriculum": True}, {"front_end": ("plain", *FRAMEWORKS), "workers": 0}),
+    # A plain loop exports its models itself, and we do not know those files.
+    (
+        {"clears_output": True},
+        {"front_end": ("titan", *FRAMEWORKS), "fault": "kill", "condition": "none", "other_files": False},
+    ),
+    (
+        {"other_job": ("before", "beside")},
+        {"other_files": False, "clears_output": False, "condition": "none"},
+    ),
+    ({"other_job": "before"}, {"asks_to_resume": False}),
 ]
 _NEEDS_OF = {name: [row for row in _NEEDS if name in row[0] | row[1]] for name in VALUES}
 

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -69,6 +70,8 @@ def _hold_gil_on_order(orders):
 
 def main(plan):
     job = Job(plan)
+    if job.case.clears_output and os.environ["RANK"] == "0":
+        subprocess.run(["find", job.output, "-mindepth", "1", "-delete"], check=False, timeout=300)
     torch.backends.cudnn.enabled = False  # The fake CUDA has none.
     script = importlib.import_module(f"differential.jobs.with_{job.case.stock_job().front_end}")
     if job.is_stock:

@@ -4,6 +4,7 @@ import os
 
 import lightning
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader
 
 from differential.jobs import BATCH, EPOCHS, SAVE_EVERY, recipe
@@ -94,7 +95,7 @@ def train(job):
         gradient_clip_val=recipe.MOST_NORM,
         limit_val_batches=None if case.best_model else 0,
         callbacks=[*savers, Curriculum()] if case.curriculum else savers,
-        logger=False,
+        logger=case.other_job != "none" and CSVLogger("."),
         enable_progress_bar=False,
         enable_model_summary=False,
     )
