@@ -253,3 +253,5 @@ class JobView:
     waiting: str
     peers: tuple[PeerView, ...]
     story: tuple[str, ...]
+    late: tuple[str, ...] = ()
+    """See ``Runs.late_groups``."""

@@ -28,6 +28,11 @@ def _share_launcher(one: Traits, other: Traits) -> bool:
     return LAUNCHER in one and one[LAUNCHER] == other.get(LAUNCHER)
 
 
+def restart_key(replica_id: str, traits: Traits) -> str:
+    """Return what a group knows about itself before it has built anything, and a scheduler's restart keeps."""
+    return f"{replica_id} {traits.get(COMMAND)} {traits.get(SEED)}"
+
+
 def differences(new: Traits, run: Collection[Traits]) -> list[str]:
     """Return the traits in which ``new`` differs from every group of ``run``."""
     if not run or (LAUNCHER in new and any(_share_launcher(new, other) for other in run)):

@@ -162,7 +162,9 @@ class QuorumCore:
         reason, awaited = (self._round.reason, self._round.awaited) if self._round else ("", ())
         waiting = forming.awaited_text(self._roster, awaited) if awaited else self._decisions.waiting
         peers, decisions = _peer_views(self._roster, self._blame, now_ms), tuple(self.decision_log())
-        return JobView(self.epoch, self.q_last, reason, waiting, peers, decisions)
+        return JobView(
+            self.epoch, self.q_last, reason, waiting, peers, decisions, self._runs.late_groups(now_ms)
+        )
 
     def version_conflict(self, process: Process, hello: Hello) -> str | None:
         """Why ``process`` would be refused for its protocol version (rule L7), or None."""

@@ -92,6 +92,17 @@ class Runs:
         q_last = self._roster.q_last
         return self._is_over() or (q_last is not None and q_last.id == self._previous_run_id)
 
+    def late_groups(self, now_ms: int) -> tuple[str, ...]:
+        """Return the launches and restart keys of the groups that have missed the end, and so need no checkpoint."""
+        late = [] if self.finished is None else list(self.finished.missed)
+        if not self._has_stopped() or now_ms >= self._stopped_ms + service.LATE_RESTART.ms:
+            return tuple(late)
+        if self._is_over() or any(group.stage is _Stage.CLOSING for group in self._groups.values()):
+            for name, group in self._groups.items():
+                if group.is_unsupervised and group.stage is _Stage.UNFINISHED:
+                    late += filter(None, (group.identity.launch, kinship.restart_key(name, group.traits)))
+        return tuple(late)
+
     # --- events ---
 
     def screen(self, process: Process, hello: Hello) -> Retired | None:

@@ -343,7 +343,7 @@ class StatusReply(_message.Message):
     def __init__(self, jobs: _Optional[_Iterable[_Union[JobStatus, _Mapping]]] = ..., http_port: _Optional[int] = ...) -> None: ...
 
 class JobStatus(_message.Message):
-    __slots__ = ("job_id", "epoch", "quorum", "round", "waiting", "peers", "story", "readers")
+    __slots__ = ("job_id", "epoch", "quorum", "round", "waiting", "peers", "story", "readers", "late")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FIELD_NUMBER: _ClassVar[int]
@@ -352,6 +352,7 @@ class JobStatus(_message.Message):
     PEERS_FIELD_NUMBER: _ClassVar[int]
     STORY_FIELD_NUMBER: _ClassVar[int]
     READERS_FIELD_NUMBER: _ClassVar[int]
+    LATE_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     epoch: int
     quorum: Quorum
@@ -360,7 +361,8 @@ class JobStatus(_message.Message):
     peers: _containers.RepeatedCompositeFieldContainer[PeerStatus]
     story: _containers.RepeatedScalarFieldContainer[str]
     readers: _containers.RepeatedCompositeFieldContainer[ReaderStatus]
-    def __init__(self, job_id: _Optional[str] = ..., epoch: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., round: _Optional[str] = ..., waiting: _Optional[str] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., story: _Optional[_Iterable[str]] = ..., readers: _Optional[_Iterable[_Union[ReaderStatus, _Mapping]]] = ...) -> None: ...
+    late: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, job_id: _Optional[str] = ..., epoch: _Optional[int] = ..., quorum: _Optional[_Union[Quorum, _Mapping]] = ..., round: _Optional[str] = ..., waiting: _Optional[str] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., story: _Optional[_Iterable[str]] = ..., readers: _Optional[_Iterable[_Union[ReaderStatus, _Mapping]]] = ..., late: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PeerStatus(_message.Message):
     __slots__ = ("process", "connected", "asked", "state", "position", "address", "silent_ms")

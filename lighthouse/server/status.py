@@ -22,6 +22,7 @@ def job_status(job_id: str, view: JobView) -> pb.JobStatus:
         waiting=view.waiting,
         peers=[_peer_status(peer) for peer in view.peers],
         story=view.story,
+        late=view.late,
     )
 
 

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 import torchft_plus as ft
+from torchft_plus.manager.job.services import job_of
 
 
 def obey(point):
@@ -33,6 +34,8 @@ def main():
     dist.barrier()
     obey("start")
     manager = ft.Manager(ft.ProcessGroupGloo(), min_replica_size=1)
+    if job_of(manager).peers_hold_state():
+        obey("skips_checkpoint")
     model = manager_first.build()
     replicated, optimizer = ft.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=options.lr))
     try:

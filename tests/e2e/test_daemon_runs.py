@@ -90,6 +90,7 @@ def test_a_late_restart_exits_and_a_rerun_trains(cluster, tmp_path, ranks, flags
     hold.unlink()
     cluster.assert_trained(groups, ranks)
     assert not (tmp_path / "reached.replica_0.2.start").exists()
+    assert (tmp_path / "reached.replica_0.1.skips_checkpoint").exists()
     assert not list(tmp_path.glob("reached.replica_0.1.[0-9]*"))
 
     began = fetch_report(cluster.address)["began"]

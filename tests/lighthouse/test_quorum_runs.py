@@ -9,7 +9,7 @@ from core_driver import Driver, process
 
 from lighthouse.common.messages import FINISHED, Announce, Finish, Head, Identity, Position, Progress
 from lighthouse.core.interface import ExitSeen
-from lighthouse.core.kinship import COMMAND, GROUPS, INNER_OPTIMIZER, LAUNCHER, OPTIMIZER, SEED
+from lighthouse.core.kinship import COMMAND, GROUPS, INNER_OPTIMIZER, LAUNCHER, OPTIMIZER, SEED, restart_key
 from lighthouse.server.storage import SqliteStorage
 
 USUAL = dict.fromkeys((COMMAND, GROUPS, INNER_OPTIMIZER, OPTIMIZER, SEED), "usual")
@@ -160,6 +160,15 @@ def test_a_late_group_is_dismissed_only_when_the_writer_has_succeeded() -> None:
     assert fate(succeed(driver, "a"), "c2") == "dismissed"
 
 
+def test_a_late_group_needs_no_checkpoint_unless_the_writer_has_failed() -> None:
+    assert not running().core.view(0).late
+    for driver in (closing(), succeed(closing(), "ab")):
+        assert set(driver.core.view(driver.now_ms).late) == {"c", restart_key("c", USUAL)}
+    driver = succeed(closing(), "b")
+    driver.exit_seen("a")
+    assert not driver.core.view(driver.now_ms).late
+
+
 def test_a_group_that_is_joining_when_the_holders_exit_is_dismissed() -> None:
     driver = running()
     driver.exit_seen("c")
@@ -240,3 +249,12 @@ def test_only_the_same_run_inherits_the_loss_of_a_killed_one(changed: list[str],
         start(driver, name, *changed)
     driver.wait(5_000, "a2 b2 c2")
     assert driver.members == "a2 b2 c2" and losses(driver) == lost
+
+
+def test_groups_that_shut_down_in_a_crash_have_not_finished() -> None:
+    driver = closing()
+    for name in "ab":
+        driver.exit_seen(name)
+    for name in ("c2", "a2", "b2"):
+        start(driver, name, attempt=1)
+    assert driver.members == "a2 b2 c2" and losses(driver) == [LAST]

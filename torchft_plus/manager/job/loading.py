@@ -13,6 +13,7 @@ from lighthouse.common.security import Security
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.job.storage_errors import cause_of, is_failure
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.manager.start import identity
 from torchft_plus.state.errors import StateError
 
 logger = logging.getLogger(__name__)
@@ -112,11 +113,17 @@ def newest_usable(
 
 
 def peers_hold_state(address: str, job_id: str, replica_id: str, security: Security | None) -> bool:
-    """Return whether the Lighthouse knows another connected group that holds the state of a committed step."""
+    """Return whether the Lighthouse knows another connected group that holds the state of a committed step.
+
+    This is also True for a group that has missed the end of the run. It is dismissed at its first step (rule L15), and
+    must not fail before that on a final checkpoint that holds only weights.
+    """
     try:
         reply = fetch_status(address, job_id, security=security, wait=False)
     except (LighthouseUnreachable, LighthouseRefused):
         return False
+    if any(identity.is_among(job.late, replica_id) for job in reply.jobs):
+        return True
     return any(
         peer.connected
         and peer.process.replica_id != replica_id

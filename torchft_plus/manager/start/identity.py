@@ -37,25 +37,45 @@ def describe(
     settings: Settings, optimizers: Iterable[Optimizer], groups: int | None, windowed: bool
 ) -> Identity:
     """Return this group's identity. ``groups`` is the number of groups that share the data, if it is known."""
-    given = [
-        *_flags(sys.argv[1:]),
-        *((name.partition(" in ")[0], value) for name, value in settings_in_files()),
-    ]
-    given += sorted(item for item in os.environ.items() if _SEED.search(item[0]) or _RATE.search(item[0]))
-    command = [(name, value) for name, value in given if not (_SEED.search(name) or _PLACE.search(name))]
+    given = _given()
+    traits = _traits_of_command(given)
     rates = [value for name, value in given if _RATE.search(name)]
-    traits: dict[str, object] = {
-        kinship.SEED: [value for name, value in given if _SEED.search(name) and name != "PL_GLOBAL_SEED"],
-        kinship.COMMAND: (sys.argv[:1], command, _working_folder(), os.environ.get(EVENTS_VARIABLE)),
-        kinship.INNER_OPTIMIZER if windowed else kinship.OPTIMIZER: (rates, [*map(_options, optimizers)]),
-    }
+    traits[kinship.INNER_OPTIMIZER if windowed else kinship.OPTIMIZER] = _digest(
+        (rates, [*map(_options, optimizers)])
+    )
     if groups is not None:
-        traits[kinship.GROUPS] = groups
+        traits[kinship.GROUPS] = _digest(groups)
     if settings.has_watchdog:
-        traits[kinship.LAUNCHER] = launch_id()
-    digests = {name: _digest(value) for name, value in traits.items()}
+        traits[kinship.LAUNCHER] = _digest(launch_id())
     launch, attempt = _torchrun()
-    return Identity(digests, launch, attempt, is_named=settings.job_id != Options().job_id)
+    return Identity(traits, launch, attempt, is_named=settings.job_id != Options().job_id)
+
+
+def is_among(late: Sequence[str], replica_id: str) -> bool:
+    """Return whether this process restarts one of the groups that the Lighthouse lists as ``late``."""
+    if not late:
+        return False
+    launch, attempt = _torchrun()
+    return (attempt > 0 and launch in late) or kinship.restart_key(
+        replica_id, _traits_of_command(_given())
+    ) in late
+
+
+def _given() -> list[tuple[str, str]]:
+    """Return the names and values of the command's flags, of its files' keys, and of variables for seeds and rates."""
+    keys = [(name.partition(" in ")[0], value) for name, value in settings_in_files()]
+    # Lightning sets this variable itself, possibly at random.
+    names = sorted(os.environ.keys() - {"PL_GLOBAL_SEED"})
+    variables = [(name, os.environ[name]) for name in names if _SEED.search(name) or _RATE.search(name)]
+    return [*_flags(sys.argv[1:]), *keys, *variables]
+
+
+def _traits_of_command(given: Sequence[tuple[str, str]]) -> dict[str, str]:
+    command = [(name, value) for name, value in given if not (_SEED.search(name) or _PLACE.search(name))]
+    return {
+        kinship.SEED: _digest([value for name, value in given if _SEED.search(name)]),
+        kinship.COMMAND: _digest((sys.argv[:1], command, _working_folder(), os.environ.get(EVENTS_VARIABLE))),
+    }
 
 
 def _flags(words: Sequence[str]) -> Iterator[tuple[str, str]]:
