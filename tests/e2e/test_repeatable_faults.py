@@ -51,3 +51,9 @@ def test_the_others_finish_if_a_restarted_script_refuses_the_output_folder(tmp_p
     assert status == 0 and (tmp_path / "weight").read_text() == WEIGHT, console
     assert console.count("runs the script from the top") == 1 and cause in console.splitlines()[-1], console
     assert (tmp_path / f"run-{fault}/logs/replica_1.0.log").read_text().count("--- incarnation") == 3
+
+
+@pytest.mark.long
+def test_a_run_has_not_finished_if_its_only_group_skips_training_after_a_restart(tmp_path):
+    status, console = launch(tmp_path, "skip", groups=1)
+    assert status == 1 and "status 0 before training" in console, console

@@ -745,11 +745,10 @@ class Supervisor:
             if has_manager or self._policy.is_ending or not groups[incarnation.replica_id].has_trained:
                 return None
             trains_on = any(group.trains and not group.incarnation.finishing for group in groups.values())
-            return (
-                StartFault("it exited with status 0 before training", refuses_output=True)
-                if trains_on
-                else None
-            )
+            has_ended = any(other.done for other in self._history.progress.replicas.values())
+            if has_ended and not trains_on:
+                return None
+            return StartFault("it exited with status 0 before training", refuses_output=True)
         statuses = [other.status for part in incarnation.parts.values() for other in part.exits]
         statuses += [error.integer("status", 1) for error in incarnation.errors if is_own_error(error)]
         cause = cause_of(exit_.rank, exit_.status, incarnation.errors, exit_.last_lines)

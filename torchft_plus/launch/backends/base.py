@@ -18,6 +18,7 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.spool import Spool
 from torchft_plus.config import RunFile
 from torchft_plus.config.paths import escape
+from torchft_plus.config.urls import without_password
 from torchft_plus.launch.cluster.fleet import Loss
 from torchft_plus.launch.errands import errand
 
@@ -37,6 +38,8 @@ class AgentCommand:
     def words(self, host: str, *, shared_folder: bool) -> list[str]:
         """Return the agent's command line. ``host`` must have the run file at the same path."""
         autosave = self.run.fault_tolerance.autosave
+        if without_password(autosave) != autosave:  # Every user can see a command line.
+            autosave = ""
         return [
             *(
                 self.run.launch.cluster.host_python or sys.executable,

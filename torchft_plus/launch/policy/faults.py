@@ -18,7 +18,8 @@ from torchft_plus.launch.policy.crashes import is_crash
 
 _KILLS = {-signal.SIGKILL, -signal.SIGTERM, 128 + signal.SIGKILL, 128 + signal.SIGTERM}
 _OUTPUT_EXISTS = re.compile(
-    r"FileExistsError|File exists|already (exist|contain)|(not|non|n't|must be)[ -]?empty|overwrite"
+    r"FileExistsError|File exists|already (exist|contain)|overwrite(?!_cache)"
+    r"|(?<!\[Errno 39\] Directory )(not|non|n't|must be)[ -]?empty"
     r"|assert not .*(exists|is_?dir|listdir|iterdir)",
     re.IGNORECASE,
 )
