@@ -364,6 +364,14 @@ def test_lightning_finds_its_last_checkpoint_in_the_loggers_folder(fit, new_mana
     assert [path.parts[-3] for path in tmp_path.rglob("last*.ckpt")] == [version or "version_0"]
 
 
+def test_each_task_of_a_lightning_sweep_resumes_its_own_version(fit, new_manager, tmp_path, monkeypatch):
+    def run(seed, steps):
+        monkeypatch.setattr("sys.argv", ["train.py", f"--seed={seed}"])
+        return fit_in(tmp_path, FaultTolerantStrategy(new_manager()), steps, "last")
+
+    assert [run(0, 2), run(1, 4), run(0, 6), run(1, 6)] == [2, 4, 4, 2]
+
+
 def test_a_lightning_run_that_leaves_overwrites_no_other_runs_last_checkpoint(fit, new_manager, tmp_path):
     manager = new_manager()
     fit_in(tmp_path, "auto", dirpath=tmp_path / "out")
@@ -410,7 +418,7 @@ def test_trainers_checkpoint_on_leaving_overwrites_no_other_runs(new_manager, ou
         shutil.copytree(output / "checkpoint-2", output / f"checkpoint-{step}")
     before = contents_of(output)
     trainer = make_trainer(new_manager(), output, 100)
-    trainer.args.save_steps = 50
+    trainer.args.save_steps = 0
     left = leave_after(trainer, 2)
     assert contents_of(output) == before
     (saved,) = output.glob(".torchft_plus/*/checkpoint-*")

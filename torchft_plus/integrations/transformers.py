@@ -558,6 +558,9 @@ class FaultTolerantMixin(HubUploads):
         best = self._best_checkpoint()
         if self.args.save_total_limit == 1 and self.state.best_global_step:
             job.barrier()  # The writer is about to delete all other checkpoints.
+            last = Path(self.args.output_dir, f"{_PREFIX}{self.state.global_step}")
+            if best and last != Path(best):
+                job.services.saved_files.pruned(str(last))
         self.state.best_model_checkpoint = best
         if not self.manager.is_writer_group():
             # This group may have to save the final model, but must not delete checkpoints.
@@ -676,7 +679,8 @@ class FaultTolerantMixin(HubUploads):
         exists, is_own = job.services.from_leader(
             lambda: [target.exists(), checkpoint_folder.holds_progress(target, progress)]
         )
-        is_due = self.args.save_strategy == "steps" and step % self.state.save_steps == 0
+        every = self.state.save_steps if self.args.save_strategy == "steps" else 0
+        is_due = every > 0 and step % every == 0
         with ExitStack() as stack:
             if not (is_own or is_due):
                 stack.enter_context(replaced(self, _marks={checkpoint_folder.UNREQUESTED: True}))

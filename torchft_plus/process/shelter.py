@@ -14,6 +14,7 @@ import hashlib
 import json
 import os
 import random
+import re
 import time
 from collections import defaultdict
 from collections.abc import Iterator
@@ -96,7 +97,8 @@ class Shelter:
         for start in _children(self._starting):
             by_folder: dict[str, list[_Entry]] = defaultdict(list)
             for entry in _entries(start):
-                by_folder[os.path.dirname(entry.path)].append(entry)
+                # A script may give each step a folder, and prune those.
+                by_folder[re.sub(r"\d+", "", os.path.dirname(entry.path))].append(entry)
             cleared = [entry for entries in by_folder.values() if _is_gone(entries[0]) for entry in entries]
             for entry in filter(_is_gone, cleared):
                 if os.path.lexists(entry.links):

@@ -79,6 +79,18 @@ def test_the_next_experiment_branches_from_the_same_checkpoint(tmp_path, command
     assert loaded_step(tmp_path / "base") == 2
 
 
+def test_short_launches_advance_although_they_save_only_elsewhere(tmp_path, command):
+    left = 0
+    for launch in range(3):
+        command(f"train.py --name {launch}")
+        with lone_job() as job:
+            job.manager.load_checkpoint(tmp_path / "checkpoints")
+            assert job.manager.current_step() == left
+            job.train(left + 1, tmp_path / "best", every=1)
+            assert not left or list(tmp_path.glob("checkpoints/.*/*/step-*/*"))
+            left = leave(job)
+
+
 def test_removing_the_checkpoints_starts_the_job_over(tmp_path):
     with lone_job() as job:
         job.manager.load_checkpoint(tmp_path)

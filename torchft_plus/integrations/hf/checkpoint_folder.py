@@ -98,15 +98,17 @@ def numbered(parent: Path, prefix: str) -> dict[int, Path]:
 def surplus(newest: Path, prefix: str, limit: int | None, best: Path | None = None) -> list[Path]:
     """Return the checkpoints to delete once ``newest`` is complete. ``best`` stays, and counts towards ``limit``.
 
-    An unrequested checkpoint takes the place of no other.
+    An unrequested checkpoint takes the place of no regular one.
     """
-    if limit is None or limit < 1 or is_unrequested(newest):
+    if limit is None or limit < 1:
         return []
     # A later checkpoint is another writer's, or belongs to a run that was rolled back.
     step = int(newest.name.removeprefix(prefix))
     older = [path for number, path in numbered(newest.parent, prefix).items() if number < step]
     others = [path for path in older if best is None or path.name != best.name]
     unrequested = [path for path in others if is_unrequested(path)]
+    if is_unrequested(newest):
+        return unrequested
     regular = [path for path in others if path not in unrequested]
     return unrequested + regular[max(0, limit - 1 - (len(older) - len(others))) :]
 

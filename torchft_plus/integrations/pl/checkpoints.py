@@ -299,6 +299,11 @@ class Checkpointing(_Base):
                 storage.warn(
                     'ckpt_path is "last", but no ModelCheckpoint has save_last, so training starts from step 0'
                 )
+            elif not storage.from_peers and folder and re.fullmatch(r"version_[1-9]\d*", folder.parent.name):
+                storage.warn(
+                    f'ckpt_path is "last", but {folder} has no checkpoint, so training starts from step 0: to continue '
+                    "an earlier version, give the logger that version"
+                )
 
     def _restore_model(self, restore: Callable[[], None]) -> None:
         """Load the weights of the chosen checkpoint and, if they fit, the run's progress."""

@@ -10,7 +10,7 @@ import json
 import os
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
 from typing import Any
 
@@ -22,6 +22,7 @@ from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.manager.job.prelude import PRELUDE
 from torchft_plus.manager.job.storage import RemoteStorage
+from torchft_plus.manager.job.unrequested_saves import command_digest
 from torchft_plus.process.launch_id import launch_id
 
 FORMAT = 1
@@ -39,7 +40,7 @@ class Continues(Enum):
     SHARED = auto()
     """That of ``SHARED_VERSION``."""
     NEWEST = auto()
-    """The newest version that one of our jobs has saved in, or else the shared one."""
+    """The newest version that the same command has saved in, or else the shared one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +51,8 @@ class _Owner:
     """Without a launcher this stands for the Lighthouse and the job id, which an earlier run may have had too."""
     autosave: str
     """A digest of the named autosave folder, or an empty string."""
+    command: str = field(compare=False)
+    """A digest of the first group's. Other groups may have their own flags."""
 
 
 def share_versions(loggers: Sequence[Any], job: Job, continues: Continues) -> None:
@@ -79,6 +82,7 @@ class _Versions:
             index,
             launch_id() or _digest(f"{settings.lighthouse_address} {settings.job_id}"),
             _digest(settings.autosave) if settings.names_autosave else "",
+            command_digest(),
         )
 
     def choose(self, continues: Continues) -> int | str:
@@ -109,8 +113,12 @@ class _Versions:
         for number, owner in owners.items():
             if resumes_autosave and replace(owner, launch=self._own.launch) == self._own:
                 return number
-        for number in owners if continues is Continues.NEWEST else ():
-            if self._names(f"version_{number}/checkpoints"):
+        for number, owner in owners.items() if continues is Continues.NEWEST else ():
+            if owner.command == self._own.command and self._names(f"version_{number}/checkpoints"):
+                self._job.storage.warn(
+                    f'ckpt_path is "last", so this run continues in {self._root}/version_{number}, where the same '
+                    "command has saved: give the logger a version to start a new run"
+                )
                 return number
         has_saves = not all(map(_LOGS.fullmatch, self._names(SHARED_VERSION)))
         if has_saves and (resumes_autosave or continues is not Continues.NONE):
@@ -143,7 +151,7 @@ class _Versions:
             try:
                 note = json.loads(self._files.cat_file(self._note_of(number), end=_MOST_BYTES))
                 check_format(self._note_of(number), note["format"], FORMAT)
-                owner = _Owner(note["logger"], note["launch"], note["autosave"])
+                owner = _Owner(note["logger"], note["launch"], note["autosave"], note["command"])
             except (FileNotFoundError, ValueError, LookupError, TypeError, RecursionError):
                 continue  # It is not this job's.
             if owner.logger == self._own.logger:

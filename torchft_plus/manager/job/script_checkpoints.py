@@ -19,6 +19,7 @@ from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
+from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.manager.job import folder_save, unrequested_saves
 from torchft_plus.manager.job.backlog import ends_within, start_reading
 from torchft_plus.manager.job.checkpoints import RunningSave
@@ -101,7 +102,7 @@ class ScriptCheckpoints(StepObserver):
         self._asked_at: dict[str, int] = {}
         """The step of the last order for each series of folders, whose names differ only in numbers."""
         self._unrequested: list[RankFolder] = []
-        """The unrequested saves that this job has found or written. The script's next checkpoint supersedes them."""
+        """The unrequested saves that this job has found or written. The next checkpoint in their folder supersedes them."""
         self._closed = False
 
     # --- saving ---
@@ -152,7 +153,8 @@ class ScriptCheckpoints(StepObserver):
         if folder is None:
             return
         every_group = folder.root in self._orders and self._orders[folder.root].every_group
-        is_home = folder is self._searched and (folder.root in self._orders or self._resumed is None)
+        was_home = self._resumed is None or Heir.SCRIPT in map(unrequested_saves.heir_of, self._unrequested)
+        is_home = folder is self._searched and (was_home or folder.root in self._orders)
         name_for = partial(unrequested_saves.name_for, folder, Heir.SCRIPT if is_home else Heir.COMMAND)
 
         def write(save: RunningSave) -> None:
@@ -211,7 +213,7 @@ class ScriptCheckpoints(StepObserver):
     def _write(self, order: _Order, save: RunningSave) -> None:
         order.failure = None
         self._writer.await_upload()
-        superseded = self._superseded_by(order)
+        superseded = [place for place in self._unrequested if unrequested_saves.is_in(order.folder, place)]
         confirm = partial(self._remove_unrequested, superseded) if superseded else None
         target = Target(order.folder, order.keep, confirm=confirm)
         if save.moment is not None:
@@ -225,21 +227,12 @@ class ScriptCheckpoints(StepObserver):
                 order.failure = error
                 raise
 
-    def _superseded_by(self, order: _Order) -> list[RankFolder]:
-        """Return the unrequested saves that nobody needs once ``order`` is written. Equal on all ranks."""
-        if order.folder in self._unrequested:
-            return []
-        searched = self._searched
-        if searched is not None and searched.root in self._orders and order.folder.root != searched.root:
-            return []
-        superseded, self._unrequested = self._unrequested, []
-        return superseded
-
-    @staticmethod
-    def _remove_unrequested(places: list[RankFolder]) -> None:
+    def _remove_unrequested(self, places: list[RankFolder]) -> None:
         for place in places:
+            self._unrequested.remove(place)
             with contextlib.suppress(OSError):
                 for head, names in place.listing().items():
+                    self._job.saved_files.pruned(os.path.dirname(place.path(head)))
                     place.remove(head, names)
                 for folder in (place.root, place.root.rpartition("/")[0]):
                     place.storage.remove(folder, [])
@@ -320,9 +313,9 @@ class ScriptCheckpoints(StepObserver):
         job = self._job
         own, others = folder_save.on_all_ranks(job.exchange, partial(unrequested_saves.find, folder))[0]
         self._unrequested = [folder.subfolder(name) for name in own]
-        if others and not own:
+        if others:
             job.warn(
-                f"this script has saved a later state with other arguments, which is not loaded: to continue from it, "
+                f"this script has left a state with other arguments, which is not loaded: to continue from it, "
                 f"move the contents of {folder.subfolder(others[0]).name} into {folder.name}"
             )
         found: list[Verified | None] = []
@@ -331,7 +324,13 @@ class ScriptCheckpoints(StepObserver):
                 found.append(Search(job, self._runtime.state, place, register).run())
             except NoUsableCheckpoint as error:
                 job.warn(f"the state that was saved on leaving is skipped: {error.__cause__ or error}")
-        return max(filter(None, found), key=lambda save: save.plan.manifest.head.order, default=None)
+        newest = max(filter(None, found), key=lambda save: save.plan.manifest.head.order, default=None)
+        if newest is not None and job.is_writer_group:
+            job.warn(
+                f"the job continues from step {newest.plan.manifest.head.step}, which it saved on leaving: remove "
+                f"{folder.subfolder(OWN_FOLDER).name} to use only the script's checkpoints"
+            )
+        return newest
 
     def _report_unfinished(self, name: str, step: int) -> None:
         """Warn of a start from ``step`` beside a newer, incomplete checkpoint, unless a running group is just writing it."""

@@ -32,7 +32,17 @@ class Heir(Enum):
 def name_for(folder: RankFolder, heir: Heir) -> str:
     """Return the place of a new save, relative to ``folder``. Raises OSError."""
     name = f"{OWN_FOLDER}/{_name_for_script(folder)}"
-    return name if heir is Heir.SCRIPT else f"{name}-{_command_digest()}"
+    return name if heir is Heir.SCRIPT else f"{name}-{command_digest()}"
+
+
+def heir_of(place: RankFolder) -> Heir:
+    """Return for whom ``name_for`` has named a place."""
+    return Heir.COMMAND if place.root.endswith(command_digest()) else Heir.SCRIPT
+
+
+def is_in(folder: RankFolder, place: RankFolder) -> bool:
+    """Return whether ``place`` is that of an unrequested save in ``folder``."""
+    return place.root.startswith(f"{folder.root}/{OWN_FOLDER}/")
 
 
 def find(folder: RankFolder) -> tuple[list[str], list[str]]:
@@ -40,7 +50,7 @@ def find(folder: RankFolder) -> tuple[list[str], list[str]]:
     if not (names := folder.storage.names(f"{folder.root}/{OWN_FOLDER}")):
         return [], []
     of_script = _name_for_script(folder)
-    own = {of_script, f"{of_script}-{_command_digest()}"}
+    own = {of_script, f"{of_script}-{command_digest()}"}
     return (
         [f"{OWN_FOLDER}/{name}" for name in names if name in own],
         [f"{OWN_FOLDER}/{name}" for name in names if name.startswith(of_script) and name not in own],
@@ -65,8 +75,9 @@ def _name_for_script(folder: RankFolder) -> str:
     return f"left-{_digest([os.path.basename(sys.argv[0]), newest])}"
 
 
-def _command_digest() -> str:
-    return _digest(without_resume_options(sys.argv[1:]))
+def command_digest() -> str:
+    """Return a digest of the script's name and its arguments, without those that ask to resume."""
+    return _digest([os.path.basename(sys.argv[0]), *without_resume_options(sys.argv[1:])])
 
 
 def _digest(value: object) -> str:
