@@ -285,8 +285,8 @@ class StepLoader(EpochLoop):
             )
         try:
             yield from self._batches()
-        except Left:
-            if self.batch == "wait" and self._sample is not None and self._sample.is_due:
+        except Left as left:
+            if self.batch == "wait" and self._owes_sample(left):
                 self._take_one(self._group, self._position(), begins_step=True)
             raise
 
@@ -550,9 +550,13 @@ class StepLoader(EpochLoop):
         try:
             yield from self._steps_of_run(stop)
         except Left as left:
-            if self._turns is not None and self._sample is not None and self._sample.is_due:
+            if self._turns is not None and self._owes_sample(left):
                 yield from self._step_after_leaving(self._turns, left)
             raise
+
+    def _owes_sample(self, left: Left) -> bool:
+        """Return whether this group has saved the run's last state between two steps."""
+        return left.save and not self._manager.in_step and self._sample is not None and self._sample.is_due
 
     def _step_after_leaving(self, turns: Turns, left: Left) -> Iterator[Step]:
         """Yield a step that raises ``left`` after one batch. A job that resumes from the autosave must repeat its result."""

@@ -132,6 +132,13 @@ AUTOSAVE_MARKER = Deadline(
     "The group warns that the folder is not shared.",
     Cost.REPORT,
 )
+AUTOSAVE_REMOVAL = Configured(
+    "`timeout_ms`",
+    60,
+    "The launcher to remove a finished run's autosaves",
+    "It names the folder, and exits.",
+    Cost.NOTHING,
+)
 BACKGROUND_WRITE = Configured(
     "`busy_timeout_ms`",
     1800,

@@ -121,7 +121,11 @@ class Storage:
             for old in surplus():
                 staging.delete(old)
 
-        return self.save(name, write, last, discard=staging and staging.discard, **options)
+        written = self.save(name, write, last, discard=staging and staging.discard, **options)
+        may_sample = resumes_by_itself and not (self._manager.in_step or options.get("local"))
+        if written and may_sample and (autosave := autosave_of(self._manager)):
+            autosave.sample_next_batch()
+        return written
 
     def staging(self, target: Path) -> Staging:
         """Return this group's hidden place for a save in ``target``. Rank 0 also removes what dead writers have left."""

@@ -197,6 +197,11 @@ class Autosave(StepObserver):
         else:
             self._covered_step = head.step
 
+    def sample_next_batch(self) -> None:
+        """Call on all ranks when this group has saved a state from which the job may resume by itself."""
+        if self.is_named:
+            self.unsampled = self._runtime.loop.core.head
+
     # --- for the loaders ---
 
     def note_sample(self, sample: Sample) -> None:
@@ -341,8 +346,7 @@ class Autosave(StepObserver):
 
     def notes(self) -> Mapping[str, float]:
         job = self._job
-        if (quorum := self._runtime.loop.core.quorum) is not None and quorum.replica_world_size == 1:
-            self.proof.refuse_now()
+        self._refuse_if_alone()
         self.proof.offer()
         if self._stage is _Stage.SAVES and self._settings.group_rank == 0 and job.is_writer_group:
             is_time = time.monotonic() >= self._saved_at_s + self._every_s
@@ -352,6 +356,10 @@ class Autosave(StepObserver):
         if self._stage is not _Stage.OFF and self._settings.group_rank == 0:
             self._sharing.offer()
         return {}
+
+    def _refuse_if_alone(self) -> None:
+        if (quorum := self._runtime.loop.core.quorum) is not None and quorum.replica_world_size == 1:
+            self.proof.refuse_now()
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         self.proof.step_committed()
@@ -395,6 +403,7 @@ class Autosave(StepObserver):
             self._claim.hold()
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
+        self._refuse_if_alone()
         if (quorum := self._runtime.loop.core.quorum) is not None:  # A resumed run may commit no step.
             self._announce(quorum.quorum_id)
         is_due, self._is_due = self._is_due, False
@@ -433,8 +442,8 @@ class Autosave(StepObserver):
             if save.background is not None and self._settings.autosave_every_s is None:
                 delay_s = time.monotonic() - began_s
                 save.background.add_done_callback(lambda _: self._learn_interval(delay_s, began_s))
-        if save.written and self.is_named and not within_step:
-            self.unsampled = self._runtime.loop.core.head
+        if save.written and not within_step:
+            self.sample_next_batch()
 
     def _learn_interval(self, delay_s: float, began_s: float) -> None:
         self._every_s = max(_LEAST_EVERY_S, _DELAYS_BETWEEN_SAVES * delay_s, 2 * (time.monotonic() - began_s))
@@ -470,7 +479,7 @@ class Autosave(StepObserver):
                 others = [entry for entry in record.checkpoints if entry[2] != checkpoint[2]]
                 record = replace(record, checkpoints=[checkpoint, *others][:_KEPT_CHECKPOINTS])
             if sample is not None:  # Its own state may still be unwritten.
-                record = replace(record, samples=[sample, *record.samples[:_KEEP]])
+                record = replace(record, samples=[sample, *record.samples[: _KEEP + _KEPT_CHECKPOINTS]])
             records.write_record(self._folder, self.proof.signed(record))
             self._hold_claim()  # A run that has claimed the folder meanwhile may not have seen the record.
 

@@ -153,7 +153,7 @@ class ResumeProof:
         if self._old is None:
             return
         if head is None:  # The job is still about to replace the folder's states.
-            if self._refuses(finding := self._changes.settle(_NO_BATCH)):
+            if self._refuses(finding := self._changes.settle(Finding(Answer.UNCLEAR))):
                 raise self._refusal(finding.text)
             return
         found = [sample for sample in self._old.samples if Head(sample.step, sample.quorum_id) == head]
