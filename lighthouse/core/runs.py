@@ -21,6 +21,7 @@ from lighthouse.core.roster import MAX_REMEMBERED, Roster
 
 MAX_STORED_LAUNCHES = 256
 _MAX_RIVALS = 64
+_HAS_FAILED = "the run has finished, but this group's script failed after training: see its earlier error"
 _OWN_JOB_ID = "give each run its own job_id (TORCHFT_PLUS_JOB_ID), and all groups of one run the same"
 
 
@@ -44,6 +45,8 @@ class _Group:
     step: int = 0
     """The step at which it has stopped training."""
     writer: str = ""
+    failed_step: int = 0
+    """The step after which this or an earlier attempt has shut its Manager down, and then reported an error."""
 
     @property
     def traits(self) -> Traits:
@@ -109,6 +112,9 @@ class Runs:
         """Return the answer to a process that must not be admitted, or None."""
         identity = hello.identity
         if self.finished is not None:
+            earlier = self._earlier_attempt(process, identity)
+            if self._is_over() and earlier is not None and earlier.failed_step >= self.finished.step:
+                return Retired(_HAS_FAILED, refused=True)
             if identity.attempt > self.finished.missed.get(identity.launch, identity.attempt):
                 self._late.add(process)
                 # A further script that this attempt starts is not late.
@@ -131,10 +137,11 @@ class Runs:
             return
         if self._roster.is_training(process, hello.quorum):
             self._add_member(new)
-        elif (earlier := self._earlier_attempt(new)) is not None:
+        elif (earlier := self._earlier_attempt(process, new.identity)) is not None:
             if earlier.stage is _Stage.FINISHED:
                 self._doubt_finish()
             earlier.stage = _Stage.UNFINISHED
+            new.failed_step = earlier.failed_step
             self._remember(new)
         elif self._last_step is not None:
             self._arrivals[process.replica_id] = new
@@ -181,6 +188,7 @@ class Runs:
             self._stop(group, _Stage.FINISHED, finish.step)
         elif group is not None and group.stage is _Stage.CLOSING:
             group.stage = _Stage.UNFINISHED
+            group.failed_step = group.step
 
     # --- decisions ---
 
@@ -237,7 +245,10 @@ class Runs:
             late = [group for group in groups if group.stage is _Stage.UNFINISHED]
             self._late = {group.process for group in late}
             for group in late:
-                self._roster.retire(group.process, _has_finished(step), left=True, finished=True)
+                if group.failed_step >= step:
+                    self._roster.retire(group.process, _HAS_FAILED, refused=True)
+                else:
+                    self._roster.retire(group.process, _has_finished(step), left=True, finished=True)
             closing = [group for group in groups if group.stage is _Stage.CLOSING]
             identities = [group.identity for group in (*late, *closing)[:MAX_STORED_LAUNCHES]]
             missed = {identity.launch: identity.attempt for identity in identities if identity.launch}
@@ -308,6 +319,8 @@ class Runs:
         if not group.traits:
             return
         self._groups[group.process.replica_id] = group
+        for rival in [rival for rival in self._rivals if rival[1] == group.traits]:
+            self._rivals.remove(rival)
         if len(self._groups) > MAX_REMEMBERED:
             del self._groups[next(iter(self._groups))]
         if self.finished is not None and group.identity.launch in self.finished.missed:
@@ -342,13 +355,13 @@ class Runs:
         launches = (group.identity.launch for group in self._groups.values() if group.identity.launch)
         return signs if signs and identity.launch not in launches else []
 
-    def _earlier_attempt(self, new: _Group) -> _Group | None:
-        """Return the group that torchrun has restarted as ``new``. A group without a fixed name has got a new one."""
-        if not (new.identity.launch and new.identity.attempt):
+    def _earlier_attempt(self, process: Process, identity: Identity) -> _Group | None:
+        """Return the group that torchrun has restarted as ``process``. A group without a fixed name has got a new one."""
+        if not (identity.launch and identity.attempt):
             return None
-        candidates = (self._groups.get(new.process.replica_id), *reversed(self._groups.values()))
-        group = next((one for one in candidates if one and one.identity.launch == new.identity.launch), None)
-        return group if group is not None and group.identity.attempt < new.identity.attempt else None
+        candidates = (self._groups.get(process.replica_id), *reversed(self._groups.values()))
+        group = next((one for one in candidates if one and one.identity.launch == identity.launch), None)
+        return group if group is not None and group.identity.attempt < identity.attempt else None
 
     def _looks_restarted(self, new: _Group) -> bool:
         earlier = self._groups.get(new.process.replica_id)

@@ -140,7 +140,17 @@ def test_a_replacement_that_started_too_early_may_try_again() -> None:
     driver.pong("a")
     driver.exit_seen("a")
     start(driver, "a3", COMMAND)
-    assert fate(driver, "a3") == "admitted"
+    driver.exit_seen("b")
+    start(driver, "b2", COMMAND)
+    assert fate(driver, "a3") == fate(driver, "b2") == "admitted"
+
+
+@pytest.mark.parametrize(("before", "after"), [("a", ""), ("", "a")])
+def test_a_restart_does_not_hide_an_error_after_training(before: str, after: str) -> None:
+    driver = succeed(closing(), before)
+    driver.exit_seen("b")
+    start(driver, "b2", attempt=1)
+    assert fate(succeed(driver, after), "b2") == "refused"
 
 
 def test_members_take_precedence_after_a_restart_of_the_lighthouse() -> None:

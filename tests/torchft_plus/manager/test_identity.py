@@ -14,6 +14,7 @@ from torchft_plus.process.launch_id import launch_id, new_incarnation
     ("one", "other", "expected"),
     [
         ("--fault_tolerance.replica_id 0", "--fault_tolerance.replica_id=1", []),
+        ("", "--fault_tolerance.group_size=3", []),
         ("--out a", "--out=a", []),
         ("--out a", "--out b", [COMMAND]),
         ("", "--debug.seed 7", [SEED]),

@@ -28,7 +28,9 @@ def _ending_in(words: str) -> re.Pattern[str]:
 
 _SEED = _ending_in("seed")
 _RATE = _ending_in("lr|learning.rate")
-_PLACE = _ending_in("replica|group|(replica|group).(id|index|rank)|(local|node).rank")
+_PLACE = _ending_in(
+    "replica|group|(replica|group).(id|index|rank|size)|(num.)?(replicas|groups)|(local|node).rank"
+)
 _OPTIONS = ("lr", "betas", "eps", "weight_decay", "momentum")
 """Others, such as ``fused``, may depend on a group's hardware."""
 
