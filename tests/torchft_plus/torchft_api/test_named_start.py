@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import GracefulExit, Manager, prepare
+from torchft_plus import GracefulExit, Head, Manager, prepare
+from torchft_plus.manager.job.named_start import OwnSaves
 from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
 
 
@@ -16,12 +17,14 @@ def start(source, output, stop, habit=""):
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
         try:
-            layer = torch.nn.Linear(2, 1)
+            layer = torch.nn.Linear(2, 200)
             model, optimizer = prepare(manager, layer, torch.optim.SGD(layer.parameters(), 0.1))
             manager.load_checkpoint(source)
             loaded = manager.current_step()
             if habit == "lowers the rate":
                 optimizer.param_groups[0]["lr"] /= 10
+            elif habit == "resets a row":
+                layer.weight.data[-1] = 0
             for step in manager.steps(stop):
                 optimizer.zero_grad()
                 model(torch.ones(2)).sum().backward()
@@ -52,7 +55,13 @@ def named(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("stop", "habit", "expected"),
-    [(3, "", 2), (5, "", 4), (5, "lowers the rate", 2), (5, "leaves in an evaluation", 5)],
+    [
+        (3, "", 2),
+        (5, "", 4),
+        (5, "lowers the rate", 2),
+        (5, "resets a row", 2),
+        (5, "leaves in an evaluation", 5),
+    ],
 )
 def test_a_restart_loads_the_runs_own_checkpoint(named, stop, habit, expected):
     assert start(named, named.parent, stop, habit) == 2
@@ -73,6 +82,14 @@ def test_the_list_serves_only_its_run_and_its_name(named, tmp_path, monkeypatch)
         assert start(named, named.parent, 0) == 2
     (tmp_path / "own/replica_0.json").write_text("[" * 2_000_000)
     assert start(named, named.parent, 0) == 2
+
+
+def test_a_file_counts_with_the_step_that_it_holds(tmp_path, monkeypatch):
+    monkeypatch.setenv(OWN_SAVES_VARIABLE, str(tmp_path))
+    own = OwnSaves("/named", "replica_0")
+    for path, step in (("/last", 2), ("/best", 3), ("/last", 3)):
+        own.add(path, Head(step, 1))
+    assert own.newest({"/last": Head(2, 1), "/best": Head(3, 1)}.get) == ["/best", "/last"]
 
 
 def test_only_the_jobs_of_one_chain_share_a_folder(tmp_path):

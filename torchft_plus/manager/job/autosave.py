@@ -43,6 +43,7 @@ from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.omissions import checksums, find_omissions, untrained
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.storage import LocalStorage
+from torchft_plus.manager.job.storage_errors import SaveDeclined
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.start import fixed_settings
@@ -455,7 +456,7 @@ class Autosave(StepObserver):
         is_tight = free is not None and is_known and 2 * (_KEEP + 1) * size_bytes > free.result()
         if any(self._job.exchange(is_tight)):
             self._stage = _Stage.NOTES_ONLY
-            raise OSError(
+            raise SaveDeclined(
                 f"three autosaves would take over half of the free space in {self._folder.name}, so no more are written:"
                 " set fault_tolerance.autosave to a larger place"
             )

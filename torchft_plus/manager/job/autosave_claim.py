@@ -14,10 +14,11 @@ from lighthouse.common.formats import FormatError
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus.manager.job import autosave_guards as guards
 from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.storage_errors import SaveDeclined
 from torchft_plus.manager.settings import Settings
 
 
-class ClaimLost(OSError):
+class ClaimLost(SaveDeclined):
     """Another run has the folder."""
 
 

@@ -24,7 +24,7 @@ from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.member import Member
 from torchft_plus.manager.job.moment import Moment
 from torchft_plus.manager.job.saved_files import SavedFiles
-from torchft_plus.manager.job.storage_errors import cause_of, is_storage_error
+from torchft_plus.manager.job.storage_errors import SaveDeclined, cause_of, is_storage_error
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.state.errors import DisplacedError, StateError
 
@@ -402,7 +402,7 @@ class Checkpoints:
                 text += ". To get an OSError instead, pass strict=True to save_checkpoint"
             logger.error("step %d: %s", self._step(call), text)
             self._emit("not_saved", call, text=text)
-            if not call.is_taken_over:
+            if not (call.is_taken_over or isinstance(call.error, SaveDeclined)):
                 self._role.save_failed(call.head.step)
             if (
                 save is not None

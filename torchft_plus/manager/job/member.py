@@ -164,16 +164,17 @@ class Member:
         before = self._sample(indices)
         return lambda: self._sample(indices) != before
 
-    def _weights(self) -> list[torch.Tensor]:
+    def weights(self) -> list[torch.Tensor]:
+        """Return the parameters of the wrapped models."""
         return [tensor for part in self._status.attached for _, tensor in part.held_parameters()]
 
     def _probed_indices(self) -> set[int]:
-        weights = self._weights()
+        weights = self.weights()
         trained = [index for index, tensor in enumerate(weights) if tensor.requires_grad]
         candidates = trained or range(len(weights))
         return set(candidates[:: max(1, len(candidates) // _PROBED_TENSORS)])
 
     @torch.no_grad()
     def _sample(self, indices: set[int]) -> str:
-        chosen = [tensor for index, tensor in enumerate(self._weights()) if index in indices]
+        chosen = [tensor for index, tensor in enumerate(self.weights()) if index in indices]
         return repr([local_part(tensor).flatten()[:_PROBED_VALUES].tolist() for tensor in chosen])

@@ -7,6 +7,7 @@ may fail, so a listed checkpoint counts only if it holds the listed commit.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import logging
@@ -15,15 +16,19 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import write_own
 from torchft_plus.config.urls import without_password
 from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.omissions import checksums
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.training.outcome import StepPlan
 from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, run_name
+from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.sources import OptimizerSource
 
@@ -80,14 +85,15 @@ class OwnSaves:
         return list(itertools.islice(self._written(head_in), _CANDIDATES))
 
     def _written(self, head_in: Callable[[str], Head | None]) -> Iterator[str]:
-        for path in dict.fromkeys(path for _, path in self._saves):
+        head_in = functools.cache(head_in)
+        for listed, path in self._saves:
             try:
                 head = head_in(path)
             except BaseException as error:
                 if not is_failure(error):
                     raise
                 continue
-            if head is not None and (head, path) in self._saves:
+            if head == listed:
                 yield path
 
     def _read(self, file: Path) -> list[tuple[Head, str]]:
@@ -153,8 +159,9 @@ class NamedStart(StepObserver):
         if self._own is None:
             return
         options = self._optimizer_options()
-        has_changed_weights = self._job.watch_weights()
-        self._has_changed = lambda: has_changed_weights() or self._optimizer_options() != options
+        weights = self._job.weights()
+        sums = _checksums(weights)
+        self._has_changed = lambda: self._optimizer_options() != options or _checksums(weights) != sums
         if is_replaced:
             self._job.warn(
                 "anything that the script derives from the loaded state, such as a frozen copy of the model, now comes from"
@@ -203,6 +210,11 @@ def head_of(progress: Mapping[str, Any]) -> Head:
 def named_start_of(manager: Any) -> NamedStart:
     """Return the ``NamedStart`` of ``manager``."""
     return manager._named_start
+
+
+def _checksums(weights: list[torch.Tensor]) -> dict[str, str]:
+    parts = (local_part(weight.detach()) for weight in weights)
+    return checksums({str(index): part for index, part in enumerate(parts) if part.numel()})
 
 
 def _absolute(path: str) -> str:

@@ -62,6 +62,7 @@ class JobServices:
         self.warn = member.warn
         self.busy = member.busy
         self.progress = member.progress
+        self.weights = member.weights
         self.weights_probe = member.weights_probe
         self.watch_weights = member.watch_weights
         self.notes = Notes()

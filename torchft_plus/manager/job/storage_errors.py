@@ -12,6 +12,10 @@ _WRITER_MESSAGES = re.compile(
 _STORAGE_PACKAGES = ("botocore", "aiobotocore", "aiohttp", "gcsfs", "azure")
 
 
+class SaveDeclined(OSError):
+    """The storage works, but the job must not save there. Another writer would decide the same."""
+
+
 def is_failure(error: BaseException) -> bool:
     """Return whether ``error`` is a failure rather than a request to exit. ``CheckpointException`` is no ``Exception``."""
     return isinstance(error, Exception | _checkpoint_exception())

@@ -150,7 +150,9 @@ class Disk:
             if port.is_asynchronous():
                 save_process.replace_if_dead(job.exchange)
             if save.moment is not None:
-                with as_requested, save.moment.objects_restored():
+                # A save that was made due is taken over after that block has ended.
+                due = contextlib.nullcontext() if port.is_due(step, last_step) else port.made_due()
+                with due, as_requested, save.moment.objects_restored():
                     self._checkpoints.save(step, last_step)
                     port.wait_for_staging()
             else:
