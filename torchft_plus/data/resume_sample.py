@@ -112,7 +112,9 @@ class ResumeSample:
         self._results.append(result)
         finding = compare_results(expected.result, self._results)
         self.wants_repeat = False
-        if finding.answer is not Answer.SAME and self._of_data.answer is not Answer.SAME:
+        if finding.answer is Answer.UNTESTED:
+            finding = max(finding, self._of_data)
+        elif finding.answer is not Answer.SAME and self._of_data.answer is not Answer.SAME:
             finding = self._of_data
         elif finding.answer is Answer.DIFFERENT and any(self._job.exchange(self._result_may_vary())):
             finding = Finding(Answer.UNCLEAR, f"{finding.text}, perhaps for state that an autosave lacks")

@@ -35,9 +35,12 @@ def identity(argv=COMMAND, **program):
         (identity([*COMMAND, "--output_dir", "out", "hydra.run.dir=x"], **{"train.py": "2"}), "", None),
         (identity([*COMMAND[:3], "--epochs=4"]), "--epochs", Answer.SAME),
         (identity([*COMMAND[:2], "other", COMMAND[3]]), "--hub_token", Answer.UNCLEAR),
-        (identity(**{"sft.yaml": "2"}), "sft.yaml", Answer.UNCLEAR),
+        (identity(**{"sft.yaml": "2"}), "sft.yaml", Answer.SAME),
         (identity([*COMMAND, "--dropout"]), "--dropout", Answer.UNTESTED),
-        (identity(COMMAND[:3]), "--epochs", Answer.UNTESTED),
+        (identity(COMMAND[:3]), "--epochs", Answer.SAME),
+        (identity([*COMMAND, "--log_lr", "-3"]), "--log_lr", Answer.SAME),
+        (identity([*COMMAND, "--tokens=2000000000"]), "--tokens", Answer.SAME),
+        (identity([*COMMAND, "--config", "b.yaml"]), "--config", Answer.SAME),
     ],
 )
 def test_a_change_counts_where_the_evidence_does_not_answer(new, name, refused_from):

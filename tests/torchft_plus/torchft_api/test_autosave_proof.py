@@ -194,7 +194,7 @@ def test_an_unchanged_job_is_never_refused(job, tmp_path):
     for number, ending in enumerate(["leave", "crash"] * 3):
         os.rename(os.getcwd(), tmp_path / f"moved-{number}")
         arguments = (
-            f"runs/2027-01-0{number}_12-0{number} --data {os.getcwd()}/rows --results=r-2027010{number}-1200"
+            f"runs/2027-01-1{number}_12-0{number} --data {os.getcwd()}/rows --results=r-2027011{number}-1200"
         )
         reservations = replace(job, arguments=arguments).run(ending)[2]
         assert any("resumed by itself" in text for text in reservations) == bool(number)

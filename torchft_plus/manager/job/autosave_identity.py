@@ -20,8 +20,15 @@ _OPTION = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w.]*)=(.+)",
 _BOOKKEEPING = re.compile(
     r"(?<![a-z])(o|out|output|outdir|log|logs|logdir|logging|save|eval|print|report|verbose|wandb|run|job|workers|port)(?![a-z])"
 )
-_STAMP = re.compile(r"\d{4}[-_/.]\d\d[-_/.]\d\d([-_/.:T ]?\d+)*|\d{6,}([-_T]\d+)*")
-_NUMBER = re.compile(r"[-+]?(\d{1,7}(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
+_COUNT = re.compile(
+    r"(steps?|epochs?|every|interval|freq|frequency|limit|level|verbose|workers|port|id|name|dir)$"
+)
+"""Tells ``--log_every 5`` from ``--log_lr 5``."""
+_STAMP = re.compile(
+    r"(?<!\d)(20\d\d[-_/.]?(0[1-9]|1[0-2])[-_/.]?(0[1-9]|[12]\d|3[01])([-_/.:T ]?\d+)*|(1[7-9]|2\d)(?!\d*0000)\d{8}(?!\d))"
+)
+"""A date with its time, or a Unix time."""
+_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
 _IS_NUMBER = "number "
 
 
@@ -42,11 +49,11 @@ class Changes(NamedTuple):
     """The names of what differs between two identities."""
 
     numbers: Sequence[str] = ()
-    """Options with another number. One batch does not show a limit for clipping or the length of a schedule."""
+    """Numeric options and settings files. One batch does not show a limit for clipping or the length of a schedule."""
     values: Sequence[str] = ()
-    """Options with another text, and settings files."""
+    """Options with another text."""
     flags: Sequence[str] = ()
-    """Options that were added or removed."""
+    """Other options that were added or removed."""
     code: Sequence[str] = ()
     """Source files and packages."""
 
@@ -94,11 +101,19 @@ def options_of(words: Sequence[str], cwd: str) -> dict[str, str]:
         else:
             values[f"argument {positionals}" if positionals else "the script's name"] = word
             positionals += 1
-    return {name: _value(text, cwd) for name, text in values.items() if not _BOOKKEEPING.search(name.lower())}
+    return {
+        name: _value(text, cwd) for name, text in values.items() if not _is_bookkeeping(name.lower(), text)
+    }
+
+
+def _is_bookkeeping(name: str, text: str) -> bool:
+    return bool(_BOOKKEEPING.search(name) and (_COUNT.search(name) or not _NUMBER.fullmatch(text)))
 
 
 def _value(text: str, cwd: str) -> str:
-    if _NUMBER.fullmatch(text):
+    if text.endswith((".toml", ".yaml", ".yml")):
+        return _IS_NUMBER + _digest(_STAMP.sub("", os.path.basename(text)))
+    if _NUMBER.fullmatch(text) and not _STAMP.fullmatch(text):
         return _IS_NUMBER + _digest(repr(float(text)))
     return _digest(_STAMP.sub("", text.removeprefix(cwd)))
 
@@ -113,8 +128,10 @@ def changes_between(old: Identity, new: Identity) -> Changes:
     code = [name for name in parts if name.endswith(".py") or name.startswith("package ")]
     files = [name for name in parts if name not in code]
     if old.options is None or new.options is None:
-        return Changes([], files, [] if old.command == new.command else ["the command"], code)
+        return Changes(files, [], [] if old.command == new.command else ["the command"], code)
     changed = changed_parts(old.options, new.options)
-    numbers = [name for name in changed if new.options[name].startswith(_IS_NUMBER)]
+    added_or_removed = sorted(old.options.keys() ^ new.options.keys())
+    options = old.options | new.options
+    numbers = [name for name in changed + added_or_removed if options[name].startswith(_IS_NUMBER)]
     texts = [name for name in changed if name not in numbers]
-    return Changes(numbers, texts + files, sorted(old.options.keys() ^ new.options.keys()), code)
+    return Changes(numbers + files, texts, [name for name in added_or_removed if name not in numbers], code)

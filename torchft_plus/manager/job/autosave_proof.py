@@ -142,7 +142,7 @@ class ResumeProof:
         if self._changes.code and job.settings.on_program_change == "refuse":
             raise self._refusal(f"it differs in {some(self._changes.code)}")
         answer, text = job.from_leader(lambda: self._against_start(record))
-        finding = self._changes.settle(Finding(Answer(answer), text))
+        finding = max(Finding(Answer(answer), text), self._changes.settle(Finding()))
         if self._refuses(finding) and not job.settings.has_watchdog:
             self._finding = finding  # Only this group may know, and no launcher would stop the others.
         else:
