@@ -83,7 +83,7 @@ class Case:
     """The folders begin with another run's files: see ``other_runs.py``."""
     clears_output: bool = _trait(False, False, True)
     """Rank 0 of the script empties the output folder when it starts."""
-    other_job: str = _trait(*["none"] * 10, "before", "beside")
+    other_job: str = _trait(*["none"] * 6, *["before"] * 4, "beside")
     """A second job in the working folder. It has finished in the same output folder, or runs meanwhile with its own."""
 
     @property
