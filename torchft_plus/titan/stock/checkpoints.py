@@ -139,7 +139,8 @@ class StockCheckpoints:
     def save(self, step: int, last_step: bool) -> bool:
         self._saving = step
         url_to_fs(self.folder)[0].invalidate_cache()  # Other groups may have written since.
-        self._files_before = self._files_in(step) if dist.get_rank() == 0 else []
+        is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
+        self._files_before = self._files_in(step) if is_first_rank else []
         return bool(self._save(step, last_step=last_step))
 
     def is_asynchronous(self) -> bool:
