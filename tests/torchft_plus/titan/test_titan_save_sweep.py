@@ -6,7 +6,10 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -209,6 +212,45 @@ def test_the_checkpoint_process_outlives_a_schedulers_signal_and_is_replaced_if_
         stock.close()
 
 
+@pytest.mark.long
+@pytest.mark.slow
+def test_the_other_group_waits_while_the_first_save_pins_its_memory(tmp_path, monkeypatch):
+    timeout = timedelta(seconds=20)
+
+    def train(name):
+        manager = Manager(
+            lighthouse_addr=lighthouse.address(), replica_id=name, handle_sigterm=False, timeout=timeout
+        )
+        layer, disk, contributors = torch.nn.Linear(1, 1), disk_of(manager, port), []
+        model, optimizer = prepare(manager, layer, torch.optim.SGD(layer.parameters()))
+        try:
+            while manager.current_step() < 5:
+                optimizer.zero_grad()
+                model(torch.ones(1)).backward()
+                optimizer.step()
+                contributors.append(manager.last_outcome.contributors)
+                if manager.current_step() == 3 and manager.is_writer_group():
+                    disk.save(3, False)
+        finally:
+            manager.shutdown()
+        return contributors[-2:]
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    stock = stock_checkpointer(tmp_path, torch.nn.Linear(4, 1), torch.zeros(4), async_mode="async")
+    port = StockCheckpoints(stock, write_timeout_s=60)
+    monkeypatch.setattr(port, "wait_for_staging", lambda: time.sleep(1.2 * timeout.seconds))
+    try:
+        with (
+            LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=2) as lighthouse,
+            ThreadPoolExecutor(2) as pool,
+        ):
+            assert list(pool.map(train, ["replica_0", "replica_1"], timeout=100)) == [[2, 2]] * 2
+        assert port.complete_steps() == [3]
+    finally:
+        stock.close()
+        dist.destroy_process_group()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("silent", "ending"), [("write", "stop"), ("listing", "last step")])
 def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer, monkeypatch, silent, ending):
@@ -220,15 +262,17 @@ def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer,
     call, wait = getattr(owner, name), stock.maybe_wait_for_staging
     monkeypatch.setattr(owner, name, lambda *arguments: answers.wait(60) and call(*arguments))
     monkeypatch.setattr(
-        stock, "maybe_wait_for_staging", lambda: staged_in.append(writer._status.activity) or wait()
+        stock,
+        "maybe_wait_for_staging",
+        lambda: staged_in.append(writer._status.activity or writer._phase) or wait(),
     )
     try:
         assert [disk.save(step, False) for step in (1, 2, 3)] == [silent == "write", False, False]
-        assert staged_in == ["saving"] * (silent == "write")
+        assert staged_in == ["pinning a checkpoint's memory"] * (silent == "write")
         threading.Timer(0.2, answers.set).start()
         disk.save_before_leaving(3) if ending == "stop" else disk.save(4, True)
         assert port.complete_steps() == ([3, 1] if silent == "write" else [4])
-        assert set(staged_in) <= {"saving"}
+        assert set(staged_in[silent == "write" :]) <= {"saving"}
     finally:
         answers.set()
         stock.close()

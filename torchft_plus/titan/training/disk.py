@@ -160,10 +160,6 @@ class Disk:
             if "://" not in (path := port.path_of(step)):
                 save.paths = [os.path.abspath(path)]
             save.background = port.upload()
-            if save.background is not None and not self._has_staged:
-                # The first copy also pins its memory. torchtitan would wait for that within the next step.
-                port.wait_for_staging()
-                self._has_staged = True
 
         save = job.run_save(
             "",
@@ -176,6 +172,12 @@ class Disk:
             # A partial checkpoint would use disk space and count among the newest ones that are kept.
             discard=lambda: port.remove(step),
         )
+        if save.written and save.background is not None and not self._has_staged:
+            # The first copy also pins its memory, which may take longer than a step is allowed to. The other groups wait: if
+            # they went on, the role would move to a group that has not pinned its memory either.
+            with self._context.manager.phase("pinning a checkpoint's memory"):
+                port.wait_for_staging()
+            self._has_staged = True
         has_failed = save.is_writer_group and not save.written
         self._unwritten_step = step if save.skipped or has_failed else None
         return save.written
