@@ -224,15 +224,15 @@ class _Port(StockPort):
     def tokens_of(self, batch: Any) -> int:
         return self._trainer.tokens_of(batch[1])
 
-    def valid_tokens_of(self, batch: Any) -> torch.Tensor:
-        return (batch[1] != IGNORE_INDEX).sum()
+    def token_counts_of(self, batch: Any) -> torch.Tensor:
+        return (batch[1] != IGNORE_INDEX).sum().reshape(1)
 
     def run_step(self, step: int, batches: Iterator[Any]) -> None:
         self._trainer.step = step
         # The inputs are copied, because torchtitan puts device tensors into them.
         self._trainer.stock_train_step((dict(inputs), labels) for inputs, labels in batches)
 
-    def accumulate(self, batches: Sequence[Any], valid_tokens: float) -> torch.Tensor:
+    def accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
         def moved(value: Any) -> Any:
             return value.to(self.device) if isinstance(value, torch.Tensor) else value
 
@@ -241,7 +241,7 @@ class _Port(StockPort):
         return self._trainer.compute_micro_batch(
             input_dict=inputs if pipeline else inputs[0],
             labels=labels if pipeline else labels[0],
-            global_valid_tokens=torch.tensor(round(valid_tokens), device=self.device),
+            global_valid_tokens=torch.full((), round(valid_tokens), device=self.device),
         )
 
     def warm_up(self, batch: Batch) -> None:

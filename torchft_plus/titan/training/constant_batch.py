@@ -193,6 +193,8 @@ class ConstantSteps(GradientSteps):
         groups = context.plugin.batch_groups if port.has_global_batch else self._full_shares
         self.shares = shares_of_new_run(self._options, self._full_shares, groups)
         self._readers = ShardReaders(context, lambda: self.shares, reader)
+        self._counts: dict[int, torch.Tensor] = {}
+        """The token counts of the micro-batches that are computed next, by their ``id``."""
         logger.info(
             "the global batch is constant: %d micro-batches, divided among the live groups", self._full_shares
         )
@@ -237,7 +239,7 @@ class ConstantSteps(GradientSteps):
             torch.nn.ModuleList(self._port.model_parts),
             self._full_shares,
             load=lambda shard, position: audited,
-            count=lambda loaded: context.valid_tokens_of([batch for batches in loaded for batch in batches]),
+            count=self._count,
             backward=self._backward,
             stride=context.batches_per_step,
             attach=False,
@@ -288,9 +290,15 @@ class ConstantSteps(GradientSteps):
             self._readers.reservations.contributed()
         return outcome
 
+    def _count(self, micro_batches: Sequence[list[Batch]]) -> float:
+        counts = self._context.token_counts(micro_batches)
+        self._counts = dict(zip(map(id, micro_batches), counts, strict=True))
+        return float(counts[:, 0].sum())
+
     def _backward(self, batches: list[Batch], tokens: float) -> torch.Tensor:
         with self._context.computing():
-            return self._port.accumulate(batches, tokens) * self._port.layout.loss_share
+            loss = self._port.accumulate(batches, self._counts[id(batches)], tokens)
+        return loss * self._port.layout.loss_share
 
     def mean_loss(self, own: float) -> float:
         """Return the mean over all tokens of the step, or NaN if it was skipped. ``own`` is only the placeholder's zero."""

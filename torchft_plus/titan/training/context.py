@@ -63,13 +63,21 @@ class Context:
         """Return how much ``batches`` add to torchtitan's ``ntokens_seen``."""
         return sum(map(self.port.tokens_of, batches))
 
-    def valid_tokens_of(self, batches: Sequence[Batch]) -> float:
-        """Return the tokens that count in the loss, summed over the group's data-parallel ranks. Collective."""
+    def token_counts(self, micro_batches: Sequence[Sequence[Batch]]) -> torch.Tensor:
+        """Return a row on the host for each micro-batch: ``token_counts_of``, summed over the group's data-parallel ranks.
+
+        This takes one collective and one wait for the device.
+        """
         port = self.port
-        tokens = torch.stack([port.valid_tokens_of(batch) for batch in batches]).sum().to(port.device)
+        rows = [
+            torch.stack([port.token_counts_of(batch) for batch in batches]).sum(0)
+            for batches in micro_batches
+        ]
+        counts = torch.stack(rows)
         if port.layout.data_group is not None:
-            dist.all_reduce(tokens, group=port.layout.data_group)
-        return float(tokens)
+            counts = counts.to(port.device, non_blocking=True)
+            dist.all_reduce(counts, group=port.layout.data_group)
+        return counts.cpu()
 
     def rank_loss(self, losses: Sequence[torch.Tensor]) -> float:
         """Return what this rank adds to its group's mean loss."""

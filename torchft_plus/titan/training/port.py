@@ -207,8 +207,8 @@ class TrainerPort(Protocol):
         """Return how much ``batch`` adds to ``tokens``."""
         ...
 
-    def valid_tokens_of(self, batch: Batch) -> torch.Tensor:
-        """Return the number of tokens in ``batch`` that count in the loss."""
+    def token_counts_of(self, batch: Batch) -> torch.Tensor:
+        """Return a vector with the number of tokens in ``batch`` that count in the loss, and any further counts."""
         ...
 
     # --- steps ---
@@ -217,8 +217,11 @@ class TrainerPort(Protocol):
         """Run the trainer's own ``train_step`` as step number ``step``. It must not modify the batches."""
         ...
 
-    def accumulate(self, batches: Sequence[Batch], valid_tokens: float) -> torch.Tensor:
-        """Add the gradient of one micro-batch's summed loss divided by ``valid_tokens``, and return that quotient."""
+    def accumulate(self, batches: Sequence[Batch], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
+        """Add the gradient of one micro-batch's summed loss divided by ``valid_tokens``, and return that quotient.
+
+        ``counts`` is the micro-batch's row of ``Context.token_counts``.
+        """
         ...
 
     def warm_up(self, batch: Batch) -> None:

@@ -214,9 +214,8 @@ class GradientSteps:
         if context.plugin.fault_tolerance.weighting != "tokens":
             return False
         self._reader.seek()
-        context.manager.set_weight(
-            context.valid_tokens_of(self._reader.batches.prefetch(context.batches_per_step))
-        )
+        (counts,) = context.token_counts([self._reader.batches.prefetch(context.batches_per_step)])
+        context.manager.set_weight(float(counts[0]))
         return True
 
     @property

@@ -8,7 +8,6 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.distributed.checkpoint.stateful import Stateful
 from torchtitan.components.data.loader import DataloaderExhaustedError, GrainDataLoader
 from torchtitan.distributed import utils as dist_utils
@@ -86,8 +85,8 @@ class Port(StockPort):
     def tokens_of(self, batch: Batch) -> int:
         return self._training.num_tokens_per_microbatch_per_dp_rank // self.layout.cp
 
-    def valid_tokens_of(self, batch: Any) -> torch.Tensor:
-        return batch.loss_token_counts.reshape(-1)[0]
+    def token_counts_of(self, batch: Any) -> torch.Tensor:
+        return torch.cat([batch.loss_token_counts.reshape(-1), batch.routing_token_counts.reshape(-1)])
 
     # --- steps -------------------------------------------------------------------------------------------------------
 
@@ -106,19 +105,16 @@ class Port(StockPort):
         self.count_throughput(batches * self._training.num_tokens_per_microbatch_per_dp_rank)
         return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
 
-    def accumulate(self, batches: Sequence[Any], valid_tokens: float) -> torch.Tensor:
+    def accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
         """The result must not depend on which other micro-batches this group computes.
 
         The counts of routed tokens and of further objectives are therefore scaled like the valid tokens, and an
         auxiliary loss sees the expert counts of this micro-batch only.
         """
-        losses = torch.stack([batch.loss_token_counts for batch in batches]).sum(0)
-        routed = torch.stack([batch.routing_token_counts for batch in batches]).sum(0)
-        counts = torch.cat([losses.reshape(-1), routed.reshape(-1)]).to(self.device)
-        if self.layout.data_group is not None:
-            dist.all_reduce(counts, group=self.layout.data_group)
+        losses = batches[0].loss_token_counts
+        routed = batches[0].routing_token_counts
         counts = counts.clamp(min=1).double()
-        scaled = (counts * valid_tokens / counts[0]).float()
+        scaled = (counts * valid_tokens / counts[0]).float().to(self.device, non_blocking=True)
         for loss in self._aux_losses:
             logged = loss.instance_acc.clone()
             loss._reset_accumulators()
