@@ -397,8 +397,19 @@ class Step:
         seed_all(seed_of(self._turns.seed, self._virtual_rank, self.epoch, batch, *purpose))
 
     def _await_device(self) -> None:
-        if self._turns.calls.balances and torch.cuda.is_initialized():
-            torch.cuda.current_stream().synchronize()
+        """Wait for the GPU if its time is measured, or has to be waited for anyway to read the results of ``add``."""
+        if not torch.cuda.is_initialized():
+            return
+        unread = {
+            (name, place): value.reshape(())
+            for name, added in self._added.items()
+            for place, value in enumerate(added)
+            if type(value) is torch.Tensor and value.is_cuda and value.numel() == 1
+        }
+        if unread or self._turns.calls.balances:
+            numbers = self._turns.sums.await_gpu(list(unread.values()))
+            for (name, place), number in zip(unread, numbers, strict=True):
+                self._added[name][place] = number
 
     def _set_weight(self, unit: float, weight: float) -> None:
         self._weight = weight

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from itertools import chain
 
 import torch
 
@@ -36,25 +37,38 @@ def examine(found: Sequence[torch.Tensor], norms: Sequence[tuple[torch.Tensor, f
 
     Synchronises once with each of their devices. A norm that is NaN becomes infinite.
     """
-    numbers = _read([*found, *[value for value, _ in norms]])
-    norm = math.hypot(
-        *[number * factor for number, (_, factor) in zip(numbers[len(found) :], norms, strict=True)]
-    )
-    return all(map(math.isfinite, numbers[: len(found)])), math.inf if math.isnan(norm) else norm
+    return examine_and_read(found, norms, ())[:2]
 
 
-def _read(values: Iterable[torch.Tensor]) -> list[float]:
-    numbers: list[float] = []
-    places: dict[torch.device, dict[int, torch.Tensor]] = {}
+def examine_and_read(
+    found: Sequence[torch.Tensor], norms: Sequence[tuple[torch.Tensor, float]], others: Sequence[torch.Tensor]
+) -> tuple[bool, float, list[float]]:
+    """Like ``examine``, and also return the values of the scalars ``others`` without a further wait."""
+    numbers = iter(read_scalars([*found, *[value for value, _ in norms], *others]))
+    bounds = [next(numbers) for _ in found]
+    norm = math.hypot(*[next(numbers) * factor for _, factor in norms])
+    return all(map(math.isfinite, bounds)), math.inf if math.isnan(norm) else norm, list(numbers)
+
+
+def read_scalars(values: Sequence[torch.Tensor]) -> list[float]:
+    """Return the values of tensors without dimensions, with one wait for each accelerator."""
+    numbers = [float(value.item()) if value.is_cpu else 0.0 for value in values]
+    places: dict[torch.device, dict[torch.dtype, list[int]]] = {}
     for place, value in enumerate(values):
-        numbers.append(value.item() if value.is_cpu else 0.0)
         if not value.is_cpu:
-            places.setdefault(value.device, {})[place] = value
-    for there in places.values():
-        copied: list[float] = torch.stack(list(there.values())).tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
-        for place, number in zip(there, copied, strict=True):
-            numbers[place] = number
+            places.setdefault(value.device, {}).setdefault(value.dtype, []).append(place)
+    for by_dtype in places.values():
+        # A stack of mixed dtypes would launch a kernel for each tensor, and may round.
+        stacks = [torch.stack([values[place] for place in some]) for some in by_dtype.values()]
+        joined = stacks[0] if len(stacks) == 1 else torch.cat([_widened(stack) for stack in stacks])
+        copied: list[float] = joined.tolist()  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+        for place, number in zip(chain(*by_dtype.values()), copied, strict=True):
+            numbers[place] = float(number)
     return numbers
+
+
+def _widened(values: torch.Tensor) -> torch.Tensor:
+    return values.double() if values.is_cuda else values.float()  # Not every accelerator has float64.
 
 
 def _stride(tensor: torch.Tensor, sample: bool) -> int:

@@ -28,7 +28,7 @@ from torchft_plus.reduce.bucket_order import BucketOrder
 from torchft_plus.reduce.codec import Codec
 from torchft_plus.reduce.contribution import BufferRole, Contribution, Intake
 from torchft_plus.reduce.exact import ExactBucket
-from torchft_plus.reduce.finite import examine, extremes, norm_of
+from torchft_plus.reduce.finite import examine, examine_and_read, extremes, norm_of
 from torchft_plus.reduce.late_changes import LateChanges
 from torchft_plus.reduce.launch_gate import AfterBackward, LaunchGate
 from torchft_plus.reduce.layout import (
@@ -537,6 +537,7 @@ class GradientReducer:
     def stop_finite_check(self) -> None:
         """Let non-finite gradients through from now on, because the script handles them."""
         self.check_finite = False
+        self._examined = None
 
     def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
         """Replace the constructor's ``before_gradient``. Call outside a backward."""
@@ -799,14 +800,32 @@ class GradientReducer:
         if not (self.check_finite or self._norms) or self._weight == 0:
             return True, 0.0
         if self._examined is None:  # Reductions that follow this one ask again.
-            posted = self._posted()
-            found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
-            with self._streams.packing([]):
-                finite, norm = examine(
-                    found, [staged_norm for staged in posted for staged_norm in staged.norms]
-                )
-            self._examined = finite, self._reported(norm / self._weight)
+            self._read_results((), marks=[])
+        assert self._examined is not None
         return self._examined
+
+    def _examine_ahead(self, scalars: Sequence[torch.Tensor]) -> list[float] | None:
+        """Wait for the current stream and read ``scalars``, together with what ``post`` would have to wait for again.
+
+        Returns:
+            Their values. None, without a wait, unless the hooks have posted all buckets on a GPU.
+        """
+        with self._lock:
+            is_packed = self._has_peers() and self._order.is_complete() and self._weight > 0
+            if not (is_packed and self.check_finite and self._device_of(0).type == "cuda"):
+                return None
+            self._streams.produced()
+            return self._read_results(scalars, self._streams.producers())
+
+    def _read_results(self, scalars: Sequence[torch.Tensor], marks: list[Any]) -> list[float]:
+        """Set ``_examined`` from the posted buckets, and return the values that ``scalars`` have after ``marks``."""
+        posted = self._posted()
+        found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
+        norms = [norm for staged in posted for norm in staged.norms]
+        with self._streams.packing(marks):
+            finite, norm, numbers = examine_and_read(found, norms, scalars)
+        self._examined = finite, self._reported(norm / self._weight)
+        return numbers
 
     def _examine_locally(self) -> tuple[bool, float]:
         """Like ``_examine``, if nothing is packed."""

@@ -11,6 +11,7 @@ from torch import nn
 
 from torchft_plus.reduce.backward import BackwardWatch
 from torchft_plus.reduce.fingerprints import gradient_versions, version
+from torchft_plus.reduce.finite import read_scalars
 from torchft_plus.reduce.fsdp_sync import FsdpSync
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.reducer import GradientReducer
@@ -79,6 +80,15 @@ class TurnSums(ABC):
     def reduced_buffers(self) -> list[torch.Tensor]:
         """Return the buffers that all groups have in common after a step."""
         return [buffer for reducer in self._reducers for buffer in reducer.reduced_buffers()]
+
+    def await_gpu(self, scalars: Sequence[torch.Tensor]) -> list[float]:
+        """Wait once for the current stream, and return the values of ``scalars``, which are on its GPU."""
+        for reducer in self._reducers:
+            if (numbers := reducer._examine_ahead(scalars)) is not None:  # pyright: ignore[reportPrivateUsage]
+                return numbers
+        if not scalars:
+            torch.cuda.current_stream().synchronize()
+        return read_scalars(scalars)
 
     def turn_dropped(self) -> None:  # noqa: B027
         """Call when the result of a turn that does not count has been examined."""
