@@ -13,6 +13,7 @@ import ctypes
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from itertools import chain
 from operator import attrgetter
 from typing import Protocol
 
@@ -26,6 +27,8 @@ CLOSE_STEPS = 4
 """A process runs a close check in this many initial steps, and then in steps whose number is a power of two."""
 CONTENT_BYTES = 256 << 10
 """Number of bytes that a close check reads from the start of each tensor."""
+_BATCH_BYTES = 8 << 20
+"""Number of those bytes that one kernel reads on an accelerator."""
 EXTRA_STATE_CHANGES = "as extra state"
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 _version_of = attrgetter("_version")
@@ -120,7 +123,7 @@ def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
 def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
     addresses: list[int] = []
     contents: list[int] = [0] * len(tensors)
-    sums: dict[int, torch.Tensor] = {}
+    on_device: dict[int, torch.Tensor] = {}
     with torch.no_grad():
         for index, tensor in enumerate(tensors):
             if _is_readable(tensor):
@@ -137,14 +140,28 @@ def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
             if lies_on_host(local):
                 contents[index] = xxhash.xxh3_64_intdigest(memory_of(local)[:CONTENT_BYTES])
             else:
-                part = bytes_of(local)[:CONTENT_BYTES]
-                sums[index] = (
-                    part.to(torch.int64) * torch.arange(1, len(part) + 1, device=part.device)
-                ).sum()
-        if sums:
-            for index, content in zip(sums, torch.stack(list(sums.values())).tolist(), strict=True):
-                contents[index] = content
+                on_device[index] = bytes_of(local)[:CONTENT_BYTES]
+        for index, content in _weighted_sums(on_device).items():
+            contents[index] = content
     return list(zip(addresses, contents, strict=True))
+
+
+def _weighted_sums(parts: Mapping[int, torch.Tensor]) -> dict[int, int]:
+    """Return a checksum of each range of bytes on an accelerator, with one wait. Ranges of one length share their kernels."""
+    if not parts:
+        return {}
+    by_length: dict[int, list[int]] = {}
+    for index, part in parts.items():
+        by_length.setdefault(len(part), []).append(index)
+    weights = torch.arange(1, max(by_length) + 1, device=next(iter(parts.values())).device)
+    sums: list[torch.Tensor] = []
+    for length, indices in by_length.items():
+        count = _BATCH_BYTES // length
+        for first in range(0, len(indices), count):
+            rows = torch.stack([parts[index] for index in indices[first : first + count]])
+            words = rows if length % 4 else rows.view(torch.int32)
+            sums.append((words * weights[: words.shape[1]]).sum(1))
+    return dict(zip(chain(*by_length.values()), torch.cat(sums).tolist(), strict=True))
 
 
 def _is_readable(tensor: torch.Tensor) -> bool:
