@@ -28,13 +28,16 @@ NVIDIA = (
     "nvidia-cuda-cccl==13.0.*",
     "nvidia-nccl-cu13==2.32.3",
 )
+AMD = tuple(f"rocm-bindings-{part}==10.0.0.0.1.2" for part in ("core", "hip", "systems"))
 NCCL_LACKS = {
     "new": (),
     "rccl": ("ncclCommRevoke", "ncclCommGrow", "ncclCommGetUniqueId"),  # As RCCL 2.27 of ROCm 7.2.
     "rccl-2.30": ("ncclCommGrow", "ncclCommGetUniqueId"),
+    "rccl-2.30.7": ("ncclCommGrow", "ncclCommGetUniqueId"),
     "old": ("ncclCommRevoke", "ncclCommGrow", "ncclCommGetUniqueId", "ncclCommShrink"),
 }
-RCCL_VERSIONS = {"rccl": 22707, "rccl-2.30": 23004}
+RCCL_VERSIONS = {"rccl": 22707, "rccl-2.30": 23004, "rccl-2.30.7": 23007}
+BLOCKING_RCCLS = ("rccl", "rccl-2.30")
 _NVIDIAS = re.compile(r"__cuda|nccl|cu(da|[A-Z]|blas|dnn|fft|sparse|solver|rand|pti)|nv(rtc|ml|shmem)")
 _CUDART = "libcudart.so.13"
 
@@ -46,6 +49,11 @@ class Unavailable(RuntimeError):
 def real_libraries() -> Path:
     """NVIDIA's own: ``nccl`` and ``cu13``, each with ``include`` and ``lib``."""
     return _cached("nvidia", NVIDIA, lambda folder: _install(folder, NVIDIA)) / "nvidia"
+
+
+def amd_bindings() -> Path:
+    """The folder of AMD's package ``rocm.bindings``, which is generated from the headers of ROCm 10.0."""
+    return _cached("amd", AMD, lambda folder: _install(folder, AMD))
 
 
 @functools.cache

@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch.distributed import ReduceOp
 
-from fake_cuda.build import NCCL_LACKS, RCCL_VERSIONS, Unavailable
+from fake_cuda.build import BLOCKING_RCCLS, NCCL_LACKS, Unavailable
 from fake_cuda.control import eventually
 from fake_cuda.members import Member, begin_build, build, outcome
 from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
@@ -143,9 +143,12 @@ def test_a_member_that_does_not_arrive_is_named(make: Make) -> None:
 
 
 @pytest.mark.parametrize("ending", ["deadline", "cancel"])
-@pytest.mark.parametrize("way", ["init", "shrink", "grow"])
-def test_a_hung_build_is_abandoned_and_freed(make: Make, way: str, ending: str) -> None:
-    members = make(4)
+@pytest.mark.parametrize(
+    ("nccl", "way"),
+    [("new", "init"), ("new", "shrink"), ("new", "grow"), ("rccl-2.30.7", "init"), ("rccl-2.30.7", "shrink")],
+)
+def test_a_hung_build_is_abandoned_and_freed(make: Make, nccl: str, way: str, ending: str) -> None:
+    members = make(4, nccl)
     build(members[:3])
     members, cancelled = members[: {"shrink": 2, "init": 3, "grow": 4}[way]], threading.Event()
     members[1].fake[f"{way}.hang_ms"] = FOR_EVER_MS
@@ -174,7 +177,7 @@ def _abandon_build(members: list[Member], way: str, **options: object) -> None:
 
 @pytest.mark.parametrize("ending", ["deadline", "cancel"])
 @pytest.mark.parametrize("way", ["init", "shrink"])
-@pytest.mark.parametrize("rccl", RCCL_VERSIONS)
+@pytest.mark.parametrize("rccl", BLOCKING_RCCLS)
 def test_nothing_is_aborted_under_a_build_that_blocks_in_rccl(
     make: Make, rccl: str, way: str, ending: str
 ) -> None:
@@ -259,7 +262,7 @@ def test_operations_end_when_their_peer_is_gone(make: Make, nccl: str, size: int
     for operation in operations:
         assert ("the mesh says so" if told else "1500 ms") in str(outcome(operation))
     assert not any(one.fake["kernels_running"] for one in survivors)
-    assert build(survivors) == ("shrink" if (nccl, size) == ("new", 4) or nccl == "rccl-2.30" else "init")
+    assert build(survivors) == ("shrink" if (nccl, size) == ("new", 4) or "2.30" in nccl else "init")
 
 
 def test_an_abort_ends_a_call_that_is_stuck_in_the_library(make: Make) -> None:
@@ -351,7 +354,7 @@ def test_a_deadline_holds_while_the_context_is_locked(
     eventually(arrived.is_set)
     assert fake.library.cudaDeviceSynchronize() == 0
     assert all(map(outcome, operations))
-    if nccl in RCCL_VERSIONS and blocked == "in the call":
+    if nccl in BLOCKING_RCCLS and blocked == "in the call":
         # RCCL launches on the caller's thread, so only the last resort ends the deadlock: an abort under the call.
         eventually(lambda: fake["violations"] == 2)
         fake["violations"] = 0
@@ -376,6 +379,24 @@ def test_a_hung_abort_blocks_nothing_and_eventually_releases_its_tensors(
         assert alive() is not None, "its kernel still runs"
         fake["end_hangs"] = 1
     eventually(lambda: (gc.collect(), alive())[1] is None)
+
+
+@pytest.mark.parametrize("rccl", ["rccl-2.30", "rccl-2.30.7"])
+@pytest.mark.parametrize("is_missed", [False, True])
+def test_a_queued_kernel_is_aborted_only_if_the_revoke_has_missed_it(
+    make: Make, rccl: str, is_missed: bool
+) -> None:
+    build(members := make(2, rccl, abort_timeout_ms=FOR_EVER_MS))
+    fake, communicator = members[0].fake, members[0].communicator
+    fake["revoke_misses_queued"] = is_missed
+    with fake.holding(0):
+        operations = [communicator.allreduce(torch.ones(4)) for _ in range(3)]
+        assert communicator.wait_for_launches(20)
+        communicator.abort("now")
+        eventually(lambda: fake["revoke.reached"] and (not is_missed or communicator.handle.poll()))
+    assert all(map(outcome, operations)) and communicator.stopped.wait(20)
+    assert fake["abort.reached"] == is_missed
+    build(members)
 
 
 def test_a_kernel_that_ignores_its_abort_ends_the_process(make: Make) -> None:

@@ -1,17 +1,19 @@
-"""Our bindings against NVIDIA's own headers, and bindings and fake against the real libnccl, as far as it runs without a GPU."""
+"""Our bindings against NVIDIA's and AMD's declarations, and bindings and fake against the real libnccl without a GPU."""
 
 from __future__ import annotations
 
 import ctypes
+import importlib
 import multiprocessing
 import os
+import re
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from fake_cuda.build import Unavailable, fake_libraries, real_libraries
+from fake_cuda.build import RCCL_VERSIONS, Unavailable, amd_bindings, fake_libraries, real_libraries
 from fake_cuda.control import eventually
 from torchft_plus.communicators.nccl import api
 from torchft_plus.device import runtime
@@ -80,6 +82,54 @@ def test_every_signature_and_constant_matches_the_headers(real: Path) -> None:
     subprocess.run(
         command, input=_SHAPES + "".join(f"static_assert({one});\n" for one in claims), text=True, check=True
     )
+
+
+@pytest.fixture
+def amd(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    try:
+        monkeypatch.syspath_prepend(amd_bindings())
+    except Unavailable as error:
+        pytest.skip(str(error))
+    return [importlib.import_module(f"rocm.bindings.{name}") for name in ("rccl", "hip")]
+
+
+def test_every_signature_matches_amds_declaration(amd: list[Any]) -> None:
+    rccl, _ = amd
+    shapes = dict.fromkeys(("ncclComm_t", "hipStream_t", "hipEvent_t"), -1)
+    shapes |= dict.fromkeys(("int", "ncclDataType_t", "ncclRedOp_t", "ncclResult_t", "hipError_t"), 4)
+    shapes |= {"size_t": 8, "ncclUniqueId": rccl.NCCL_UNIQUE_ID_BYTES}
+    declared = "".join(
+        Path(rccl.__file__).with_name(name).read_text() for name in ("cyrccl.pxd", "cyhip.pxd")
+    )
+    for prefix, functions in (("nccl", api.REQUIRED | api.OPTIONAL), ("hip", runtime.SIGNATURES)):
+        for name, kinds in functions.items():
+            (arguments,) = re.findall(rf"^cdef .* {prefix}{name}\((.*?)\)", declared, re.MULTILINE)
+            theirs = [-1 if "*" in one else shapes[one.split()[-2]] for one in arguments.split(",") if one]
+            assert list(map(_shape, kinds)) == theirs, prefix + name
+
+
+def test_every_constant_and_field_matches_amds_declaration(amd: list[Any]) -> None:
+    rccl, hip = amd
+    config = api.Config(*range(1, len(api.Config._fields_) + 1))
+    their_config = rccl.ncclConfig_t.fromObj(ctypes.addressof(config))
+    for name, _ in config._fields_:
+        assert getattr(their_config, name) == getattr(config, name), name
+    for dtype, code in api.DTYPES.items():
+        assert rccl.ncclDataType_t[f"nccl{str(dtype)[6:].title().replace('Bool', 'Uint8')}"] == code, dtype
+    for name, code in api.REDUCTIONS.items():
+        assert rccl.ncclRedOp_t[f"nccl{name[:4].title()}"] == code, name
+    ours, theirs = zip(
+        (RCCL_VERSIONS["rccl-2.30"], rccl.NCCL_VERSION_CODE),
+        (api.SUCCESS, rccl.ncclResult_t.ncclSuccess),
+        (api.IN_PROGRESS, rccl.ncclResult_t.ncclInProgress),
+        (runtime.STREAM_NON_BLOCKING, hip.hipStreamNonBlocking),
+        (runtime.EVENT_BLOCKING_SYNC, hip.hipEventBlockingSync),
+        (runtime.EVENT_DISABLE_TIMING, hip.hipEventDisableTiming),
+        (runtime.CAPTURE_RELAXED, hip.hipStreamCaptureMode.hipStreamCaptureModeRelaxed),
+        (runtime.NOT_READY, hip.hipError_t.hipErrorNotReady),
+        strict=True,
+    )
+    assert ours == theirs
 
 
 def _answers(path: Path) -> list[object]:

@@ -5,6 +5,7 @@
 //
 // With the setting "rocm" it acts as RCCL 2.27.7 (ROCm 7.1 and 7.2). The comments name the sources of each difference.
 // RCCL 2.30.4 is the same with ncclCommRevoke exported (torch's c10d/nccl2/NcclApi.hpp): its init still blocks.
+// RCCL 2.30.7 runs its jobs on threads, as NCCL does.
 #include <fcntl.h>
 #include <signal.h>
 #include <sys/mman.h>
@@ -36,7 +37,7 @@ struct ncclComm {
   std::thread job;
   std::atomic<ncclResult_t> result{ncclSuccess}, proxy_result{ncclSuccess};
   std::atomic<bool> stop{false}, revoked{false}, aborted{false}, lost_peer{false};
-  std::atomic<int> callers{0}, launched{0}, ended{0};
+  std::atomic<int> callers{0}, launched{0}, begun{0}, ended{0};
   double premultiplier = 1;
   long collectives = 0, exchanges = 0;  // Launched so far. An exchange is a send to, and a receive from, every rank.
   bool has_pairs = false;               // After other sends or receives, the ranks' counts of exchanges may differ.
@@ -129,7 +130,7 @@ ncclResult_t ensure_ready(ncclComm* comm) {
 // No job is linked to the communicator, so an abort waits for nothing and frees it (ncclCommAbort_impl in init.cc).
 ncclResult_t start(ncclComm* comm, std::function<ncclResult_t()> job, bool has_thread_in_rccl = false) {
   if (comm->blocking) return job();
-  if (fake::get("rocm") && !has_thread_in_rccl) {
+  if (fake::get("rocm") && fake::get("rccl_version") < 23007 && !has_thread_in_rccl) {
     fake::add("blocked_calls");
     comm->result = job();
     if (comm->aborted) fake::violation("use after free: a communicator was aborted while a call was blocked in it");
@@ -257,6 +258,7 @@ std::optional<Launch> count_launch(ncclComm* comm, const Kernel& kernel) {
 }
 
 void run(ncclComm* comm, Kernel kernel, int turn, std::optional<Launch> launch) {
+  comm->begun++;
   await(comm, [&] { return comm->ended >= turn; });  // Kernels of one communicator keep their order across streams.
   bool resident = await(comm, [&] { return fake::take_multiprocessors(comm->device, comm->ctas); });
   fake::add("kernels_running");
@@ -265,6 +267,7 @@ void run(ncclComm* comm, Kernel kernel, int turn, std::optional<Launch> launch) 
   fault_point(comm, "deaf_kernel", false);
   bool good = resident && await(comm, [&] {
     if (comm->proxy_result && fake::get("errors_end_kernels")) return true;
+    if (comm->revoked) return false;  // Its proxy has stopped, so nothing arrives.
     bool blocked[2][kMaxRanks] = {}, complete = !comm->proxy_result, moved = false;
     for (auto& one : kernel.transfers) {
       bool& behind = blocked[one.sends][one.peer];
@@ -515,7 +518,10 @@ ncclResult_t ncclCommRevoke(ncclComm_t comm, int flags) {
   stop_kernels(comm);
   return start(comm, [comm] {
     fault_point(comm, "revoke", false);
-    wait_for_kernels(comm);
+    // RCCL waits only for its own streams before it clears the abort flag (commRevokeAsync in init.cc). Queued kernels are
+    // probably covered all the same, because the proxy's hipFree waits for the whole device. The setting assumes they are not.
+    if (!fake::get("revoke_misses_queued")) wait_for_kernels(comm);
+    while (comm->ended < comm->begun) usleep(200);
     if (is_set("NCCL_CUMEM_ENABLE", "0")) comm->shared->ranks[comm->rank].freed = true;  // The proxy frees its buffers.
     comm->stop = comm->aborted.load();
     return ncclSuccess;

@@ -17,6 +17,7 @@ afterwards. The special cases are:
 - An asynchronous error arrives while a call is being posted, which makes a revoke impossible. The Manager, if there is
   one, notifies the peers, which get 2 s to stop before the abort.
 - A collective's call does not return. The communicator is aborted after 2 s.
+- A kernel was queued during RCCL's revoke, and starts after it. The communicator is aborted once it has run for 2 s.
 - A revoke or an abort hangs. The next communicator does not wait for it, and tensors are released when their kernel
   ends.
 

@@ -297,12 +297,29 @@ class NcclCommunicator(Communicator):
 
     def _wait_for_kernels(self) -> None:
         settings = self._settings
-        if not wait_awake(self.quiet.wait, settings.abort_timeout_ms / 1000):
+        if not self._kernels_end():
             free(settings, [self.handle], after_grace=False)
             for task in self._in_library():
                 task.operation.finish(self.error)  # The task keeps the tensors until its kernel has ended.
             self._end_process_if_stuck()
         self.stopped.set()
+
+    def _kernels_end(self) -> bool:
+        """Wait for the kernels, and return whether they have ended in time. Abort one that runs despite a revoke.
+
+        RCCL's revoke does not itself wait for queued kernels before it clears the flag that stops them.
+        """
+        settings, watch = self._settings, Stopwatch()
+        seen_running_s: dict[_Task, float] = {}
+        while not self.quiet.wait(_LOOK_S):
+            if (now_s := watch.tick()) >= settings.abort_timeout_ms / 1000:
+                return False
+            running = next((task for task in self._in_library() if task.started), None)
+            if running is None or self.handle.aborting:
+                continue
+            if now_s - seen_running_s.setdefault(running, now_s) >= settings.grace_ms / 1000:
+                free(settings, [self.handle], after_grace=False)
+        return True
 
     def _end_process_if_stuck(self) -> None:
         """End the process if a kernel survives its abort. One that waits for its inputs is left to the trainer's timeout."""
