@@ -27,6 +27,7 @@ from torchft_plus.gpu_check.collectives import (
     death_in_build,
     death_in_collective,
     init_time,
+    queued_kernels,
     replicated_ranks,
 )
 from torchft_plus.gpu_check.processes import FAILED, Rows, run
@@ -74,12 +75,12 @@ def check_backend(backend: str, size_mb: int) -> Rows:
         yield from rows
         return
     gpus = torch.cuda.device_count()
-    in_our_binding = [(death_in_build, 3, 3, fraction) for fraction in (0.0, 0.5) if backend == "nccl"]
+    in_our_binding = [(queued_kernels, 2, 2), (death_in_build, 3, 3, 0.0), (death_in_build, 3, 3, 0.5)]
     for check, least, size, *arguments in (
         (communicator, 1, 1),
         (init_time, 2, gpus),
         (death_in_collective, 3, 3),
-        *in_our_binding,
+        *(in_our_binding if backend == "nccl" else ()),
         (beside_fsdp, 4, gpus // 2 * 2),
         (replicated_ranks, 4, gpus // 2 * 2),
     ):
@@ -87,6 +88,10 @@ def check_backend(backend: str, size_mb: int) -> Rows:
             yield from run(check, size, size_mb, backend, *arguments)
         else:
             yield check.__name__, f"not tried: needs {least} GPUs"
+    # AMD's launch scripts export this value, so a job may have it although this shell does not.
+    if is_rocm() and backend == "nccl" and gpus >= 4 and os.environ.get("GPU_MAX_HW_QUEUES") != "2":
+        for what, result in run(beside_fsdp, gpus // 2 * 2, size_mb, backend, GPU_MAX_HW_QUEUES="2"):
+            yield f"with GPU_MAX_HW_QUEUES=2, {what}", result
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

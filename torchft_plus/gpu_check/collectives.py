@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -156,14 +157,49 @@ def death_in_build(rank: Rank, fraction: float) -> Rows:
     rank.barrier("done", 2)
 
 
-def beside_fsdp(rank: Rank) -> Rows:
-    """Two groups train with FSDP2 and average with our collectives. torch's own allreduce is the reference."""
+def _group_beside_torchs(rank: Rank) -> ProcessGroup:
+    """Create torch's default process group, and return an unconfigured one of ours."""
     torch.cuda.set_device(device := torch.device("cuda", rank.number))
     group = rank.group(30)
     group.backend()  # This sets the environment, which torch's first communicator reads.
     dist.init_process_group(
         "nccl", store=rank.store("torch"), rank=rank.number, world_size=rank.size, device_id=device
     )
+    return group
+
+
+def queued_kernels(rank: Rank) -> Rows:
+    """Rank 0 stops collectives that are still queued behind one of torch's, as when a peer dies during a backward."""
+    group = _group_beside_torchs(rank)
+    rank.connect(group, "first", 2)
+    stopped, bucket = _communicator_of(group), torch.ones(1 << 18, device="cuda")
+    dist.all_reduce(bucket)  # The first one connects, which blocks the host.
+    torch.cuda.synchronize()
+    if rank.number == 0:
+        dist.all_reduce(bucket)
+        for _ in range(3):
+            stopped.allreduce(bucket)
+        assert stopped.wait_for_launches(30), "the library has not queued the kernels"
+        group.abort()
+    rank.barrier("stopped", 2)
+    time.sleep(1)  # A revoke that does not wait for the kernels has ended by now.
+    started = time.perf_counter()
+    if rank.number == 1:
+        dist.all_reduce(bucket)
+    else:
+        assert stopped.quiet.wait(30), "kernels that were queued during the stop have not ended"
+        way = "revoke" if stopped.handle.revoked else "abort"
+        if stopped.handle.revoked and stopped.handle.aborting:
+            way = "abort, because the revoke missed them,"
+        yield "queued kernels", f"stopped by {way} in {time.perf_counter() - started:.3f} s"
+    rank.barrier("ended", 2)
+    rank.connect(group, "second", 2)
+    rank.barrier("done", 2)
+
+
+def beside_fsdp(rank: Rank) -> Rows:
+    """Two groups train with FSDP2 and average with our collectives. torch's own allreduce is the reference."""
+    group = _group_beside_torchs(rank)
     mesh = init_device_mesh("cuda", (2, rank.size // 2), mesh_dim_names=("groups", "shard"))
     replica, shard = divmod(rank.number, rank.size // 2)
     group.configure(f"127.0.0.1:{rank.port}/shard {shard}", "", replica, 2)
@@ -178,13 +214,22 @@ def beside_fsdp(rank: Rank) -> Rows:
     )
     inputs = torch.randn(width, width, device="cuda") + rank.number
 
-    def step(communicator: Any) -> None:
+    def step(communicator: Any, after_backward: Callable[[], None] = lambda: None) -> None:
         model.zero_grad()
         reducer.begin(communicator, 1.0)
         model(inputs).square().mean().backward()
+        after_backward()
         if communicator is not None:
             OperationWork(reducer.post(communicator).operations, []).wait()
         reducer.write_back(2.0)
+
+    def release_late_group() -> None:
+        assert reducer.has_posted(), "nothing was sent during the backward"
+        torch.cuda.current_stream().synchronize()  # If our kernel holds it up, our timeout ends this wait.
+        rank.barrier("computed", rank.size)
+        assert not group.errored(), (
+            'the backward waits for a late group; set reduce_after_backward = "always"'
+        )
 
     def gradients() -> torch.Tensor:
         return torch.cat([cast("DTensor", one.grad).to_local().flatten() for one in model.parameters()])
@@ -198,6 +243,13 @@ def beside_fsdp(rank: Rank) -> Rows:
         step_s = seconds(lambda: step(_communicator_of(group)), 5)
         torch.testing.assert_close(gradients(), expected, rtol=1e-3, atol=1e-3 * expected.abs().max().item())
         yield f"FSDP2 step, reduced {when} the backward", f"{1e3 * step_s:.1f} ms"
+    if overlaps:
+        if replica == 0:
+            step(_communicator_of(group), release_late_group)
+        else:
+            rank.barrier("computed", rank.size)
+            step(_communicator_of(group))
+        yield "backward while the other group is late", "not held up"
     orders = "opposite launch orders"
     if shares_queues:
         yield orders, "not tried: hardware queues may be shared, so gradients are reduced after the backward"

@@ -8,7 +8,8 @@ import os
 import statistics
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
@@ -85,9 +86,26 @@ def serve(check: Callable[..., Rows], rank: Rank, arguments: tuple[object, ...],
     os._exit(0)
 
 
-def run(check: Callable[..., Rows], size: int, size_mb: int, backend: str, *arguments: object) -> Rows:
-    """Run a check in its own processes, so that a crash or a hang becomes a row of the report."""
-    context = multiprocessing.get_context("forkserver")
+@contextmanager
+def _exported(variables: Mapping[str, str]) -> Generator[None]:
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)
+
+
+def run(
+    check: Callable[..., Rows], size: int, size_mb: int, backend: str, *arguments: object, **variables: str
+) -> Rows:
+    """Run a check in its own processes, so that a crash or a hang becomes a row of the report.
+
+    With further environment ``variables`` they are not forked, because a library may read those as it is loaded.
+    """
+    context = multiprocessing.get_context("spawn") if variables else multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["torchft_plus.preload", "torch.distributed.fsdp"])
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     running = {}
@@ -98,7 +116,8 @@ def run(check: Callable[..., Rows], size: int, size_mb: int, backend: str, *argu
             args=(check, Rank(number, size, store.port, size_mb, backend), arguments, writer),
             daemon=True,
         )
-        process.start()
+        with _exported(variables):
+            process.start()
         writer.close()
         running[reader] = number, process
     end_s = time.monotonic() + LIMIT_S + 30

@@ -121,8 +121,12 @@ def _posts_during_backward(rank: Rank, variables: dict[str, str]) -> bool:
     return posted
 
 
-@pytest.mark.parametrize(("variables", "overlaps"), [({}, True), (PRIMUS, False)], ids=["default", "Primus"])
-def test_with_few_hardware_queues_gradients_are_reduced_after_the_backward(
+@pytest.mark.parametrize(
+    ("variables", "overlaps"),
+    [({}, True), (PRIMUS, True), (PRIMUS | {"TORCHFT_PLUS_NCCL_PRIORITY": "high"}, False)],
+    ids=["default", "Primus", "FSDP's priority"],
+)
+def test_gradients_are_reduced_during_the_backward_unless_hardware_queues_are_shared(
     variables: dict[str, str], overlaps: bool
 ) -> None:
     assert run_ranks(_posts_during_backward, 2, variables) == [overlaps] * 2

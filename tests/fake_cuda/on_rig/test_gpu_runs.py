@@ -108,7 +108,7 @@ def test_a_shipped_gpu_run_takes_its_first_steps(config: str, ranks: int, tmp_pa
     summary, logs = _run(ROOT / f"configs/llama3_8b_{config}.toml", tmp_path, TINY | shape, **variables)
     assert summary["steps"] >= 3 and not summary["failures"]
     assert all(f"fake H100 {device}" in logs for device in range(2 * ranks))
-    assert ("RCCL 2.27.7" in logs) == ("GPU_MAX_HW_QUEUES is 2" in logs) == (config != "h100")
+    assert ("RCCL 2.27.7" in logs) == (config != "h100") and "share a hardware queue" not in logs
 
 
 @pytest.mark.long
@@ -167,9 +167,25 @@ def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
     assert told[0][1] == "ready", told
 
 
-@pytest.mark.parametrize("rocm", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_gpu_check_passes(rocm: bool, tmp_path: Path) -> None:
-    variables = environment(tmp_path, rocm) | {
+@pytest.mark.parametrize(
+    ("rccl", "exported", "expected"),
+    [
+        ("rccl-2.30", PRIMUS, ["stopped by revoke"]),
+        pytest.param("rccl", PRIMUS, ["stopped by abort in"], marks=pytest.mark.long),
+        pytest.param(
+            "rccl-2.30.7",
+            {"FAKE_CUDA": "rocm=1,rccl_version=23007,revoke_misses_queued=1"},
+            ["the revoke missed them", "QUEUES=2, backward while the other group is late", "0 call(s) still"],
+            marks=pytest.mark.long,
+        ),
+        pytest.param(None, {}, ["stopped by revoke"], marks=pytest.mark.long),
+    ],
+)
+def test_gpu_check_passes(
+    rccl: str | None, exported: dict[str, str], expected: list[str], tmp_path: Path
+) -> None:
+    variables = environment(tmp_path, rocm=True, rccl=rccl) if rccl else environment(tmp_path)
+    variables |= exported | {
         "CUDA_VISIBLE_DEVICES": "0,1,2,3",
         "TORCH_NCCL_ENCRYPTION_KEY": "hidden",
     }
@@ -186,6 +202,9 @@ def test_gpu_check_passes(rocm: bool, tmp_path: Path) -> None:
         "peer dies in a collective",
         "peer dies 0% into an init",
         "reduced during the backward",
+        "not held up",
+        "no deadlock",
+        *expected,
         'replicated ranks, reduce_after_backward = "always"',
     )
     assert all(row in ended.stdout for row in rows), ended.stdout

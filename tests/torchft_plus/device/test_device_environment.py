@@ -132,7 +132,8 @@ def test_rccl_reads_its_own_configuration_file(tmp_path: Path, monkeypatch: pyte
     [
         ("7.2", {}, None),
         ("7.2", {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}, None),
-        ("7.2", {"CUDA_DEVICE_MAX_CONNECTIONS": "1", "GPU_MAX_HW_QUEUES": "2"}, "GPU_MAX_HW_QUEUES"),
+        ("7.2", {"CUDA_DEVICE_MAX_CONNECTIONS": "1", "GPU_MAX_HW_QUEUES": "2"}, None),
+        ("7.2", {"GPU_MAX_HW_QUEUES": "1"}, "GPU_MAX_HW_QUEUES"),
         ("7.2", {"GPU_MAX_HW_QUEUES": "1", "WORLD_SIZE": "1"}, None),
         ("7.2", {"TORCHFT_PLUS_NCCL_PRIORITY": "high"}, "TORCHFT_PLUS_NCCL_PRIORITY"),
         ("7.2", {"DEBUG_HIP_IGNORE_STREAM_PRIORITY": "1"}, "DEBUG_HIP_IGNORE_STREAM_PRIORITY"),

@@ -25,8 +25,10 @@ _FORBIDDEN = {
 _EAGER_CONNECTIONS = {"NCCL_RUNTIME_CONNECT": "0"}
 """With cuMem, RCCL would connect inside a collective's first call, which blocks and cannot be aborted safely."""
 _RAISING_CTAS = ("NCCL_MIN_NCHANNELS", "NCCL_MIN_NRINGS", "NCCL_MIN_CTAS", "NCCL_MAX_CTAS")
-_ENOUGH_QUEUES = 4
-"""FSDP2's three streams and one more."""
+_CUDA_QUEUES = ("CUDA_DEVICE_MAX_CONNECTIONS", 4)
+"""The variable that limits the hardware queues, and how many are enough: FSDP2's three streams and one more."""
+_HIP_QUEUES = ("GPU_MAX_HW_QUEUES", 2)
+"""HIP's limit is for each priority. Only our communicators use the low one: between groups, and within a group."""
 
 
 def wanted_features(nccl: Nccl, environment: Mapping[str, str]) -> frozenset[str]:
@@ -69,12 +71,13 @@ def stream_priority(environment: Mapping[str, str]) -> Priority:
 def queue_shortage(environment: Mapping[str, str]) -> str | None:
     """Return the setting that may put our kernels and the trainer's collectives into one hardware queue, or None.
 
-    Two ranks that then queue them in opposite orders would deadlock. A group of one rank has no collectives of its own.
+    One order of launches is not enough there: a kernel that waits for a late group would hold up the backward, so that this
+    group would look hung too. A group of one rank has no collectives of its own.
     """
     if environment.get("WORLD_SIZE", "1") == "1":
         return None
-    name = "GPU_MAX_HW_QUEUES" if is_rocm() else "CUDA_DEVICE_MAX_CONNECTIONS"
-    if _number(environment.get(name), _ENOUGH_QUEUES) < _ENOUGH_QUEUES:
+    name, enough = _HIP_QUEUES if is_rocm() else _CUDA_QUEUES
+    if _number(environment.get(name), enough) < enough:
         return f"{name} is {environment[name]}"
     if is_rocm() and stream_priority(environment) == "high":
         return "TORCHFT_PLUS_NCCL_PRIORITY is high"
