@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -15,16 +16,17 @@ from torch.distributed.fsdp import FSDPModule
 
 from torchft_plus.config.batch import ShardOptions
 from torchft_plus.config.strict_table import load_table
+from torchft_plus.data.opening import Openings
 from torchft_plus.data.policy import batch_policy
-from torchft_plus.data.run_seed import propose_seed
+from torchft_plus.data.run_seed import SHARDS_SEED, propose_seed
 from torchft_plus.data.seeding import generators_kept, host_states, seed_all, seed_of
 from torchft_plus.data.shard_opener import ShardOpener
 from torchft_plus.data.step import Role, Step, Turns
 from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.manager.training.shard_step import TurnCalls
-from torchft_plus.manager.training.step_data import HIDDEN
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.turn_sums import ModelSums
@@ -32,7 +34,6 @@ from torchft_plus.reduce.turn_sums import ModelSums
 logger = logging.getLogger(__name__)
 
 B = TypeVar("B")
-_SEED = f"{HIDDEN}rng seed"
 
 
 class ConstantBatch(Generic[B]):
@@ -65,8 +66,9 @@ class ConstantBatch(Generic[B]):
         backward: runs the forward and backward for a micro-batch's summed loss divided by the given number, and returns
             this rank's part of that quotient.
         open_shard: prepares ``load`` for a shard from about the given position on, for example by opening its files.
-            It is called on a helper thread, possibly twice, before a shard moves here from a slower group. ``load`` is
-            not called for that shard meanwhile. It must not use collectives.
+            It is called on a helper thread, possibly several times, before a shard moves here from a live group.
+            ``load`` is not called for that shard meanwhile. It must not use collectives. If it is given, the other groups
+            also wait for the first ``load`` of a shard, and that is retried if it fails.
         stride: how far one micro-batch advances the position of its shard.
         attach: False if the caller has already attached a gradient reduction.
         per_rank: how a group of several ranks combines its gradients. True: they are averaged, and ``count`` returns
@@ -101,6 +103,7 @@ class ConstantBatch(Generic[B]):
     ) -> None:
         policy = self._policy = batch_policy(load_table(ShardOptions, options, "ConstantBatch"), shards)
         policy.proves_idle = self._scalars_count_all_loads
+        policy.opens_ahead = open_shard is not None
         if attach and manager.attached:
             raise ManagerError(
                 "ConstantBatch averages the gradients itself: do not wrap the model in DistributedDataParallel"
@@ -111,7 +114,10 @@ class ConstantBatch(Generic[B]):
         self._audited = [load(0, 0)] if policy.audit_every or settings.version else []
         manager.use_shards(policy)
         manager._observe(_SeedProposal(manager))
-        self._opener = ShardOpener(open_shard, stride)
+        self._openings = Openings(manager)
+        self._opener = ShardOpener(open_shard, stride, self._openings)
+        self._read_from: dict[int, int] = {}
+        """Where the last turn of each shard began. It is the same on all ranks of the group."""
         if attach:
             parameters, buffers = list(model.named_parameters()), persistent_buffers(model)
             manager.attach(
@@ -227,9 +233,28 @@ class ConstantBatch(Generic[B]):
 
     def _read(self, shard: int) -> list[B]:
         start = self._starts.get(str(shard), 0)
-        with generators_kept():
-            self._seed(shard, start)
+        is_open = self._read_from.get(shard) in (start, start - self._turns.parts * self._stride)
+        self._read_from[shard] = start
+        if is_open or not self._policy.opens_ahead:
+            return self._read_turn(shard, start)
+        with self._openings.awaited():
+            batches = self._read_first_turn(shard, start)
+            # A rank that went ahead would wait in a collective, whose timeout ends the process.
+            job_of(self._manager).exchange(None)
+        return batches
+
+    def _read_first_turn(self, shard: int, start: int) -> list[B]:
+        return self._openings.retried(lambda: self._read_turn(shard, start))
+
+    def _read_turn(self, shard: int, start: int) -> list[B]:
+        with self._seeded(shard, start):
             return self._load_turn(shard, start)
+
+    @contextmanager
+    def _seeded(self, shard: int, position: int) -> Generator[None]:
+        with generators_kept():
+            self._seed(shard, position)
+            yield
 
     def _load_turn(self, shard: int, start: int) -> list[B]:
         """Return the micro-batches that a step takes from a shard: one for each of ``Turns.parts``."""
@@ -237,7 +262,7 @@ class ConstantBatch(Generic[B]):
 
     def _seed(self, shard: int, position: int, *purpose: str) -> None:
         """Seed the global generators. A run that began in release 0.3.0 or earlier has no seed of its own."""
-        of_run = self._manager._data.positions.get(_SEED)
+        of_run = self._manager._data.positions.get(SHARDS_SEED)
         seed_all(seed_of(shard, position, self._seed_rank, *purpose, *([] if of_run is None else [of_run])))
 
 
@@ -322,6 +347,8 @@ class _MicroBatches(Step, Generic[B]):
     def _finish(self) -> StepOutcome:
         owner, turns = self._owner, self._turns
         turns.sums.vote_begins()
+        if not self._ends:
+            owner._opener.linger()
         turns.calls.opened(
             owner._open_ahead([*(int(shard) * turns.parts for shard in self._ends), *owner._compared])
         )
@@ -339,7 +366,7 @@ class _SeedProposal(StepObserver):
         self._manager = manager
 
     def first_start(self) -> None:
-        propose_seed(self._manager, bool(self._manager.positions), _SEED)
+        propose_seed(self._manager, bool(self._manager.positions), SHARDS_SEED)
 
 
 def _averages_ranks(module: nn.Module) -> bool:

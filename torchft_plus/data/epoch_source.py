@@ -25,6 +25,7 @@ from torchft_plus.data.changes import ScriptChanges
 from torchft_plus.data.closing import close_reader
 from torchft_plus.data.epoch_plan import EpochPlan
 from torchft_plus.data.identity import Identity
+from torchft_plus.data.opening import Openings
 from torchft_plus.data.place import rank_in_group
 from torchft_plus.data.repeated_batches import RepeatedBatches
 from torchft_plus.data.reservations import DataReservations
@@ -205,6 +206,7 @@ class Reading:
     """See ``IndexLoader``."""
     carries_changes: bool = False
     """See ``CarriedChanges``."""
+    openings: Openings = field(default_factory=Openings)
 
 
 class SplitSource(EpochSource):

@@ -125,6 +125,7 @@ class RankLoaders:
     ) -> None:
         self.builder = builder
         self.home = reading.home
+        self.openings = reading.openings
         self.is_older_run = is_older_run
         self._ranks = ranks
         self._build_seed = build_seed
@@ -239,6 +240,10 @@ class RankLoaders:
         return self.builder.identity(share, self._ranks) if self._shows_identity else nullcontext()
 
     def _build_copy(self, share: int) -> Any:
+        with self.openings.awaited():
+            return self.openings.retried(lambda: self._try_to_build_copy(share))
+
+    def _try_to_build_copy(self, share: int) -> Any:
         own = walk(self.own, self.changes.shared)
         before = _reference_counts(own)
         with References(self.builder.owners).kept([*own.values(), *self.changes.shared.values()]):

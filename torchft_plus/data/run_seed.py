@@ -15,9 +15,11 @@ import torch
 from torchft_plus.data.seeding import seed_of
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.step_data import NOT_DATA
+from torchft_plus.manager.training.step_data import HIDDEN, NOT_DATA
 
 SEED_POSITION = f"{NOT_DATA}rng seed"
+SHARDS_SEED = f"{HIDDEN}rng seed"
+"""The same for a ``ConstantBatch``."""
 
 
 def script_seed() -> int:

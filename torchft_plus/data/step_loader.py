@@ -7,7 +7,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import Any, NoReturn
 
 import torch
@@ -23,6 +23,7 @@ from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Reading, Spl
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.data.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.layout import Layout, legacy_key
+from torchft_plus.data.opening import Openings
 from torchft_plus.data.place import declare_fixed_split, home_group, rank_in_group
 from torchft_plus.data.policy import batch_policy
 from torchft_plus.data.private_generators import private_generators_of
@@ -374,6 +375,7 @@ class StepLoader(EpochLoop):
             seeds_streams=is_exact or not self._follows_script,
             seeds_private=is_exact,
             carries_changes=self._carries_changes,
+            openings=Openings(self._manager),
         )
         if isinstance(data, Split):
             seeds_batches = self.batch != "elastic"
@@ -683,14 +685,22 @@ class StepLoader(EpochLoop):
         return self._source.plan_seek(likely, self._position(), self._near)
 
     def _open(self, shard: int, position: int | None = None) -> None:
-        """Seek within a phase, so that a group which reads a stream again is not taken to hang."""
+        """Seek within a phase, so that a group which reads a stream again or starts further workers is not taken to hang."""
         self._follow_seed()
         share, position = self._share(shard), self._position() if position is None else position
         if not self._cursors.is_at(share, position):
-            with ExitStack() as stack:
-                if self._source.is_stream:
-                    stack.enter_context(self._manager.phase("opening the data"))
+            is_within_epoch = self._source.batches_before(position) > 0
+            is_slow = self._source.is_stream or (
+                self._has_workers and (is_within_epoch or share != self._home)
+            )
+            with Openings(self._manager).awaited() if is_slow else nullcontext():
                 self._cursors.seek(share, position)
+
+    @property
+    def _has_workers(self) -> bool:
+        if isinstance(self._data, Split):
+            return bool(self._data.options.get("num_workers"))
+        return bool(getattr(getattr(self._chosen, "own", None), "num_workers", 0))
 
     def _read(self, shard: int) -> list[Any]:
         draw = self._draw
@@ -736,7 +746,7 @@ class StepLoader(EpochLoop):
         if not self._filler:
             self._follow_seed()
             if self._source.is_stream:
-                with self._manager.phase("opening the data"):
+                with Openings(self._manager).awaited():
                     self._filler = self._source.first_batch(self._share(0))
             else:
                 self._keep([])  # The loaders may share a dataset, whose epoch changes here.

@@ -232,10 +232,20 @@ class StreamRank:
             with stream.loaders.using(self._share):
                 stream.loaders.adopt(from_json(text)[1], epoch * EPOCH + start)
         is_next = epoch == (stream.first_epoch() if self._loader is None else self._loader.epoch + 1)
-        with self._reading(epoch, repeats=bool(start) or not is_next):
-            if not start and self._must_end_last_epoch(epoch):
-                self._end_epoch(epoch - 1)
-            self._seek(epoch, start)
+        repeats = bool(start) or not is_next
+
+        def attempt() -> None:
+            with ExitStack() as on_failure, self._reading(epoch, repeats):
+                on_failure.callback(self.close)
+                if not start and self._must_end_last_epoch(epoch):
+                    self._end_epoch(epoch - 1)
+                self._seek(epoch, start)
+                on_failure.pop_all()
+
+        if repeats:
+            stream.loaders.openings.retried(attempt)
+        else:
+            attempt()
 
     def behind(self, epoch: int, start: int) -> int | None:
         """Return how many batches are left to read before ``start``, or None if the reader must be opened for that."""

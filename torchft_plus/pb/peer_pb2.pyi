@@ -314,7 +314,7 @@ class StateDigests(_message.Message):
     def __init__(self, digests: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BatchPolicy(_message.Message):
-    __slots__ = ("shards", "top_up", "max_micro_batches", "active_groups", "audit_every", "audit_tolerance", "balance", "wait", "proves", "proves_idle")
+    __slots__ = ("shards", "top_up", "max_micro_batches", "active_groups", "audit_every", "audit_tolerance", "balance", "wait", "proves", "proves_idle", "opens_ahead")
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     TOP_UP_FIELD_NUMBER: _ClassVar[int]
     MAX_MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -325,6 +325,7 @@ class BatchPolicy(_message.Message):
     WAIT_FIELD_NUMBER: _ClassVar[int]
     PROVES_FIELD_NUMBER: _ClassVar[int]
     PROVES_IDLE_FIELD_NUMBER: _ClassVar[int]
+    OPENS_AHEAD_FIELD_NUMBER: _ClassVar[int]
     shards: int
     top_up: bool
     max_micro_batches: int
@@ -335,10 +336,11 @@ class BatchPolicy(_message.Message):
     wait: bool
     proves: bool
     proves_idle: bool
-    def __init__(self, shards: _Optional[int] = ..., top_up: bool = ..., max_micro_batches: _Optional[int] = ..., active_groups: _Optional[int] = ..., audit_every: _Optional[int] = ..., audit_tolerance: _Optional[float] = ..., balance: bool = ..., wait: bool = ..., proves: bool = ..., proves_idle: bool = ...) -> None: ...
+    opens_ahead: bool
+    def __init__(self, shards: _Optional[int] = ..., top_up: bool = ..., max_micro_batches: _Optional[int] = ..., active_groups: _Optional[int] = ..., audit_every: _Optional[int] = ..., audit_tolerance: _Optional[float] = ..., balance: bool = ..., wait: bool = ..., proves: bool = ..., proves_idle: bool = ..., opens_ahead: bool = ...) -> None: ...
 
 class ShardWork(_message.Message):
-    __slots__ = ("replica_rank", "shards", "abstains", "dropped", "fingerprints", "cost_us", "samples", "best_us", "retry", "opened", "proof")
+    __slots__ = ("replica_rank", "shards", "abstains", "dropped", "fingerprints", "cost_us", "samples", "best_us", "retry", "opened", "proof", "opens_ahead")
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     ABSTAINS_FIELD_NUMBER: _ClassVar[int]
@@ -350,6 +352,7 @@ class ShardWork(_message.Message):
     RETRY_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
+    OPENS_AHEAD_FIELD_NUMBER: _ClassVar[int]
     replica_rank: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     abstains: bool
@@ -361,7 +364,8 @@ class ShardWork(_message.Message):
     retry: bool
     opened: _containers.RepeatedScalarFieldContainer[int]
     proof: Proof
-    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ...) -> None: ...
+    opens_ahead: bool
+    def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., opens_ahead: bool = ...) -> None: ...
 
 class Proof(_message.Message):
     __slots__ = ("need", "tries", "shard", "results")

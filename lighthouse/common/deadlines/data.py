@@ -12,9 +12,22 @@ LEAST_STEP_LIMIT = Deadline(
 SLOW_WORK = Configured(
     "`busy_timeout_ms`",
     DEFAULT_BUSY_TIMEOUT_MS / 1000,
-    "A compilation, or a batch that has already stalled another group",
+    "A compilation, the opening of data, or a batch that has already stalled another group",
     "The group counts as hung.",
     Cost.MEMBERSHIP,
+)
+OPENING_RETRIES = Configured(
+    "`busy_timeout_ms` / 3",
+    DEFAULT_BUSY_TIMEOUT_MS / 1000 / 3,
+    "An absent group's data to open without an error",
+    "The last error is raised, and another group tries.",
+    Cost.STATE,
+)
+QUICK_OPENING = Deadline(
+    0.2,
+    "A group without work to open the data that it is about to get",
+    "It goes on opening during the next steps.",
+    Cost.NOTHING,
 )
 WORKER_END = Deadline(
     5.0,

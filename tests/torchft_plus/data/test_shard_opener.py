@@ -43,9 +43,10 @@ def test_a_shard_that_is_announced_again_is_opened_again() -> None:
     assert seen == [(3, 0), (3, 50)]
 
 
-def test_an_error_reaches_the_training_thread() -> None:
-    with pytest.raises(ZeroDivisionError):
-        until_ready(ShardOpener(lambda shard, position: shard / position, stride=1), [3], {})
+def test_a_failed_opening_is_reported_and_tried_again(caplog) -> None:
+    divisors = [1, 0]
+    until_ready(ShardOpener(lambda shard, position: shard / divisors.pop(), stride=1), [3], {})
+    assert not divisors and "ZeroDivisionError" in caplog.text
 
 
 def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:

@@ -62,6 +62,11 @@ class _Member:
     def is_untried(self) -> bool:
         return not self.held and (not self.measured_us or self.work.retry)
 
+    @property
+    def is_new(self) -> bool:
+        """Whether it has just joined. It then gets its shards whatever the speeds are."""
+        return not self.measured_us and (not self.held or self.work.proof.need != pb.Proof.NONE)
+
 
 def top_ups(
     policy: pb.BatchPolicy, counted: Sequence[pb.ShardWork], missing: Collection[int]
@@ -217,14 +222,14 @@ def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]
                 taker.held.append(shard)
 
     for taker in takers:
+        moves: list[Move] = [] if taker.is_new else moved
         for shard in taker.work.opened:
             if excess[taker.rank]:
-                hand_over(shard, taker, moved)
+                hand_over(shard, taker, moves)
     for taker in takers:
-        # A group that has just joined starts at once, and that is not a move because of speed.
-        is_new = not taker.measured_us and (not taker.held or taker.work.proof.need != pb.Proof.NONE)
+        moves = [] if taker.is_new else announced
         while excess[taker.rank]:
-            hand_over(next(iter(surplus)), taker, [] if is_new else announced)
+            hand_over(next(iter(surplus)), taker, moves)
     return moved, announced
 
 

@@ -50,10 +50,11 @@ class Coverage:
 
 
 def common_policy(policy: pb.BatchPolicy) -> pb.BatchPolicy:
-    """Return the part of ``policy`` that must be equal in all groups. They agree on ``balance`` in every round."""
+    """Return the part of ``policy`` that must be equal in all groups. They agree on the rest in every round."""
     common = pb.BatchPolicy()
     common.CopyFrom(policy)
     common.balance = False
+    common.opens_ahead = False
     return common
 
 

@@ -118,6 +118,7 @@ class Speedometer:
             block.balances = True
             for work in block.work:
                 self._cost.fill(work)
+                work.opens_ahead = self._group.batch.opens_ahead
                 if opened := reports[0].opened:
                     work.opened.extend(
                         sorted(set(opened).intersection(*(report.opened for report in reports)))

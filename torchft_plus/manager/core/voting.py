@@ -40,6 +40,7 @@ from torchft_plus.manager.core.control_blocks import (
     wrong_head,
 )
 from torchft_plus.manager.core.effects import Outbox, Tell, TellEach, commits
+from torchft_plus.manager.core.handover import await_readers
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.proof_gate import ProofGate
@@ -448,14 +449,15 @@ class Voting:
         own = findings.get(member.rank)
         if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
             member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
-        work = [entry for entry in work if entry.replica_rank not in member.succession.successors]
-        excluded = [entry.replica_rank for entry in work if entry.replica_rank in untried and entry.shards]
+        takers = [entry for entry in work if entry.replica_rank not in member.succession.successors]
+        excluded = [entry.replica_rank for entry in takers if entry.replica_rank in untried and entry.shards]
         by_speed = all(block.balances for block in blocks)
-        coverage = cover(policy, work, verdict.distrusted + excluded, by_speed, proof.kept_out(findings))
+        coverage = cover(policy, takers, verdict.distrusted + excluded, by_speed, proof.kept_out(findings))
         if findings:
             order = proof.order_proof(policy, compared, findings, coverage.next_step)
             shares = coverage.next_step if order is None else order.shares
             coverage = replace(coverage, next_step=shares, proofs=findings, next_proof=order)
+        coverage = await_readers(policy, work, coverage)
         return replace(coverage, audits_canary=True) if untried else coverage
 
     def _compared_members(self, blocks: list[pb.ControlBlock], distrusted: list[int]) -> list[proof.Member]:
@@ -694,7 +696,7 @@ class Voting:
         self._begin()
 
     def _follow_moves(self, coverage: Coverage, command: pb.CommitCommand) -> None:
-        """Announce the shards that this group is about to get because of its speed, and log those that it gets now."""
+        """Announce the shards that this group is about to read, and log those that it gets now because of its speed."""
         rank, names = self._member.rank, self._member.names
         command.coming.extend(move.shard for move in coverage.announced if move.target == rank)
         if moves := [move for move in coverage.moved if move.target == rank]:
