@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import importlib
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan import versions
@@ -13,6 +14,17 @@ from torchft_plus.titan.unused_keys import drop_unused
 from torchft_plus.titan.v04 import contract
 
 ADAPTERS = {(0, minor): f"torchft_plus.titan.v0{minor}.trainer" for minor in (2, 3, 4)}
+
+
+class StockLoaders(NamedTuple):
+    """The dataloaders of a stock job, without its trainer."""
+
+    build: Callable[..., Any]
+    """Takes ``dp_rank`` and ``dp_world_size``."""
+    saver: Callable[[Any], Any]
+    """See ``TrainerPort.loader_state``."""
+    stock_state: Callable[[Any], dict[str, Any]]
+    """Returns a loader's entry of a stock checkpoint."""
 
 
 class Adapter(Protocol):
@@ -24,6 +36,10 @@ class Adapter(Protocol):
         Raises:
             ConfigError: torchtitan rejects a value or has no equivalent setting.
         """
+        ...
+
+    def stock_loaders(self, settings: Any) -> StockLoaders:
+        """Prepare to build dataloaders as the trainer of ``settings`` would."""
         ...
 
     def train(self, config: TitanConfig, settings: Any) -> None:

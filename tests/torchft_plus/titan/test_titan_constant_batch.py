@@ -93,6 +93,7 @@ def test_neither_a_death_nor_audits_change_the_result(runs: Runs) -> None:
     assert {one["step"] for one in runs.events("replica_0", "top_up")} == {4}
     assert runs.events("replica_0", "audit")[0]["distrusted"] == []
     assert runs.result("struck")["tokens"] == 6 * 3 * 32
+    assert runs.log("struck").count("opening a dataset") == 1
     assert_same_training(runs, "struck", "calm")
 
 

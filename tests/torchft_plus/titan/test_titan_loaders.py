@@ -60,7 +60,7 @@ class Group:
         self.events = []
         events = SimpleNamespace(emit=lambda kind, **fields: self.events.append(fields))
         self.context = SimpleNamespace(
-            manager=SimpleNamespace(reader_states=states, events=events),
+            manager=SimpleNamespace(reader_states=states, positions={}, events=events),
             plugin=SimpleNamespace(fault_tolerance=table),
             port=SimpleNamespace(
                 loader=loaders.own,
@@ -114,6 +114,23 @@ def test_a_loader_that_does_not_repeat_its_batches_is_named_in_a_reservation(mon
     [event] = survivor.events
     assert "(Loader)" in event["reservation"]
     assert not survivor.readers.reservations.is_repeatable
+
+
+@pytest.mark.parametrize("share", [0, 1], ids=["own", "further"])
+def test_a_loader_that_has_failed_to_open_is_replaced(share, monkeypatch):
+    group = Group(0, {})
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(Loader, "__iter__", lambda self: (1 / at for at in (1, 0)))
+        group.readers.prepare(share, 4)
+    group.readers.prepare(share, 4)
+    assert [batch[0] for batch in group.step(2, [share])] == [10 + share, 12 + share]
+
+
+def test_a_second_failure_of_a_group_builds_no_further_loader(monkeypatch):
+    survivor, steps = run_with_a_death()
+    monkeypatch.delattr(ShareLoaders, "further")
+    survivor.step(8, [0])
+    assert survivor.step(9, [0, 1])[-1][0] == steps[-1][-1][0] + 8
 
 
 @pytest.mark.parametrize("stages", [1, 2])

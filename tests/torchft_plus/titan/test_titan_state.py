@@ -21,10 +21,10 @@ def test_a_saved_head_round_trips_through_text() -> None:
 
 def test_another_number_of_shares_is_refused_unless_the_data_may_restart() -> None:
     saved = SavedHead(7, 5, 4, {"0": 7})
-    assert saved.for_shares(4, may_restart=False) == saved.for_shares(4, may_restart=True) == saved
+    assert saved.for_shares(4) == saved
     with pytest.raises(ConfigError, match=r"4 shares .* this run has 8"):
-        saved.for_shares(8, may_restart=False)
-    assert saved.for_shares(8, may_restart=True) == SavedHead(7, 5, 8, {})
+        saved.for_shares(8)
+    assert saved.without_data(8).for_shares(8) == SavedHead(7, 5, 8, {})
 
 
 def test_a_head_converted_to_other_units_is_rounded_down() -> None:
@@ -94,9 +94,10 @@ def test_any_other_failure_to_load_is_raised() -> None:
 def test_the_readers_state_of_one_group_is_not_saved_for_all() -> None:
     states: dict[str, Any] = {"dataloader": 1, "model": 2}
     excluded = ["dataloader", "lr_scheduler"]
-    committed(stock(states=states, exclude_from_loading=excluded))
+    checkpointer = stock(states=states, exclude_from_loading=excluded)
+    checkpointer.load = lambda step: checkpointer.exclude_from_loading
+    assert committed(checkpointer).load(4, excluded) == ["lr_scheduler"]
     assert states == {"model": 2}
-    assert excluded == ["lr_scheduler"]
 
 
 def test_a_checkpoint_is_resumable_if_it_read_the_train_state() -> None:

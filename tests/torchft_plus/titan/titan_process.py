@@ -246,6 +246,14 @@ def change_data(read_s: float, batches: int) -> None:
     data.__iter__ = changed
 
 
+def print_openings() -> None:
+    module = importlib.import_module(
+        "datasets" if VERSION >= (0, 4) else "torchtitan.hf_datasets.text_datasets"
+    )
+    stock = module.load_dataset
+    module.load_dataset = lambda *given, **named: print("opening a dataset") or stock(*given, **named)
+
+
 def add_components(ema: bool, replayer: bool) -> None:
     """Add components of torchtitan 0.4 that the tables of a run file do not offer."""
     from torchtitan.components.optim import EMA
@@ -328,6 +336,7 @@ def write_result_at_close(trainer: Any, path: Path) -> None:
 
 if __name__ == "__main__":
     cpu.prepare(VERSION)
+    print_openings()
     write_result_at_close(stock_trainer(), Path(os.environ["TITAN_RESULT"]))
     if VERSION >= (0, 4):
         add_tiny_flavor()

@@ -93,15 +93,15 @@ class Runs:
         self.until(lambda: socket.socket().connect_ex((host, int(port))) == 0, 60, "the Lighthouse to listen")
 
     def start(self, name: str, steps: int, *arguments: str, groups: int = 1, **environment: str) -> Any:
-        """One group of one rank, started as torchrun would."""
+        """One rank, by default the only one of its group, started as torchrun would."""
         file = self.folder / f"{name}.toml"
         file.write_text(self.text.format(folder=self.folder, steps=steps, groups=groups))
         environment = self._environment(
-            RANK="0",
+            RANK=environment.pop("RANK", "0"),
             LOCAL_RANK="0",
-            WORLD_SIZE="1",
+            WORLD_SIZE=environment.pop("WORLD_SIZE", "1"),
             MASTER_ADDR="127.0.0.1",
-            MASTER_PORT=str(free_port()),
+            MASTER_PORT=environment.pop("MASTER_PORT", None) or str(free_port()),
             REPLICA_ID=environment.pop("REPLICA_ID", "replica_0"),
             TORCHFT_LIGHTHOUSE=self.lighthouse_address,
             TORCHFT_PLUS_EVENTS=str(self.folder / "events"),

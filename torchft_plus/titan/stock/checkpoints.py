@@ -6,6 +6,7 @@ import contextlib
 import copy
 import re
 import time
+from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any
@@ -45,10 +46,7 @@ class StockCheckpoints:
         """On rank 0, what the folder of the running save held before it."""
         self._unfinished_since: dict[str, float] = {}
         self.set_entry("dataloader", None)
-        excluded = getattr(checkpointer, "exclude_from_loading", [])
-        self.restarts_data = "dataloader" in excluded
-        if self.restarts_data:
-            excluded.remove("dataloader")
+        self.excluded: Sequence[str] = tuple(getattr(checkpointer, "exclude_from_loading", ()))
         if (queue := getattr(checkpointer, "purge_queue", None)) is not None:
             put = queue.put
             queue.put = lambda item: (
@@ -132,6 +130,16 @@ class StockCheckpoints:
         states = self._checkpointer.states
         kept = {name: copy.deepcopy(states[name].state_dict()) for name in states.keys() & {"train_state"}}
         return replaced(self._checkpointer, states=states | kept)
+
+    def loading(self, excluded: Sequence[str], data_only: Stateful | None) -> AbstractContextManager[None]:
+        if not self.excluded:
+            return contextlib.nullcontext()
+        names = set(excluded) - {"dataloader"}
+        states = self._checkpointer.states
+        if "train_state" in excluded and "dataloader" not in excluded:
+            names.remove("train_state")
+            states = states | {"train_state": data_only}
+        return replaced(self._checkpointer, exclude_from_loading=sorted(names), states=states)
 
     def load(self, step: int) -> bool:
         return self._load(step)

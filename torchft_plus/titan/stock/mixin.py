@@ -6,6 +6,7 @@ the trainer's events to a ``Session``, and copies no torchtitan method.
 
 from __future__ import annotations
 
+import pickle
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, wraps
@@ -23,6 +24,7 @@ from torchft_plus.titan.seam import connect
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.stock.loggers import curves_for_loggers
 from torchft_plus.titan.stock.port import StockPort
+from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training.data import Batch, CommittedBatches, Share
 from torchft_plus.titan.training.port import Events, Loader
@@ -128,7 +130,7 @@ class FaultTolerantMixin(_Stock):
 
     def build_shares(self, build: Callable[..., Any], /, **named: Any) -> Any:
         """See ``Session.build_shares``."""
-        return self.ft_session.build_shares(build, **named)
+        return self.ft_session.build_shares(partial(with_shared_sources, build), **named)
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """See ``Session.train_step``. ``data_iterator`` is ignored, since the session provides the batches."""
@@ -210,7 +212,10 @@ class _Port(StockPort):
         return self._trainer.batch_generator(batches)
 
     def loader_state(self, loader: Loader) -> Stateful:
-        return _LoaderState(loader)
+        return LoaderState(loader)
+
+    def stock_loader_state(self, read: Callable[[Any], Any], rank: int, ranks: int) -> dict[str, Any] | None:
+        return pickle.loads(read(b"")) if LoaderState(self.loader).is_pickled else None
 
     def loader_format(self) -> int:
         return getattr(self.loader, "num_workers", 0)
@@ -244,6 +249,9 @@ class _Port(StockPort):
             global_valid_tokens=torch.full((), round(valid_tokens), device=self.device),
         )
 
+    def loss_difference(self, batch: Batch) -> str:
+        return ""
+
     def warm_up(self, batch: Batch) -> None:
         """Bypass the ``forward_backward_step`` of subclasses, which may expect a Manager."""
         with replaced(self._trainer, forward_backward_step=self._trainer.compute_micro_batch):
@@ -274,7 +282,7 @@ class _Port(StockPort):
         self._trainer.lower_timeouts()
 
 
-class _LoaderState:
+class LoaderState:
     """The state of torchtitan's dataloader as plain values."""
 
     def __init__(self, loader: Any) -> None:
@@ -283,8 +291,8 @@ class _LoaderState:
 
         self._loader = loader
         # torchtitan's class only pickles torchdata's state, and pickles are never sent over the network (P9).
-        pickles = type(loader).state_dict is ParallelAwareDataloader.state_dict
-        self._class: Any = StatefulDataLoader if pickles else type(loader)
+        self.is_pickled = type(loader).state_dict is ParallelAwareDataloader.state_dict
+        self._class: Any = StatefulDataLoader if self.is_pickled else type(loader)
         self._taken = False
 
     def state_dict(self) -> dict[str, Any]:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.formats import check_format
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.data.run_seed import SHARDS_SEED
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort
 
@@ -40,16 +42,23 @@ class SavedHead:
     """The id and the counters of the run."""
     norms: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The history of gradient norms."""
+    run: str = ""
+    """The launch that wrote it, if that has an ``exclude_from_loading``."""
 
-    def for_shares(self, shares: int, may_restart: bool) -> SavedHead:
-        """Adapt to a run with ``shares`` data shares. With another number, ``may_restart`` drops the data positions.
+    def without_data(self, shares: int) -> SavedHead:
+        """Return the head of a run that reads its data from the beginning, in ``shares`` shares. It keeps its seed."""
+        positions = {name: value for name, value in self.positions.items() if name == SHARDS_SEED}
+        return replace(self, shares=shares, positions=positions, norms={})
+
+    def for_shares(self, shares: int) -> SavedHead:
+        """Adapt to a run with ``shares`` data shares.
 
         Raises:
             ConfigError: The number differs, so that the run would train on the same batches again.
         """
         if self.shares == shares:
             return self
-        if self.positions and not may_restart:
+        if self.positions:
             raise ConfigError(
                 f"the checkpoint holds the data positions of {self.shares} shares (groups x data-parallel ranks of a"
                 f" group), but this run has {shares}, so it would train on the same batches again. Resume with the"
@@ -78,6 +87,7 @@ class SavedHead:
                 "steps_per_commit": self.steps_per_commit,
                 "metrics": dict(self.metrics),
                 **({"norms": dict(self.norms)} if self.norms else {}),
+                **({"run": self.run} if self.run else {}),
             }
         )
 
@@ -99,6 +109,7 @@ class SavedHead:
             int(value.get("steps_per_commit", 1)),
             value.get("metrics", {}),
             value.get("norms", {}),
+            value.get("run", ""),
         )
 
 
@@ -107,9 +118,13 @@ class CommittedCheckpoints:
 
     Args:
         port: torchtitan's checkpoint manager, or None if checkpoints are disabled.
+        data_only: See ``CheckpointPort.loading``.
     """
 
-    def __init__(self, port: CheckpointPort | None) -> None:
+    def __init__(self, port: CheckpointPort | None, data_only: Stateful | None = None) -> None:
+        self._data_only = data_only
+        self.excluded: Sequence[str] = ()
+        """The entries that the running load leaves out."""
         self._port = port
         self._noted = False
         self.expects_head = True
@@ -135,15 +150,17 @@ class CommittedCheckpoints:
         """Record that ``train_state`` was read, which means that training can resume from this checkpoint."""
         self._noted = True
 
-    def load(self, step: int) -> bool:
+    def load(self, step: int, excluded: Sequence[str] = ()) -> bool:
         """Load the checkpoint of ``step``, and return whether there was one. It may be the stock trainer's."""
+        self.excluded = excluded
         if self._port is None:
             return False
         expects_outer = self.outer is not None
         try:
             while True:
                 try:
-                    return self._port.load(step)
+                    with self._port.loading(excluded, self._data_only):
+                        return self._port.load(step)
                 # torch reports a missing key before it modifies anything.
                 except CheckpointException as error:
                     if expects_outer and f"{OUTER}." in str(error):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from typing import Any
 
 from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
@@ -46,13 +47,21 @@ def data_ranks_of(path: str) -> int:
 
 def head_in(path: str) -> Head | None:
     """Return the commit that the checkpoint holds, or None if it has none. Not a collective."""
+    saved = saved_head_in(path)
+    return None if saved is None else Head(saved.step, saved.quorum_id)
+
+
+def saved_head_in(path: str) -> SavedHead | None:
+    """Return our entry of the checkpoint, or None if it has none. Not a collective."""
     key = f"train_state.{KEY}"
-    if key not in _keys(path):
-        return None
-    entries = {key: ""}
+    return SavedHead.from_text(entry_in(path, key, "")) if key in _keys(path) else None
+
+
+def entry_in(path: str, key: str, template: Any) -> Any:
+    """Return one entry, which has the structure of ``template``. Not a collective."""
+    entries = {key: template}
     load(entries, storage_reader=_reader(path), no_dist=True)
-    saved = SavedHead.from_text(entries[key])
-    return Head(saved.step, saved.quorum_id)
+    return entries[key]
 
 
 def _keys(path: str) -> Collection[str]:

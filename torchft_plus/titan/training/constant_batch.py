@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import fields
 from itertools import islice, repeat
 from typing import Any
@@ -26,6 +27,7 @@ from torchft_plus.data.batch_digest import Contents, contents_of
 from torchft_plus.data.constant_batch import ConstantBatch
 from torchft_plus.data.held import held
 from torchft_plus.data.reservations import DataReservations
+from torchft_plus.data.run_seed import script_seed
 from torchft_plus.data.seeding import generators_kept
 from torchft_plus.data.terms import JobTerms
 from torchft_plus.manager.job.services import job_of
@@ -41,6 +43,8 @@ logger = logging.getLogger(__name__)
 
 _SHARES = f"{HIDDEN}data shares"
 """The position that tells a joiner the number of shares, which the run may have taken from a checkpoint."""
+_IDLE_READERS = 2
+"""So many further readers stay open after their last use, because the same group often fails again."""
 
 
 def shares_of_new_run(options: BatchOptions, micro_batches: int, groups: int) -> int:
@@ -75,6 +79,7 @@ class ShardReaders:
         self._context = context
         self._shares = shares
         self._own = own
+        self._own_has_failed = False
         self.reservations = DataReservations(self._emit, context.port.loader)
         self._open: dict[int, ShareReader] = {}
         self._used: dict[int, ShareReader] = {}
@@ -83,10 +88,16 @@ class ShardReaders:
         """If True, each step carries the readers' states, so that a group that takes over a share rereads nothing."""
 
     def step_begins(self, shares: Collection[int]) -> None:
-        """Close the readers of the shares that are not in ``shares``."""
-        for share in set(self._open).difference(shares):
-            if (reader := self._open.pop(share)) is not self._own:
-                reader.close()
+        """Close the readers of the shares that are not in ``shares``, except for the newest few."""
+        self._close_others(shares, _IDLE_READERS)
+
+    def _close_others(self, shares: Collection[int], kept: int) -> None:
+        readers = self._open.copy()  # The helper thread may add one.
+        idle = [
+            share for share in reversed(readers) if share not in shares and readers[share] is not self._own
+        ]
+        for share in idle[kept:]:
+            self._open.pop(share).close()
         self._used = {}
 
     def note_changes(self) -> None:
@@ -102,11 +113,11 @@ class ShardReaders:
         """Return whether ``share`` is read from the trainer's own dataloader."""
         if share in self._open:
             return self._open[share] is self._own
-        return Share(share, self._shares()) == self._context.share
+        return Share(share, self._shares()) == self._context.share and not self._own_has_failed
 
     def close(self) -> None:
         """Close all readers, except one that the helper thread is opening."""
-        self.step_begins(self._opening)
+        self._close_others(self._opening, kept=0)
 
     def open_shard(self, share: int, position: int) -> None:
         """Open the reader of a share that another group still holds. Called on a helper thread."""
@@ -114,9 +125,27 @@ class ShardReaders:
         try:
             # The trainer must not change a loader while this thread reads it.
             changes = self._context.loaders.changes
-            self._reader(share, may_be_own=not (changes and changes.all)).prepare(position)
+            may_be_own = not (changes and changes.all)
+            if not may_be_own and self._open.get(share) is self._own:
+                del self._open[share]
+            self.prepare(share, position, may_be_own)
         finally:
             self._opening = ()
+
+    def prepare(self, share: int, position: int, may_be_own: bool = True) -> None:
+        """Bring the reader of ``share`` to ``position``. After an error, the next call begins with a new loader."""
+        reader = self._reader(share, may_be_own)
+        if reader.batches.is_at(position):
+            return
+        try:
+            reader.prepare(position)
+        except Exception:
+            del self._open[share]
+            if reader is self._own:
+                self._own_has_failed = True
+            else:
+                reader.close()
+            raise
 
     def _reader(self, share: int, may_be_own: bool = True) -> ShareReader:
         if share not in self._open:
@@ -159,6 +188,9 @@ class _SharedBatch(ConstantBatch[list[Batch]]):
     def __init__(self, readers: ShardReaders, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, open_shard=readers.open_shard, **named)
         self._readers = readers
+        # torchtitan gives different seeds to pipeline stages, and to whichever ranks the config or the trainer names.
+        seeds = job_of(self._manager).exchange(script_seed())
+        self._seed_rank = seeds.index(script_seed())
         self._turns.is_repeatable = lambda: readers.reservations.is_repeatable
 
     def begin(self, plan: StepPlan, shares: int) -> None:
@@ -170,11 +202,19 @@ class _SharedBatch(ConstantBatch[list[Batch]]):
         """Return the batches that count in the running step."""
         return [batch for batches in self._counted for batch in batches]
 
-    def _read(self, shard: int) -> list[list[Batch]]:
+    def _read_first_turn(self, shard: int, start: int) -> list[list[Batch]]:
+        """Only what another group has read before is retried. A new batch that fails would fail in the stock job too."""
+        if start:
+            with self._seeded(shard, 0):
+                self._openings.retried(lambda: self._readers.prepare(shard, start))
+        return self._read_turn(shard, start)
+
+    @contextmanager
+    def _seeded(self, shard: int, position: int) -> Generator[None]:
         """The trainer's own dataloader sees the global generators as the trainer left them, except under exact sums."""
-        if self._readers.is_own(shard) and self._turns.calls.exact is None:
-            return self._load_turn(shard, self._starts.get(str(shard), 0))
-        return super()._read(shard)
+        is_unseeded = self._readers.is_own(shard) and self._turns.calls.exact is None
+        with nullcontext() if is_unseeded else super()._seeded(shard, position):
+            yield
 
     def _load_turn(self, shard: int, start: int) -> list[list[Batch]]:
         return self._readers.load(shard, start, self._turns.parts)

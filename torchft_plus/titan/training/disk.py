@@ -6,7 +6,7 @@ import contextlib
 import json
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -21,10 +21,11 @@ from torchft_plus.manager.job.named_start import OwnSaves, replacement_message
 from torchft_plus.manager.job.saved_files import restore_without_manager
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.job.storage_errors import cause_of
+from torchft_plus.process.own_saves import run_name
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 from torchft_plus.titan.training import save_process
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
-from torchft_plus.titan.training.checkpoint_origin import head_in, other_version_advice
+from torchft_plus.titan.training.checkpoint_origin import head_in, other_version_advice, saved_head_in
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.port import CheckpointPort
 
@@ -76,7 +77,7 @@ class Disk:
         if not steps:
             self.source = port.initial_path
             try:
-                return self._checkpoints.load(step)
+                return self._checkpoints.load(step, port.excluded)
             except CheckpointException as error:
                 if not _is_mismatch(error):
                     raise
@@ -90,10 +91,16 @@ class Disk:
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
         # damaged checkpoint.
         steps = [saved_step for saved_step in steps if saved_step] or steps
+        # The undisturbed job applies exclude_from_loading once, so a restart loads all of a checkpoint that the run has written.
+        whole: list[int] = []
+        if port.excluded:
+            whole = by_leader(
+                lambda: [at for at in steps if _is_of_this_run(port.path_of(at))], self._context.port.device
+            )
         try:
             newest_usable(
-                steps,
-                lambda saved_step: self._load(port, saved_step),
+                sorted(steps, key=lambda saved_step: saved_step not in whole),
+                lambda saved_step: self._load(port, saved_step, () if saved_step in whole else port.excluded),
                 self.warnings.append,
                 describe=port.path_of,
             )
@@ -107,11 +114,11 @@ class Disk:
         self.warnings.append(replacement_message(self._own.named, paths[0]))
         return [int(path.rpartition("-")[2]) for path in paths]
 
-    def _load(self, port: CheckpointPort, step: int) -> None:
+    def _load(self, port: CheckpointPort, step: int, excluded: Sequence[str]) -> None:
         """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
         path = self.source = port.path_of(step)
         try:
-            self._checkpoints.load(step)
+            self._checkpoints.load(step, excluded)
         except FormatError as error:
             raise ConfigError(f"training cannot resume from {path}: {error}.") from error
         except CheckpointException as error:
@@ -232,6 +239,14 @@ def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
     data = torch.tensor(list(text.ljust(_ANSWER_BYTES).encode()), dtype=torch.uint8, device=device)
     dist.broadcast(data, 0)
     return json.loads(bytes(data.tolist()))
+
+
+def _is_of_this_run(path: str) -> bool:
+    try:
+        saved = saved_head_in(path)
+    except (CheckpointException, FormatError, ValueError):
+        return False  # Loading it reports the cause.
+    return saved is not None and bool(saved.run) and saved.run == run_name()
 
 
 def _is_mismatch(error: CheckpointException) -> bool:

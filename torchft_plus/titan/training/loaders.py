@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 
 from torchft_plus.data.changes import ScriptChanges
@@ -26,6 +27,7 @@ class ShareLoaders:
     ) -> None:
         self._build = build
         self._place = place
+        self._building = threading.Lock()
         started_threads.begin()
         with self.identity(share):
             self.own = build(share)
@@ -40,6 +42,6 @@ class ShareLoaders:
         return Identity(*self._place.in_stock_job(share))
 
     def further(self, share: Share) -> Loader:
-        """Return a new dataloader."""
-        with self.identity(share):
+        """Return a new dataloader. Any thread."""
+        with self._building, self.identity(share):
             return self._build(share)

@@ -52,8 +52,8 @@ class CheckpointPort(Protocol):
     initial_path: str | None
     """The checkpoint that is loaded if ``folder`` has none."""
     load_only: bool
-    restarts_data: bool
-    """The user excludes the dataloader from loading, and so accepts that data is read again."""
+    excluded: Sequence[str]
+    """The user's ``exclude_from_loading``."""
 
     def complete_steps(self) -> list[int]:
         """Return the steps of the completely written checkpoints, newest first."""
@@ -89,6 +89,13 @@ class CheckpointPort(Protocol):
 
     def keep_train_state(self) -> AbstractContextManager[None]:
         """Read the trainer's own entry now, and return a block in which a save writes it as it was."""
+        ...
+
+    def loading(self, excluded: Sequence[str], data_only: Stateful | None) -> AbstractContextManager[None]:
+        """Return a block in which ``load`` leaves out the ``excluded`` entries.
+
+        The data's position is in ``train_state``. If only the former is wanted, ``data_only`` loads that entry.
+        """
         ...
 
     def load(self, step: int) -> bool:
@@ -191,6 +198,13 @@ class TrainerPort(Protocol):
         """Return an object that saves and restores the state of ``loader`` as plain values."""
         ...
 
+    def stock_loader_state(self, read: Callable[[Any], Any], rank: int, ranks: int) -> dict[str, Any] | None:
+        """Return a stock job's entry for a data-parallel rank as a state of ``loader_state``, or None for a custom loader.
+
+        ``read`` takes a template of that entry, and returns it with the checkpoint's values.
+        """
+        ...
+
     def loader_format(self) -> int | str:
         """Return a value that differs between loaders whose states are not interchangeable."""
         ...
@@ -222,6 +236,10 @@ class TrainerPort(Protocol):
 
         ``counts`` is the micro-batch's row of ``Context.token_counts``.
         """
+        ...
+
+    def loss_difference(self, batch: Batch) -> str:
+        """Return how the loss differs from the stock job's if a step with ``batch`` is computed in parts, if it does."""
         ...
 
     def warm_up(self, batch: Batch) -> None:

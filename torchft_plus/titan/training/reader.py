@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
@@ -62,6 +62,7 @@ class ShareReader:
             iterate=self._one_pass,
         )
         self.batches = CommittedBatches(self._load, context.port.timed)
+        self._is_prepared = False
 
     def seek(self, position: int | None = None) -> None:
         """Seek to ``position``, by default the committed one, on the calling thread."""
@@ -76,7 +77,7 @@ class ShareReader:
         kept = self._context.manager.reader_states
 
         def seek() -> None:
-            self._checked.adopt(kept, bare=True)
+            self._adopt(kept, position)
             self.batches.seek(position)
             self.batches.prefetch(1)
 
@@ -86,9 +87,17 @@ class ShareReader:
         """Bring the loader to ``position`` on any thread, so that a later ``seek`` has only the rest to read."""
         manager = self._context.manager
         self.batches = CommittedBatches(self._load, self._context.port.timed)
-        self._checked.adopt(manager.reader_states, bare=True)
+        self._adopt(manager.reader_states, position)
         # Steps are committed meanwhile, and a position before the adopted state would be read from the start.
         self._read_to(max(position, manager.positions.get(self.name, 0)))
+        self._is_prepared = True
+
+    def _adopt(self, states: Mapping[str, Sequence[Any]], position: int) -> None:
+        """A prepared loader that is near ``position`` reads on, because loading a newer state opens its files again."""
+        near = 2 * self._context.plugin.fault_tolerance.reader_state_every
+        if self._is_prepared and 0 <= position - self._checked.position <= near:
+            states = {name: state for name, state in states.items() if name != self.name}
+        self._checked.adopt(states, bare=True)
 
     def states(self, newest: bool = False) -> Mapping[str, ReaderState]:
         """See ``Reader``. With ``newest``, a state is shared even if none is due."""

@@ -10,23 +10,27 @@ import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
+from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.reader_state import from_stored, stored_attributes, to_stored
+from torchft_plus.data.reader_state import from_stored, stored_attributes, to_json, to_stored
 from torchft_plus.manager import survivor
 from torchft_plus.manager.job.evaluation import evaluations_of
 from torchft_plus.manager.job.services import job_of
+from torchft_plus.manager.job.storage_errors import cause_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
 from torchft_plus.process import standby
+from torchft_plus.process.own_saves import run_name
 from torchft_plus.process.scaling import declare_own_share
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.titan import program
@@ -34,8 +38,9 @@ from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.seam import connect, peers_hold_state
 from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.training import sources
 from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
-from torchft_plus.titan.training.checkpoint_origin import data_ranks_of
+from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, entry_in
 from torchft_plus.titan.training.constant_batch import ConstantSteps
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, GroupPlace, Share
@@ -73,6 +78,8 @@ class Session:
         self.curves: list[Curve] = []
         """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
         self._place: GroupPlace
+        self._data_rank: int | None = None
+        """This rank's place among the data-parallel ranks of its group, if the config has built the loader."""
         self._loaders: ShareLoaders | None = None
         self.relies_on_peers = False
         """Whether other groups hold the state, so that this one reads no checkpoint."""
@@ -132,8 +139,15 @@ class Session:
 
         def build_loader(share: Share) -> Loader:
             rank, size = share.shift(dp_rank, dp_world_size)
-            return build(dp_world_size=size, dp_rank=rank, **named)
+            try:
+                return build(dp_world_size=size, dp_rank=rank, **named)
+            except Exception as error:
+                if isinstance(error, ConfigError) or not self.relies_on_peers:
+                    raise
+                # Unlike most errors during the set-up, this one leads to a restart.
+                raise OSError(f"the data that other groups read cannot be opened: {error!r}") from error
 
+        self._data_rank = dp_rank
         stands_in = self.plugin.fault_tolerance.batching.is_constant
         self._loaders = ShareLoaders(build_loader, self.share, self._place, stands_in)
         return self._loaders.own
@@ -158,7 +172,7 @@ class Session:
         self.port = port
         self.context = context = Context(self.plugin, port, self.share, self._loaders_of(port), self.curves)
         self.reader = ShareReader(context, port.loader, self.share)
-        self._checkpoints = CommittedCheckpoints(port.checkpoints)
+        self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints)
         self._mode: StepMode
         if self.windowed:
@@ -379,6 +393,8 @@ class Session:
         positions = {} if manager is None else dict(self.context.all_positions)
         saved = SavedHead(head.step, head.quorum_id, self._shares, positions, self._mode.steps_per_commit)
         norms = {} if manager is None else manager._loop.norms.get_values()  # pyright: ignore[reportPrivateUsage]
+        if self.port.checkpoints is not None and self.port.checkpoints.excluded:
+            saved = replace(saved, run=run_name())
         state = {KEY: replace(saved, metrics=self._mode.metrics.to_save(), norms=norms).to_text()}
         if self._checkpoints.expects_readers:
             readers = {} if manager is None else manager.reader_states
@@ -388,21 +404,39 @@ class Session:
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Inverse of ``state_dict``. Call after the trainer has loaded its own entries."""
-        text, step = state_dict.get(KEY), self.port.completed_steps
-        may_restart = self.port.checkpoints is not None and self.port.checkpoints.restarts_data
-        if text is None:
-            self._load_stock_head(step, may_restart)
+        self._load_head(state_dict, self.port.completed_steps)
+
+    def load_data_position(self, state_dict: Mapping[str, Any]) -> None:
+        """Take only the position of the data from a checkpoint's ``train_state``. The run begins with its first step."""
+        self._load_head(state_dict, state_dict["step"])
+        assert self._saved is not None
+        self._saved = replace(self._saved, step=0, quorum_id=0, metrics={}, norms={})
+        self._saved_attributes = None
+
+    def _load_head(self, state_dict: Mapping[str, Any], step: int) -> None:
+        restarts_data = "dataloader" in self._checkpoints.excluded
+        if restarts_data:
+            self._disk.warnings.append(
+                f'the data is read from its beginning after step {step}, because exclude_from_loading has "dataloader".'
+                " Remove that before you launch this run again"
+            )
+        if (text := state_dict.get(KEY)) is None:
+            self._load_stock_head(step, restarts_data)
             return
         saved = SavedHead.from_text(text)
+        if restarts_data:
+            saved = saved.without_data(self._shares)
         self._follow_checkpoint(saved.shares)
-        saved = saved.for_shares(self._shares, may_restart)
+        saved = saved.for_shares(self._shares)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         of_rank = state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]")
         layout, readers = from_stored(of_rank)
         self._saved_attributes = stored_attributes(of_rank)
         self._saved_readers = readers if layout == self._data_layout and self._saved.positions else {}
         self._data_doubt = ""
-        if saved.step and not saved.positions:
+        if restarts_data:
+            self._saved_readers = {}
+        elif saved.step and not saved.positions:
             self._data_doubt = (
                 f"the checkpoint of step {step} holds no data positions for {self._shares} shares: every group reads its"
                 " share from the beginning"
@@ -415,7 +449,7 @@ class Session:
 
     def _load_stock_head(self, step: int, restarts_data: bool) -> None:
         """Continue from a checkpoint of the stock trainer, each of whose ranks has read the same number of batches."""
-        ranks = data_ranks_of(self._disk.source) if self._disk.source else 0
+        ranks = data_ranks_of(self._disk.source) if self._disk.source and not restarts_data else 0
         self._follow_checkpoint(ranks)
         # A dataloader that does not name its ranks is taken to match, unless this run has to split its data further.
         is_same_split = ranks == self._shares or (not ranks and self._mode.shares == 1)
@@ -426,9 +460,9 @@ class Session:
             }
         saved = SavedHead(step, 0, self._shares, positions)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
-        self._saved_readers = {}
         self._saved_attributes = None
         self._data_doubt = ""
+        self._saved_readers = self._stock_readers(positions) if ranks == self._shares else {}
         if step and not (is_same_split or restarts_data):
             effect = (
                 "skips as many batches as it would have read" if positions else "is read from the beginning"
@@ -438,6 +472,27 @@ class Session:
                 f" this run has {self._shares} shares: each {effect}, so samples may be repeated. To continue the data, use"
                 ' batch = "constant" with the same global batch size, or as many data-parallel ranks in all groups together'
             )
+
+    def _stock_readers(self, positions: Mapping[str, int]) -> dict[str, Any]:
+        """Return the states of the stock job's loaders. Its steps may not tell where they are, as after a change of the data."""
+        readers: dict[str, Any] = {}
+        if self._data_rank is None or self._disk.source is None:
+            return readers
+        shares = self._mode.shares
+        for name, position in positions.items():
+            rank, ranks = Share(int(name), shares).shift(self._data_rank, self._shares // shares)
+            read = partial(entry_in, self._disk.source, f"dataloader.dp_rank_{rank}")
+            try:
+                state = self.port.stock_loader_state(read, rank, ranks)
+            except CheckpointException as error:
+                self._data_doubt = (
+                    f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}): each share skips as"
+                    " many batches as it would have read, which may not be the same samples"
+                )
+                return {}
+            if state is not None and (text := to_json({"position": position, "epoch": 0, "state": state})):
+                readers[name] = [position, text]
+        return readers
 
     def _follow_checkpoint(self, data_ranks: int) -> None:
         groups, rest = divmod(data_ranks, self.port.layout.dp_replicate * self.port.layout.dp_shard)
@@ -469,3 +524,18 @@ class Session:
             self.manager.shutdown()
         self._mode.close()
         self.reader.stop()
+        if not survivor.is_unwinding():
+            sources.forget()
+
+
+class _DataOnly:
+    """Stands in for the trainer's ``train_state`` if that is excluded from loading, but the dataloader is not."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"step": 0, **self._session.state_dict()}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._session.load_data_position(state_dict)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, cast
@@ -26,6 +27,8 @@ from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import ShareReader
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.state import TrainingState
+
+logger = logging.getLogger(__name__)
 
 
 class StepMode(Protocol):
@@ -147,6 +150,7 @@ class GradientSteps:
         self._full_shares = context.plugin.batch_groups
         """The number of contributions to a full batch: groups, or with a constant batch micro-batches."""
         self._was_short = False
+        self._loss_differs = False
 
     def follow_checkpoint(self, shares: int) -> None:
         """Do nothing, because each group has one share."""
@@ -257,8 +261,19 @@ class GradientSteps:
         return outcome
 
     def _scalars(self, batches: Sequence[Batch]) -> dict[str, float]:
+        self._report_other_loss(batches)
         tokens = float(self._context.tokens_of(batches))
         return self.metrics.with_report({"tokens": tokens}, len(batches))
+
+    def _report_other_loss(self, batches: Sequence[Batch]) -> None:
+        """Give the verdict a reservation at the first step whose loss needs the whole batch. Any rank may see that."""
+        if self._loss_differs or self._full_shares == 1:
+            return
+        if difference := next(filter(None, map(self._port.loss_difference, batches)), ""):
+            self._loss_differs = True
+            text = f"{difference}, so the model differs from the stock job's even without a failure"
+            logger.warning("%s", text)
+            self._context.manager.events.emit("warning", text=text, reservation=difference)
 
     def _report_short_step(self, outcome: StepOutcome) -> None:
         """Give the verdict a reservation at the first step that this process applies with a part of the batch."""

@@ -16,9 +16,11 @@ import torchtitan.train as stock
 from torchtitan.distributed import utils as dist_utils
 
 from torchft_plus.config.strict_table import ConfigError, respell
+from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
-from torchft_plus.titan.stock.mixin import FaultTolerantMixin, without_drawing_weights
+from torchft_plus.titan.stock.mixin import FaultTolerantMixin, LoaderState, without_drawing_weights
+from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.v02.config import job_config
 
 
@@ -83,6 +85,14 @@ def _check_model(settings: Any) -> None:
     settings.model.flavor = respell(flavor, cast(Any, Literal)[*flavors])
     if settings.model.flavor not in flavors:
         raise ConfigError(f"model.flavor is {flavor!r}, expected one of {', '.join(flavors)} for {name}.")
+
+
+def stock_loaders(settings: Any) -> StockLoaders:
+    """See ``Adapter``."""
+    spec: Any = stock.train_spec_module.get_train_spec(settings.model.name)
+    tokenizer = spec.build_tokenizer_fn(settings) if spec.build_tokenizer_fn else None
+    build = partial(with_shared_sources, spec.build_dataloader_fn, tokenizer=tokenizer, job_config=settings)
+    return StockLoaders(build, LoaderState, lambda loader: loader.state_dict())
 
 
 def train(config: TitanConfig, settings: Any) -> None:

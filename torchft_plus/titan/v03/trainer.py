@@ -8,17 +8,21 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any, cast
 
 import torch
 import torchtitan.train as entry
+from torchtitan.config.override import apply_overrides
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.trainer import Trainer
 
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
-from torchft_plus.titan.stock.mixin import FaultTolerantMixin, without_drawing_weights
+from torchft_plus.titan.stock.mixin import FaultTolerantMixin, LoaderState, without_drawing_weights
+from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.v03.config import trainer_config
 from torchft_plus.titan.v03.function import with_trainer
 
@@ -90,6 +94,24 @@ def settings(config: TitanConfig) -> Any:
                 " the setting."
             )
         return with_trainer(made, FaultTolerantTrainer) if config.fault_tolerance.enable else made
+
+
+def stock_loaders(settings: Any) -> StockLoaders:
+    """See ``Adapter``."""
+    if settings.override.imports:
+        apply_overrides(settings.override, settings)
+    batch_size = settings.training.local_batch_size
+    if settings.parallelism.pipeline_parallel_degree > 1:
+        batch_size = settings.parallelism.pipeline_parallel_microbatch_size
+    build = partial(
+        with_shared_sources,
+        settings.dataloader.build,
+        tokenizer=settings.tokenizer.build(tokenizer_path=settings.hf_assets_path),
+        seq_len=settings.training.seq_len,
+        local_batch_size=batch_size,
+        snapshot_every_n_steps=1,
+    )
+    return StockLoaders(build, LoaderState, lambda loader: loader.state_dict())
 
 
 def train(config: TitanConfig, settings: Any) -> None:

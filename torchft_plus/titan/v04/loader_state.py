@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import functools
 import importlib
+import pickle
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,17 +24,37 @@ _CURSOR = "json_cursor"
 def write_cursors_as_json() -> None:
     """Replace the serializer of Hugging Face cursors. Call before a dataloader is built."""
     sources: Any = importlib.import_module("torchtitan.components.data.sources")
-    stock = sources.pickle
+    sources.pickle = SimpleNamespace(dumps=_dumps, loads=_loads)
 
-    def dumps(cursor: object) -> bytes:
-        # A cursor that JSON cannot hold is left to torchtitan, and stays in this process.
-        text = to_json(_plain(cursor))
-        return stock.dumps(cursor) if text is None else text.encode()
 
-    def loads(data: bytes) -> object:
-        return from_json(data.decode())[1] if data.startswith(b"{") else stock.loads(data)
+def from_stock(state: Any) -> Any:
+    """Return a loader's state from a stock job's checkpoint as ``LoaderState`` gives it."""
+    return _plain(_with_cursors(state, _dumps))
 
-    sources.pickle = SimpleNamespace(dumps=dumps, loads=loads)
+
+def to_stock(state: Any) -> Any:
+    """Return the result of a loader's own ``state_dict`` as the stock job would have saved it."""
+    return _with_cursors(state, pickle.dumps)
+
+
+def _dumps(cursor: object) -> bytes:
+    """A cursor that JSON cannot hold is pickled as usual, and stays in this process."""
+    text = to_json(_plain(cursor))
+    return pickle.dumps(cursor) if text is None else text.encode()
+
+
+def _loads(data: bytes) -> object:
+    return from_json(data.decode())[1] if data.startswith(b"{") else pickle.loads(data)
+
+
+def _with_cursors(state: Any, dumps: Callable[[object], bytes]) -> Any:
+    if isinstance(state, dict):
+        if isinstance(cursor := state.get("hf"), bytes):
+            state = {**state, "hf": dumps(_loads(cursor))}
+        return {key: _with_cursors(value, dumps) for key, value in state.items()}
+    if type(state) in (list, tuple):
+        return type(state)(_with_cursors(item, dumps) for item in state)
+    return state
 
 
 class LoaderState:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
@@ -19,7 +20,8 @@ from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Loader
 from torchft_plus.titan.training.session import Session
-from torchft_plus.titan.v04.loader_state import LoaderState
+from torchft_plus.titan.v04.batch_losses import BatchLosses
+from torchft_plus.titan.v04.loader_state import LoaderState, from_stock
 
 
 class Port(StockPort):
@@ -45,6 +47,7 @@ class Port(StockPort):
         self._session, self._processor = session, trainer.metrics_processor
         modules = (module for part in self.model_parts for module in part.modules())
         self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
+        self._batch_losses = BatchLosses(engine.model_config)
         self.grad_norm: torch.Tensor | None = None
         """The last gradient norm, before it was made finite."""
         self.exhausted = DataloaderExhaustedError
@@ -71,6 +74,14 @@ class Port(StockPort):
 
     def loader_state(self, loader: Loader) -> Stateful:
         return LoaderState(loader)
+
+    def stock_loader_state(self, read: Callable[[Any], Any], rank: int, ranks: int) -> dict[str, Any] | None:
+        loader: Any = self.loader
+        if loader.__class__.state_dict is not GrainDataLoader.state_dict:
+            return None
+        state = copy.deepcopy(loader.state_dict())
+        template = state.pop(next(key for key in state if key.startswith("dp_rank_")))
+        return from_stock(state | {"dp_world_size": ranks, f"dp_rank_{rank}": read(template)})
 
     def loader_format(self) -> str:
         return type(self.loader).__name__
@@ -132,6 +143,9 @@ class Port(StockPort):
                 global_loss_token_counts=scaled[: losses.numel()].reshape(losses.shape),
                 global_routing_token_counts=scaled[losses.numel() :].reshape(routed.shape),
             ).loss
+
+    def loss_difference(self, batch: Batch) -> str:
+        return self._batch_losses.difference(batch)
 
     def set_schedule_step(self, steps: int) -> None:
         super().set_schedule_step(steps)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
 import torch
 import torchtitan.train as entry
-from torchtitan.config import Configurable
+from torchtitan.config import Configurable, apply_overrides
 from torchtitan.models.common.aux_loss import AuxLoss
 from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
@@ -18,6 +19,7 @@ from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.manager import Manager
 from torchft_plus.process.patching import replaced
+from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
 from torchft_plus.titan.setup_errors import setting_up
@@ -26,8 +28,9 @@ from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.config import trainer_config
 from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
-from torchft_plus.titan.v04.loader_state import write_cursors_as_json
+from torchft_plus.titan.v04.loader_state import LoaderState, to_stock, write_cursors_as_json
 from torchft_plus.titan.v04.port import Port
+from torchft_plus.titan.v04.sources import with_shared_sources
 
 
 class FaultTolerantEngine(TrainingEngine):
@@ -169,7 +172,7 @@ def _sharded(config: Any, session: Session) -> Any:
     """Return a copy of the dataloader config that builds the loader for one share of the data."""
 
     def build(_: object, **named: Any) -> Any:
-        return session.build_shares(config.build, **named)
+        return session.build_shares(with_shared_sources(config).build, **named)
 
     return _copy_as(type("Config", (type(config),), {"build": build}), config)
 
@@ -208,6 +211,20 @@ def settings(config: TitanConfig) -> Any:
         refuse_qk_clip(config, _configs_in(made.model))
         trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
         return _copy_as(type("Config", (type(made),), {"_owner": trainer}), made)
+
+
+def stock_loaders(settings: Any) -> StockLoaders:
+    """See ``Adapter``."""
+    if settings.override.imports:
+        apply_overrides(settings.override, settings)
+    write_cursors_as_json()
+    build = partial(
+        with_shared_sources(settings.dataloader).build,
+        tokenizer=settings.tokenizer.build(tokenizer_path=settings.hf_assets_path),
+        max_context_length=settings.training.max_context_length,
+        num_tokens_per_microbatch=settings.training.num_tokens_per_microbatch_per_dp_rank,
+    )
+    return StockLoaders(build, LoaderState, lambda loader: to_stock(loader.state_dict()))
 
 
 def train(config: TitanConfig, settings: Any) -> None:

@@ -1,0 +1,34 @@
+"""Finds the losses of torchtitan 0.4 in which one micro-batch's gradient depends on the others of its step.
+
+Groups compute their micro-batches independently, so such a loss differs from the stock job's.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torchtitan.models.common.aux_loss import AuxLoss
+
+
+class BatchLosses:
+    """The losses of the model that the config ``model`` describes, on all pipeline stages."""
+
+    def __init__(self, model: Any) -> None:
+        configs = [config for _, config, _, _ in model.traverse(AuxLoss.Config, recurse=True) if config.coeff]
+        kinds: set[Any] = {config._owner for config in configs}
+        self._auxiliary = ", ".join(sorted(kind.__name__ for kind in kinds))
+        stock_reset = vars(AuxLoss)["_reset_accumulators"]
+        self._cumulative = ", ".join(
+            sorted(kind.__name__ for kind in kinds if kind._reset_accumulators is not stock_reset)
+        )
+
+    def difference(self, batch: Any) -> str:
+        """Return how the loss of a step with ``batch`` differs from the stock job's, or an empty string."""
+        if self._cumulative:
+            return f"the auxiliary loss {self._cumulative} counts only a part of the batch"
+        if batch.loss_token_counts.numel() > 1:
+            return "the multi-token loss is normalized over only a part of the batch"
+        # Its weight is exact as long as each routed token also counts in the main loss.
+        if self._auxiliary and bool((batch.routing_token_counts != batch.loss_token_counts).any()):
+            return f"the auxiliary loss {self._auxiliary} is normalized over only a part of the batch"
+        return ""
