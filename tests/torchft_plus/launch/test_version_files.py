@@ -202,3 +202,20 @@ def test_a_command_that_would_not_read_the_copy_is_refused(
 def test_a_host_that_lacks_the_version_says_so(project: Path) -> None:
     with pytest.raises(ConfigError, match="share the run folder"):
         versions.run_of(project, 2, run_with(["python", "train.py"]))
+
+
+def test_a_script_that_polls_a_copied_file_is_told_once_that_an_edit_is_hidden(project):
+    read = "print(open('control.json').read())\n"
+    edit = "import os; os.system('echo new >control.json; touch -d tomorrow control.json')\n"
+    write({"control.json": "old", "train.py": 2 * read + edit + 2 * read})
+    run = make(1, run_with(["python", "train.py"]))
+    done = subprocess.run(
+        with_own_python(run.launch.command),
+        env=common_environment(os.environ, run),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    )
+    assert done.stdout.split() == 4 * ["old"]
+    assert done.stderr.count("control.json has been edited") == 1

@@ -124,6 +124,8 @@ class _Open:
         self.__name__ = self.__qualname__ = "open"
         self.__module__ = "io"
         self.__wrapped__ = _STOCK_OPEN
+        self._edited_ns: dict[str, int] = {}
+        """For each copy of a configuration file, when its original had been edited as of the last read."""
 
     def __reduce__(self) -> str:
         return "open"
@@ -132,12 +134,27 @@ class _Open:
         has_opener = len(arguments) > _ARGUMENTS_BEFORE_OPENER or options.get("opener")
         reads = mode in ("r", "rt", "tr", "rb", "br")
         if reads and not has_opener and (copy := self._version.copy_of(_text(file))):
+            if copy.endswith(CONFIGURATION):
+                with contextlib.suppress(OSError):
+                    self._warn_if_edited(_text(file), copy)
 
             def open_copy(_: object, flags: int) -> int:
                 return os.open(copy, flags)
 
             options["opener"] = open_copy  # The file object keeps the original's name.
         return _STOCK_OPEN(file, mode, *arguments, **options)
+
+    def _warn_if_edited(self, path: str, copy: str) -> None:
+        """A script that reads a file again may be waiting for an edit, or may rely on the version's contents."""
+        edited_ns = os.stat(path).st_mtime_ns
+        if self._edited_ns.get(copy, edited_ns) != edited_ns:
+            print(
+                f"torchft-plus: {path} has been edited, but this process reads the copy of launch.copy_code. Apply the"
+                " edit with `torchft-plus update`. To steer a job through a file, give it a suffix such as .txt.",
+                file=sys.stderr,
+                flush=True,
+            )
+        self._edited_ns[copy] = edited_ns
 
 
 class _ModuleFinder(FileFinder):
