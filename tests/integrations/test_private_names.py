@@ -52,6 +52,7 @@ OUR_HOOKS = {
     "_open",
     "_path_to_stage",
     "_read",
+    "_step_after_leaving",
     "_stored_positions",
 }
 """Methods that override those of our own classes."""
