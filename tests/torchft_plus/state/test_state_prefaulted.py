@@ -109,14 +109,14 @@ def _block_of(donor: Donor) -> torch.Tensor:
     return made.block
 
 
-def test_a_pin_prefaults_memory_from_the_end_and_the_copies_use_it(
+def test_a_pin_prefaults_the_last_third_and_the_copies_use_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     touching, donor = Touching(monkeypatch), Donor()
     donor.run_one_step()
     donor.pin()
     donor.wait_for_helpers()
-    assert touching.parts == [(first * SIZE, (first + 1) * SIZE) for first in reversed(range(COUNT))]
+    assert touching.parts == [(5 * SIZE, 6 * SIZE), (4 * SIZE, 5 * SIZE)]
     address = _block_of(donor).data_ptr()
     assert donor.finish() == COUNT * SIZE
     version = donor.version(1)
@@ -130,7 +130,7 @@ def test_a_pin_prefaults_memory_from_the_end_and_the_copies_use_it(
 def test_a_capture_stops_prefaulting_and_nothing_is_copied_if_readers_have_finished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    touching, donor = Touching(monkeypatch, free=2), Donor()
+    touching, donor = Touching(monkeypatch, free=0), Donor()
     donor.run_one_step()
     donor.pin()
     touching.wait_in_hand()
@@ -138,7 +138,7 @@ def test_a_capture_stops_prefaulting_and_nothing_is_copied_if_readers_have_finis
     version = donor.version(1)
     touching.go_on()
     donor.wait_for_helpers()
-    assert len(touching.parts) == 3, "the one in hand was the last"
+    assert len(touching.parts) == 1, "the one in hand was the last"
     donor.store.acquire(head_at(1), 0, "r")
     with donor.store.changed:
         version.release("r", 0, COUNT * SIZE)
@@ -149,7 +149,7 @@ def test_a_capture_stops_prefaulting_and_nothing_is_copied_if_readers_have_finis
 
 @pytest.mark.parametrize("end", ["unpin", "withdraw", "void"])
 def test_unneeded_prefaulted_memory_is_freed(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
-    touching, donor = Touching(monkeypatch, free=2), Donor()
+    touching, donor = Touching(monkeypatch, free=0), Donor()
     donor.run_one_step()
     donor.pin()
     touching.wait_in_hand()
@@ -164,13 +164,13 @@ def test_unneeded_prefaulted_memory_is_freed(monkeypatch: pytest.MonkeyPatch, en
         donor.start()
     touching.go_on()
     donor.wait_for_helpers()
-    assert len(touching.parts) == 3, "the one in hand was the last"
+    assert len(touching.parts) == 1, "the one in hand was the last"
     until(block.expired)
     assert donor.finish() == 0
 
 
 def test_a_closed_store_has_no_prefaulted_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    touching, donor = Touching(monkeypatch, free=2), Donor()
+    touching, donor = Touching(monkeypatch, free=0), Donor()
     donor.run_one_step()
     donor.pin()
     touching.wait_in_hand()
@@ -195,7 +195,7 @@ def test_nothing_is_prefaulted_for_a_head_that_is_gone_or_already_served(
     made = len(touching.parts)
     donor.store.pin(head_at(1), 2)
     donor.wait_for_helpers()
-    assert len(touching.parts) == made == COUNT
+    assert len(touching.parts) == made == COUNT // 3
 
 
 def test_nothing_is_prefaulted_before_the_first_update_or_for_a_small_state(
@@ -239,7 +239,7 @@ def test_a_second_version_gets_prefaulted_memory_of_its_own(monkeypatch: pytest.
         donor.wait_for_helpers()
         donor.finish()
         donor.start()
-    assert len(touching.parts) == 2 * COUNT, "two pins of one head make one block"
+    assert len(touching.parts) == 2 * COUNT // 3, "two pins of one head make one block"
     assert [_content(donor.version(step))[0] for step in (1, 2)] == [1, 2]
 
 
@@ -339,10 +339,10 @@ def test_only_host_tensors_are_prefaulted() -> None:
     layout = DataLayout.of(specs)
     assert layout == DataLayout(117, ((0, 15), (115, 116)))
     assert layout.host_bytes == 16
-    assert list(prefaulted._parts(DataLayout(300, ((0, 150), (290, 300))))) == [
-        (290, 300),
-        (50, 150),
-        (0, 50),
+    assert list(prefaulted._parts(DataLayout(600, ((0, 470), (590, 600))))) == [
+        (590, 600),
+        (370, 470),
+        (320, 370),
     ]
     assert DataLayout.of([]) == DataLayout(0, ())
 

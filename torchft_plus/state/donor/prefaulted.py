@@ -1,7 +1,8 @@
 """Memory for the copies of a version, with its pages faulted in ahead of time. No sockets.
 
 The kernel zeroes each page on its first write, which takes five times as long as the copy itself. A donor can do
-that early, because it knows that it will have to copy as soon as readers are announced.
+that early, as soon as readers are announced. It prepares only the last third of the data, which they fetch last: if
+they finish within a step, nothing is copied, and every prefaulted page has raised the peak for nothing.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from torchft_plus.state.model.pages import populate
 
 _PART_BYTES = 1 << 20
 """Bytes per ``madvise`` call. A thread that maps memory is blocked during the call, for less than a millisecond."""
+_SHARE = 1 / 3
+"""With Adam, this share of the state is one copy of the weights."""
 LEAST_BYTES = 8 << 20
 """Smaller state is not prefaulted, because copying it takes only a few milliseconds."""
 
@@ -73,8 +76,10 @@ class PrefaultedMemory:
 
 
 def _parts(layout: DataLayout) -> Iterator[tuple[int, int]]:
+    left_bytes = round(_SHARE * layout.host_bytes)
     for start, end in reversed(layout.host):
-        while end > start:
-            first = max(start, end - _PART_BYTES)
+        while end > start and left_bytes:
+            first = max(start, end - min(_PART_BYTES, left_bytes))
             yield first, end
+            left_bytes -= end - first
             end = first
