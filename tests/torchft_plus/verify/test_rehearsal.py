@@ -146,6 +146,60 @@ def test_a_failure_that_was_not_injected_ends_the_rehearsal():
     assert "Failed: replica_0 ended with exit status 1: out of memory." in report
 
 
+def after_the_kill():
+    script = Script()
+    for group in GROUPS:
+        script.log(group, "start", incarnation="1")
+    script.train(11)
+    script.log(A, "start", incarnation="2")
+    return script
+
+
+@pytest.mark.parametrize(
+    ("source", "kind", "fields", "text"),
+    [
+        ("lighthouse", "lost", {"replica_id": B, "incarnation": "1"}, "replica_1 was evicted: why"),
+        ("lighthouse", "lost", {"replica_id": A, "incarnation": "2"}, "replica_0 was evicted: why"),
+        (
+            "lighthouse",
+            "announce",
+            {"replica_id": B, "cause": "failed_together", "text": "it is out"},
+            "it is out",
+        ),
+        (A, "replay_rejected", {}, "the state of replica_0 was rejected when it returned: why"),
+    ],
+)
+def test_an_eviction_or_a_rejection_fails_although_all_train_again(source, kind, fields, text):
+    script = after_the_kill()
+    script.log(source, kind, reason="why", **fields)
+    script.train(3)
+    status, report = script.report()
+    assert status == 1 and report.endswith(f"Failed: {text}.")
+    assert re.search(r"a killed group returns +FAILED", report)
+
+
+def test_the_late_eviction_of_the_killed_process_is_expected():
+    script = after_the_kill()
+    script.log("lighthouse", "lost", replica_id=A, incarnation="1")
+    script.train(3)
+    assert script.stages.passed == [Stage.TRAIN, Stage.RETURN]
+
+
+@pytest.mark.parametrize(("kind", "text"), [("exit", "exit status 80"), ("resumed", "was evicted")])
+def test_what_follows_an_eviction_explains_it(kind, text):
+    script = after_the_kill()
+    script.log("lighthouse", "lost", replica_id=A, incarnation="2")
+    script.log("launcher", kind, replica_id=A, first=True, status=80)
+    assert text in script.stages.failure
+
+
+@pytest.mark.parametrize(("outcome", "status"), [("passed", 0), ("near", 5)])
+def test_a_proof_with_a_reservation_is_inconclusive(outcome, status):
+    script = Script()
+    script.log(A, "proof", outcome=outcome)
+    assert script.play().report()[0] == status
+
+
 def test_a_stage_has_a_deadline():
     script = Script()
     script.train(11)

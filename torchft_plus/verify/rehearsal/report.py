@@ -92,6 +92,8 @@ def _verdict(stages: Stages, summary: Summary | None) -> tuple[Outcome, str]:
         return Outcome.UNSAFE, f"Failed: {stages.failure}."
     if summary.divergences or summary.forked_steps or not summary.digests.good:
         return Outcome.UNSAFE, "Failed: the groups' states differ, or could not be compared."
+    if stages.passed == stages.planned and stages.doubt:
+        return Outcome.INCONCLUSIVE, f"Inconclusive: {stages.doubt}."
     if stages.passed == stages.planned:
         return Outcome.SAFE, "Passed: the job has survived each stage, and no time is near its limit."
     if summary.finished:

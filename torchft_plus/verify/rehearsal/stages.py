@@ -59,12 +59,18 @@ class Stages:
         self.passed: list[Stage] = []
         self.failure = ""
         """Why the stage after ``passed`` has failed, if it has."""
+        self.doubt = ""
+        """Which group was admitted although its proof was not conclusive, if any."""
         self.measurements = Measurements()
         self._groups, self._limit_s = groups, limit_s
         self._progress_s: float | None = None
         """When the stage began, or when a group last completed one of the steps that it requires."""
         self._doomed: set[str] = set()
         """The groups that this stage has ended, until their next process has started."""
+        self._incarnations: dict[str, str] = {}
+        """Each group's newest process."""
+        self._evictions: dict[str, str] = {}
+        """Why each group was evicted that may have exited. Its exit would be the better explanation."""
         self._steps = Counter[str]()
         """The steps to which each group has contributed in this stage, since its last start."""
         self._stopped_step = 0
@@ -85,8 +91,25 @@ class Stages:
             self._fail(event.text("text"))
         elif event.kind == "start" and event.group_rank == 0:
             self._doomed.discard(group)
+            self._incarnations[group] = event.text("incarnation")
         elif event.kind == "commit" and event.group_rank == 0:
             self._on_commit(event, now_s)
+        elif group not in self._doomed:
+            self._watch_membership(event, group)
+
+    def _watch_membership(self, event: Event, group: str) -> None:
+        """Fail if a group loses its place or is denied one, although the rehearsal has not ended it."""
+        if event.kind == "lost" and not event.fields.get("left"):
+            if event.text("incarnation") == self._incarnations.get(group):
+                self._evictions[group] = f"{group} was evicted: {event.text('reason')}"
+        elif event.kind in ("resumed", "catching_up") and group in self._evictions:
+            self._fail(self._evictions[group])
+        elif event.kind == "announce" and event.text("cause") == "failed_together":
+            self._fail(event.text("text"))
+        elif event.kind == "replay_rejected":
+            self._fail(f"the state of {group} was rejected when it returned: {event.text('reason')}")
+        elif event.kind == "proof" and event.text("outcome") not in ("passed", "differs", "failed"):
+            self.doubt = f'{group} has returned, but the outcome of its proof is "{event.text("outcome")}"'
 
     def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
         """See ``Schedule``."""
@@ -95,6 +118,9 @@ class Stages:
         if self.finished:
             return []
         if self._stage is not Stage.STOP and not any(map(self._lacks_steps, self._groups)):
+            if self._evictions:
+                self._fail("; ".join(self._evictions.values()))
+                return []
             return self._advance(now_s)
         if now_s - self._progress_s > self._limit_s:
             self._fail(
