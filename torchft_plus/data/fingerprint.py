@@ -16,20 +16,27 @@ MAX_NORMS = 4096
 """A proof's message can name only this many parameters, from the first one on."""
 _LARGEST_BUFFER_VALUE = 1e15
 """Larger values are those of a mask, and would hide all others."""
+_SAMPLED_MATRICES = 16
+_SAMPLED_VALUES = 256
+_LEAST_VALUES = 16
 
 
-def fingerprint(gradients: Sequence[torch.Tensor], sketch: bool) -> pb.Fingerprint:
-    """Return a digest of the gradients' bits and, with ``sketch``, their norm and a count sketch.
+def fingerprint(gradients: Sequence[torch.Tensor]) -> pb.Fingerprint:
+    """Return a digest of the gradients' bits, their norm and a count sketch.
 
     The sketch's signs are derived from torch's seed. All-zero gradients are skipped, because one group may have None where
     another has kept a cleared tensor.
     """
     present = [gradient for gradient in gradients if gradient.any()]
     digest = combine([range_digest([plain(gradient)], gradient.device.type) for gradient in present])
-    if not sketch:
-        return pb.Fingerprint(digest=digest)
     bins, norms = _count_sketch(gradients, torch.initial_seed())
-    return pb.Fingerprint(digest=digest, norm=math.hypot(*norms), sketch=bins)
+    return pb.Fingerprint(
+        digest=digest,
+        norm=math.hypot(*norms),
+        sketch=bins,
+        on_accelerator=not all(gradient.is_cpu for gradient in gradients),
+        low_precision=_has_low_precision(gradients),
+    )
 
 
 @torch.no_grad()
@@ -53,8 +60,35 @@ def turn_result(
         ),
         buffers=pb.Sketch(bins=buffer_bins, norm=math.hypot(*buffer_norms), resolution=_resolution(buffers)),
         on_accelerator=not all(gradient.is_cpu for gradient in gradients),
+        low_precision=_has_low_precision(gradients),
         norms=[unit * norm for norm in norms[:MAX_NORMS]],
     )
+
+
+def _has_low_precision(gradients: Sequence[torch.Tensor]) -> bool:
+    """Return whether most matrices among ``gradients`` were computed in 16 bits.
+
+    Under autocast or FSDP's mixed precision they are stored in float32. Their last bits are then zero, even in a sum over
+    some dozen ranks or batches.
+    """
+    matrices = [
+        one.detach()
+        for one in gradients
+        if one.dim() > 1 and one.numel() and one.is_floating_point() and one.layout == torch.strided
+    ]
+    samples: dict[torch.device, list[torch.Tensor]] = {}
+    for matrix in matrices[:: len(matrices) // _SAMPLED_MATRICES | 1]:
+        sample = matrix.flatten()[:: matrix.numel() // _SAMPLED_VALUES | 1][:_SAMPLED_VALUES].float()
+        samples.setdefault(matrix.device, []).append(
+            nn.functional.pad(sample, (0, _SAMPLED_VALUES - len(sample)))
+        )
+    votes: list[bool] = []
+    for rows in samples.values():
+        for row in torch.stack(rows).cpu():
+            last_bits = row[row != 0].view(torch.int32) & 0xF
+            if len(last_bits) >= _LEAST_VALUES:
+                votes.append(2 * int(last_bits.count_nonzero()) < len(last_bits))
+    return 2 * sum(votes) > len(votes)
 
 
 def _resolution(tensors: Sequence[torch.Tensor]) -> float:

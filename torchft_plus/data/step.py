@@ -22,7 +22,7 @@ from torchft_plus.data.fingerprint import MAX_NORMS, fingerprint, turn_result
 from torchft_plus.data.resume_sample import ResumeSample
 from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.manager.core.border import MAX_WEIGHT
-from torchft_plus.manager.core.proof import REPEATS, THOROUGH_REPEATS
+from torchft_plus.manager.core.proof import REPEATS
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.exact_step import LEAST_WEIGHT
 from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
@@ -231,7 +231,7 @@ class Step:
         yield from self._play(Role.FILLS, 0, self._turns.filler(), None)
         with generators_kept():
             self._seed_batch()
-            calls.audited(fingerprint(sums.gradients(), calls.audit_has_tolerance))
+            calls.audited(fingerprint(sums.gradients()))
         sums.turn_dropped()
 
     # --- the proof of a resumed job ---
@@ -290,10 +290,10 @@ class Step:
         turns.calls.compared(results, ())
 
     def _prove(self, order: pb.ProofOrder) -> Iterator[Any]:
-        """Compute another group's shard several times. After a difference, read it several times too."""
+        """Compute another group's shard, to be proven or as a second witness. After a difference, read it again too."""
         turns, results = self._turns, list[pb.TurnResult]()
         shard, part = divmod(order.shard, turns.parts)
-        is_thorough = order.repeats == THOROUGH_REPEATS
+        is_thorough = order.repeats != REPEATS
         reads = 1 if not is_thorough else REPEATS if turns.is_stream else order.repeats
         with turns.manager.phase("repeating a batch") if is_thorough else contextlib.nullcontext():
             for repeat in range(order.repeats):

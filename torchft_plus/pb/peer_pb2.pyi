@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "check_revision")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,7 @@ class PeerHello(_message.Message):
     PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     GROWN_BUILD_MS_FIELD_NUMBER: _ClassVar[int]
     MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
+    CHECK_REVISION_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -118,7 +119,8 @@ class PeerHello(_message.Message):
     prepared_id: int
     grown_build_ms: int
     missed_steps: int
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ...) -> None: ...
+    check_revision: int
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., check_revision: _Optional[int] = ...) -> None: ...
 
 class SliceDigest(_message.Message):
     __slots__ = ("step", "quorum_id", "slice", "slices", "layout", "digest", "filled")
@@ -368,7 +370,7 @@ class ShardWork(_message.Message):
     def __init__(self, replica_rank: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., abstains: bool = ..., dropped: bool = ..., fingerprints: _Optional[_Iterable[_Union[Fingerprint, _Mapping]]] = ..., cost_us: _Optional[int] = ..., samples: _Optional[int] = ..., best_us: _Optional[int] = ..., retry: bool = ..., opened: _Optional[_Iterable[int]] = ..., proof: _Optional[_Union[Proof, _Mapping]] = ..., opens_ahead: bool = ...) -> None: ...
 
 class Proof(_message.Message):
-    __slots__ = ("need", "tries", "shard", "results")
+    __slots__ = ("need", "tries", "shard", "results", "one_sided")
     class Need(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[Proof.Need]
@@ -383,14 +385,16 @@ class Proof(_message.Message):
     TRIES_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    ONE_SIDED_FIELD_NUMBER: _ClassVar[int]
     need: Proof.Need
     tries: int
     shard: int
     results: _containers.RepeatedCompositeFieldContainer[TurnResult]
-    def __init__(self, need: _Optional[_Union[Proof.Need, str]] = ..., tries: _Optional[int] = ..., shard: _Optional[int] = ..., results: _Optional[_Iterable[_Union[TurnResult, _Mapping]]] = ...) -> None: ...
+    one_sided: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, need: _Optional[_Union[Proof.Need, str]] = ..., tries: _Optional[int] = ..., shard: _Optional[int] = ..., results: _Optional[_Iterable[_Union[TurnResult, _Mapping]]] = ..., one_sided: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TurnResult(_message.Message):
-    __slots__ = ("gradient", "buffers", "batches", "on_accelerator", "data", "loss", "norms", "data_varies", "drifts")
+    __slots__ = ("gradient", "buffers", "batches", "on_accelerator", "data", "loss", "norms", "data_varies", "drifts", "low_precision")
     GRADIENT_FIELD_NUMBER: _ClassVar[int]
     BUFFERS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -400,6 +404,7 @@ class TurnResult(_message.Message):
     NORMS_FIELD_NUMBER: _ClassVar[int]
     DATA_VARIES_FIELD_NUMBER: _ClassVar[int]
     DRIFTS_FIELD_NUMBER: _ClassVar[int]
+    LOW_PRECISION_FIELD_NUMBER: _ClassVar[int]
     gradient: Sketch
     buffers: Sketch
     batches: int
@@ -409,7 +414,8 @@ class TurnResult(_message.Message):
     norms: _containers.RepeatedScalarFieldContainer[float]
     data_varies: bool
     drifts: bool
-    def __init__(self, gradient: _Optional[_Union[Sketch, _Mapping]] = ..., buffers: _Optional[_Union[Sketch, _Mapping]] = ..., batches: _Optional[int] = ..., on_accelerator: bool = ..., data: _Optional[int] = ..., loss: _Optional[float] = ..., norms: _Optional[_Iterable[float]] = ..., data_varies: bool = ..., drifts: bool = ...) -> None: ...
+    low_precision: bool
+    def __init__(self, gradient: _Optional[_Union[Sketch, _Mapping]] = ..., buffers: _Optional[_Union[Sketch, _Mapping]] = ..., batches: _Optional[int] = ..., on_accelerator: bool = ..., data: _Optional[int] = ..., loss: _Optional[float] = ..., norms: _Optional[_Iterable[float]] = ..., data_varies: bool = ..., drifts: bool = ..., low_precision: bool = ...) -> None: ...
 
 class Sketch(_message.Message):
     __slots__ = ("bins", "norm", "resolution")
@@ -422,16 +428,20 @@ class Sketch(_message.Message):
     def __init__(self, bins: _Optional[_Iterable[float]] = ..., norm: _Optional[float] = ..., resolution: _Optional[float] = ...) -> None: ...
 
 class Fingerprint(_message.Message):
-    __slots__ = ("digest", "norm", "sketch", "for_canary")
+    __slots__ = ("digest", "norm", "sketch", "for_canary", "on_accelerator", "low_precision")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     NORM_FIELD_NUMBER: _ClassVar[int]
     SKETCH_FIELD_NUMBER: _ClassVar[int]
     FOR_CANARY_FIELD_NUMBER: _ClassVar[int]
+    ON_ACCELERATOR_FIELD_NUMBER: _ClassVar[int]
+    LOW_PRECISION_FIELD_NUMBER: _ClassVar[int]
     digest: int
     norm: float
     sketch: _containers.RepeatedScalarFieldContainer[float]
     for_canary: bool
-    def __init__(self, digest: _Optional[int] = ..., norm: _Optional[float] = ..., sketch: _Optional[_Iterable[float]] = ..., for_canary: bool = ...) -> None: ...
+    on_accelerator: bool
+    low_precision: bool
+    def __init__(self, digest: _Optional[int] = ..., norm: _Optional[float] = ..., sketch: _Optional[_Iterable[float]] = ..., for_canary: bool = ..., on_accelerator: bool = ..., low_precision: bool = ...) -> None: ...
 
 class ReaderState(_message.Message):
     __slots__ = ("group_rank", "name", "position", "json")

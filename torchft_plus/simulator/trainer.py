@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from lighthouse.common.messages import Head
 from torchft_plus.manager.agent.leader import LeaderAgent
+from torchft_plus.manager.core.proof import THOROUGH_REPEATS
 from torchft_plus.manager.core.spikes import WARM_UP_STEPS
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import Left, StepOutcome
@@ -161,8 +162,10 @@ class Trainer:
             if core.proof.repeats:
                 self.runtime.touch("compute")
                 self._forward()
-            value = core.proof.shard + (self._flaw == FORGETFUL) + repeat / 1000
-            results.append(pb.TurnResult(gradient=pb.Sketch(bins=[value], norm=10.0), batches=1))
+            value = core.proof.shard + (self._flaw == FORGETFUL)
+            noise = [(place == repeat) / 1000 for place in range(core.proof.repeats)]
+            bins = [value, *noise] + [0.0] * (THOROUGH_REPEATS - len(noise))
+            results.append(pb.TurnResult(gradient=pb.Sketch(bins=bins, norm=10.0), batches=1))
         core.compared(results, ())
 
     def _compute_shards(self, shards: tuple[int, ...]) -> None:

@@ -37,6 +37,8 @@ class Script:
     gradient_noise: float = 0.0
     dropout: float = 0.0
     precision: str = "float32"
+    ramp: float = 0.0
+    """Each forward of this process adds that much to ``scale``."""
     accumulate: int = 1
     prunes_every: int = 0
     """After that many steps, the script zeroes the weight whose gradients have been the smallest in this process."""
@@ -61,6 +63,7 @@ class Samples:
 class Training:
     def __init__(self, script):
         self.script, self.forwards = script, 0
+        self._scale = script.scale
         norm = nn.Identity() if script.momentum is None else nn.BatchNorm1d(8, momentum=script.momentum)
         self.net = nn.Sequential(
             nn.Linear(5, 8), norm, nn.Tanh(), nn.Dropout(script.dropout), nn.Linear(8, 1)
@@ -93,7 +96,8 @@ class Training:
         with torch.autocast("cpu", enabled=script.precision == "autocast"):
             error = model(rows[:, :5]) - rows[:, 5:]
         error = error + script.loss_noise * unseeded(len(rows), 1) if script.loss_noise else error
-        return script.scale * error.float().square().mean()
+        self._scale += script.ramp
+        return self._scale * error.float().square().mean()
 
     @torch.no_grad()
     def after_update(self, step):

@@ -112,6 +112,39 @@ def test_noise_that_hides_the_answer_is_a_reservation(noise, text, tmp_path):
     assert ended is None and text in warning["reservation"]
 
 
+def test_a_value_that_each_forward_advances_is_not_taken_for_noise(tmp_path):
+    _, _, ended = play(Script(scale=1.003), Script(ramp=1e-3))
+    [warning] = events(tmp_path, "warning")
+    assert ended is None and "each forward changes" in warning["reservation"]
+
+
+@pytest.mark.parametrize(("scale", "outcome"), [(1 - 1e-4, "passed"), (1.01, "failed")])
+def test_two_proven_groups_show_what_a_healthy_difference_is(scale, outcome, tmp_path):
+    """The second group's kernels change after its proof."""
+    is_proven, is_over = threading.Event(), threading.Event()
+
+    def is_done():
+        if second.contributions:
+            second._scale = 1 + 1e-4
+            is_proven.set()
+        return is_over.is_set()
+
+    with running(Script(accumulate=2)) as (address, first), ThreadPoolExecutor(1) as pool:
+        second = Group(address, 2, first.script)
+        result = pool.submit(second.train, is_done)
+        try:
+            assert is_proven.wait(60)
+            late = Group(address, 1, replace(first.script, scale=scale))
+            late.train(lambda: any(one["outcome"] != "differs" for one in events(tmp_path, "proof")))
+        finally:
+            is_over.set()
+        assert result.result() is None
+    assert [one["outcome"] for one in events(tmp_path, "proof")] == ["differs", outcome]
+    assert not any(one.get("reservation") for one in events(tmp_path, "warning"))
+    expected = by_torch_alone(first.script, first.manager.current_step())
+    torch.testing.assert_close(list(first.net.parameters()), list(expected.parameters()), atol=1e-4, rtol=0)
+
+
 def test_a_difference_is_found_despite_small_noise():
     script = Script(gradient_noise=1e-3)
     assert play(script, replace(script, scale=1.1))[2].code == exit_status.NOT_REPRODUCIBLE

@@ -8,6 +8,7 @@ from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.core.control_blocks import from_head
 from torchft_plus.manager.core.effects import Effect, Emit, SendPeers, SendUp, Tell, TellEach
+from torchft_plus.manager.core.gradient_check import REVISION
 from torchft_plus.manager.core.step_core import GroupInfo, StepCore
 from torchft_plus.manager.core.topology import TreeShape
 from torchft_plus.pb import peer_pb2 as pb
@@ -47,10 +48,11 @@ class Driver:
     """Exposes the core's events as methods that validate the core and return ``Effects``.
 
     ``members`` are those of quorum 7, which is made ready; if empty, there is no quorum yet. ``group`` holds
-    fields of ``GroupInfo``.
+    fields of ``GroupInfo``. The members in ``old`` run release 0.4.0.
     """
 
-    def __init__(self, members: str = "ab", ranks: int = 1, **group: Any) -> None:
+    def __init__(self, members: str = "ab", ranks: int = 1, old: str = "", **group: Any) -> None:
+        self.old = old
         info = GroupInfo(Process("a", "1"), "job", "here:1", ranks, **group)
         self.core = StepCore(info, TIMEOUTS, Head() if "A" in members else BASE)
         self.now_ms = self.round = 0
@@ -98,6 +100,7 @@ class Driver:
                 store_address=name,
                 state_addresses=[f"{name}{rank}" for rank in self.ranks],
                 layout_digest=layouts.get(name),
+                check_revision=0 if name in self.old else REVISION,
             )
             for name in names
         ]

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from torchft_plus.manager.core.handover import await_readers
-from torchft_plus.manager.core.proof import Finding, Member, Outcome, Trust, order_proof
+from torchft_plus.manager.core.proof import Finding, Member, Order, Outcome, Trust, order_proof
 from torchft_plus.manager.core.shards import cover
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.simulator.seeds import settings_of
@@ -54,6 +54,19 @@ def test_one_returning_group_does_not_wait_for_another():
     coverage = next_step(shares, {2: [], 3: announced})
     assert list(coverage.next_proof.repeats) == [3] and not coverage.next_step[2]
     assert sorted(shard for share in coverage.next_step.values() for shard in share) == list(range(8))
+
+
+@pytest.mark.parametrize("ready", [[1], [2], [1, 2]])
+def test_a_second_witness_and_the_returning_group_wait_for_each_other(ready):
+    policy, shares = pb.BatchPolicy(shards=2, top_up=True), {0: [0], 1: [1], 2: []}
+    work = [
+        pb.ShardWork(replica_rank=rank, shards=shards, opened=[0] * (rank in ready), opens_ahead=True)
+        for rank, shards in shares.items()
+    ]
+    order = Order(0, 0, {1: 1, 2: 8}, shares)
+    coverage = await_readers(policy, work, replace(cover(policy, work), next_proof=order))
+    expected = (order, [], []) if len(ready) == 2 else (None, [0], [0])
+    assert (coverage.next_proof, coming(coverage, 1), coming(coverage, 2)) == expected
 
 
 def test_a_shard_without_a_holder_is_assigned_at_once():

@@ -6,6 +6,7 @@ import pytest
 from step_driver import Driver
 
 from lighthouse.common import exit_status
+from torchft_plus.manager.core.gradient_check import Rules
 from torchft_plus.manager.core.proof import MAX_TRIES, Member, Outcome, Trust, judge_proofs, order_proof
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -24,7 +25,7 @@ def member(rank, *values, need=0, shards=(), missed=None, version=0, tries=0, tr
 
 
 def outcomes(*members, tolerance=0.0):
-    return [finding.outcome for finding in judge_proofs(members, tolerance).values()]
+    return [finding.outcome for finding in judge_proofs(members, Rules(tolerance)).values()]
 
 
 @pytest.mark.parametrize(
@@ -32,10 +33,12 @@ def outcomes(*members, tolerance=0.0):
     [
         (member(1, 1, 1, need=RETURNED), member(0, 1 + 1e-6), Outcome.PASSED),
         (member(1, 1, 1, need=RETURNED), member(0, 1.001), Outcome.DIFFERS),
-        (member(1, 1, 1.001, need=RETURNED), member(0, 1.004), Outcome.PASSED),
+        (member(1, 1, 1.001, need=RETURNED), member(0, 1.004), Outcome.DIFFERS),
+        (member(1, 1, 1.001, 1, need=DIFFERED), member(0, 1.004), Outcome.PASSED),
+        (member(1, 1, 1.001, 1.002, 1.003, need=DIFFERED), member(0, 1.009), Outcome.DRIFTS),
         (member(1, 1, 1.001, need=RETURNED), member(0, 1.006), Outcome.DIFFERS),
         (member(1, 1, 1.1, need=RETURNED), member(0, 1.2), Outcome.NOISY),
-        (member(1, 1, 1, need=RETURNED), member(0, 1.02, on_accelerator=True), Outcome.NEAR),
+        (member(1, 1, 1, need=DIFFERED), member(0, 1.02, on_accelerator=True), Outcome.NEAR),
         (member(1, 1, 1, need=DIFFERED), member(0, 1.05, on_accelerator=True), Outcome.FAILED),
         (member(1, 1, 1, need=DIFFERED), member(0, 2, missed=10), Outcome.DISPUTED),
         (member(1, 1, math.nan, need=DIFFERED), member(0, 1), Outcome.FAILED),
@@ -91,7 +94,12 @@ def test_an_audit_that_doubts_the_only_witness_admits_nobody(own):
 def test_the_witness_is_the_oldest_group_that_has_the_reader_open(shares, most, shard, witness, after):
     members = [member(0, shards=[0, 1], missed=3), member(1, shards=[2, 3]), member(2, need=RETURNED)]
     policy = pb.BatchPolicy(shards=4, max_micro_batches=most)
-    assert order_proof(policy, members, judge_proofs(members, 0), shares) == (shard, witness, {2: 2}, after)
+    assert order_proof(policy, members, judge_proofs(members, Rules()), shares) == (
+        shard,
+        witness,
+        {2: 2},
+        after,
+    )
 
 
 def block(rank, *shards, values=(), need=0, shard=2):
@@ -142,3 +150,11 @@ def test_the_others_compute_the_shards_of_an_unproven_group_and_give_it_no_top_u
     driver.step(block(1, 2, 3, need=RESUMED), shards=[0, 1])
     assert driver.reduce(block(1, 3, need=RETURNED), shards=[0, 1, 2]).of["retry"].top_up == [3]
     assert driver.reduce(block(1, need=RETURNED), shards=[0, 1]).of["retry"].top_up == [2, 3]
+
+
+@pytest.mark.parametrize(("old", "repeats"), [("", 1), ("b", 0)])
+def test_after_a_difference_a_second_witness_computes_the_shard_if_all_know_that_rule(old, repeats):
+    driver = Driver("bac", old=old, batch=POLICY)
+    driver.step(block(0, 0, 1, 2, need=RESUMED), block(2, need=RESUMED), shards=[3])
+    commit = driver.step(block(0, 0, 1, 2, values=[1]), block(2, values=[2, 2], need=RETURNED), shards=[3])
+    assert commit.of["commit"].proof.repeats == repeats

@@ -11,6 +11,7 @@ from step_driver import NEXT, Driver
 
 from lighthouse.common import exit_status
 from torchft_plus.manager.core.audit import judge
+from torchft_plus.manager.core.gradient_check import Rules
 from torchft_plus.manager.core.shards import assign
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -145,13 +146,13 @@ def test_the_tolerance_is_a_share_of_the_smaller_norm(
     good, odd = {"digest": 1, "norm": 4, "sketch": [1]}, {"digest": 2, "norm": norm, "sketch": [value, 7]}
     found = [[odd, good], [good], [good], []]
     work = [pb.ShardWork(replica_rank=rank, fingerprints=one) for rank, one in enumerate(found)]
-    assert judge(work, tolerance) == (3, [0] * wrong)
+    assert judge(work, Rules(tolerance)) == (3, [0] * wrong, False)
 
 
 def test_no_group_is_outvoted_if_all_are_within_tolerance_of_one_group() -> None:
     found = [{"digest": rank, "norm": 1, "sketch": [value]} for rank, value in enumerate((0.6, 0, -0.6))]
     work = [pb.ShardWork(replica_rank=rank, fingerprints=[one]) for rank, one in enumerate(found)]
-    assert judge(work, 1.0) == (3, [])
+    assert judge(work, Rules(1.0)) == (3, [], False)
 
 
 def test_a_batch_that_waits_holds_the_vote_for_a_joiner_whose_fetch_has_failed() -> None:

@@ -59,6 +59,7 @@ from torchft_plus.manager.core.effects import (
     Tell,
     TellEach,
 )
+from torchft_plus.manager.core.gradient_check import REVISION
 from torchft_plus.manager.core.relay import Relay
 from torchft_plus.manager.core.step_core import GroupInfo, StepCore
 from torchft_plus.manager.core.step_limit import FLOOR_MS
@@ -668,6 +669,7 @@ class LeaderAgent(Agent):
             prepared_id=prepared_id,
             grown_build_ms=core.grown_build_ms,
             missed_steps=core.missed_steps,
+            check_revision=REVISION,
         )
 
     async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:

@@ -1,6 +1,6 @@
 """Judges the groups that an update has started on new code (rule M14). Pure, and the same on every member.
 
-A *canary* holds the state like any member, but its gradient does not count before it equals another group's in an audit.
+A *canary* holds the state like any member, but its gradient does not count before it matches another group's in an audit.
 
 It marks its blocks until then, and abstains if it has shards. A commit with an in-sync canary gives the next step an audit, in
 which no other member is judged. A canary also ends if no other member is in sync. Blocks carry the program's version.
@@ -14,7 +14,8 @@ from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from itertools import combinations
 
-from torchft_plus.manager.core.audit import judge
+from torchft_plus.manager.core.audit import grades_of, noise_among
+from torchft_plus.manager.core.gradient_check import Grade, Rules
 from torchft_plus.pb import peer_pb2 as pb
 
 
@@ -23,9 +24,16 @@ class Trial(Enum):
 
     PENDING = auto()
     PASSED = auto()
+    DOUBTFUL = auto()
+    """It passes, but with a difference that could hide an error."""
     FAILED = auto()
     ALONE = auto()
     """No other group in the quorum has the state, so no audit can follow."""
+
+    @property
+    def admits(self) -> bool:
+        """Whether the canary's gradient counts from this round on."""
+        return self in (Trial.PASSED, Trial.DOUBTFUL)
 
 
 def canaries_of(blocks: Sequence[pb.ControlBlock]) -> set[int]:
@@ -53,28 +61,36 @@ def try_canaries(
     canaries: Collection[int],
     returning: Collection[int],
     distrusted: Collection[int],
-    tolerance: float,
+    rules: Rules,
 ) -> dict[int, Trial]:
-    """Return the outcome for each canary. It passes if its fingerprints equal those of one trusted group.
+    """Return the outcome for each canary. It passes if its fingerprints match those of one trusted group.
 
-    A ``returning`` one also passes if no two of those agree: with such kernels, no group could ever return.
+    A difference that other kernels only might explain fails new code, because a revert loses nothing. A ``returning``
+    canary passes with it, and also if no two trusted groups agree: with such kernels, no group could ever return.
     """
-
-    def agree(one: pb.ShardWork, other: pb.ShardWork) -> bool:
-        return not judge([one, other], tolerance).distrusted
-
     others = [entry for entry in work if entry.replica_rank not in canaries]
     witnesses = [entry for entry in others if entry.fingerprints and entry.replica_rank not in distrusted]
+    noise = noise_among(witnesses, least_members=2)
+
+    def grade(entry: pb.ShardWork, witness: pb.ShardWork) -> Grade:
+        return max(grades_of(entry, witness, noise, rules))
+
+    def none_agree() -> bool:
+        return len(witnesses) > 1 and all(grade(*pair) is Grade.FAR for pair in combinations(witnesses, 2))
 
     def outcome(canary: pb.ShardWork) -> Trial:
         if not others:
             return Trial.ALONE
         if not (canary.fingerprints and witnesses):
             return Trial.FAILED if canary.dropped else Trial.PENDING  # Its batches must not be dropped.
-        agrees = any(agree(canary, witness) for witness in witnesses)
-        if not agrees and canary.replica_rank in returning and len(witnesses) > 1:
-            agrees = not any(agree(*pair) for pair in combinations(witnesses, 2))
-        return Trial.PASSED if agrees else Trial.FAILED
+        best = min(grade(canary, witness) for witness in witnesses)
+        if best is Grade.SAME:
+            return Trial.PASSED
+        if best is Grade.NOISY:
+            return Trial.DOUBTFUL
+        if canary.replica_rank in returning and (best is Grade.NEAR or none_agree()):
+            return Trial.DOUBTFUL
+        return Trial.FAILED
 
     return {entry.replica_rank: outcome(entry) for entry in work if entry.replica_rank in canaries}
 

@@ -77,6 +77,8 @@ def _with_ready_provers(
         if not opened[rank].issuperset([order.shard, *coverage.next_step.get(rank, ())])
         and all(shard in holders for shard in coverage.next_step.get(rank, ()))
     ]
+    if waiting and order.has_second_witness:
+        waiting = list(order.repeats)  # Their results can only be compared within one step.
     repeats = {rank: count for rank, count in order.repeats.items() if rank not in waiting}
     return replace(
         coverage,

@@ -68,6 +68,8 @@ class Membership:
         self.hellos: Mapping[int, pb.PeerHello] = {}
         self.missed_steps = [0] * len(quorum.members)
         """By replica rank, how many steps each member had missed when it sent its hello."""
+        self.check_revision = 0
+        """The newest rules for comparing gradients that all members know."""
         self.unconfigured = set(range(self.group.group_world_size))
         """Group ranks that have not built their communicator yet."""
         self.configuring_since_ms: int | None = None
@@ -125,6 +127,7 @@ class Membership:
                 return
         self.hellos, quorum = hellos, self.quorum
         self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
+        self.check_revision = min((hello.check_revision for hello in hellos.values()), default=0)
         # No step can be committed without the joiner's shard, so there would be nothing to record.
         self._replica.exact_recovery |= self.group.batch.wait
         self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())

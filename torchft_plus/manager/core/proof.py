@@ -2,7 +2,8 @@
 
 Equal weights do not show that two processes compute the same gradient. So a group that has missed steps is *unproven*, and its
 gradient does not count. A commit names one shard of the next step. A proven group, the *witness*, computes it as part of its
-own work. The unproven group computes it several times, and the spread of its results is the noise of the computation.
+own work. The unproven group computes it several times, and the spread of its results is the noise within a process.
+After a difference, a second proven group computes the shard too, which shows the noise between processes.
 """
 
 from __future__ import annotations
@@ -13,6 +14,14 @@ from enum import Enum, auto
 from itertools import combinations
 from typing import NamedTuple
 
+from torchft_plus.manager.core import gradient_check as check
+from torchft_plus.manager.core.gradient_check import (
+    HIDES_THE_ANSWER,
+    LEAST_TOLERANCE,
+    NOISE_FACTOR,
+    Grade,
+    Rules,
+)
 from torchft_plus.pb import peer_pb2 as pb
 
 REPEATS = 2
@@ -20,14 +29,7 @@ THOROUGH_REPEATS = 8
 """After a difference. Two results may be equal by chance, as they are half of the time if one coin flip decides them."""
 MAX_TRIES = 4
 """A group is admitted with a reservation if this many steps had nothing to compare."""
-NOISE_FACTOR = 4.0
-"""For noise in many values, one measured distance is this many times another less than once in a million."""
-LEAST_TOLERANCE = 1e-5
-"""Another order of summation changes a float32 gradient by less than this share of its norm."""
-HIDES_THE_ANSWER = 0.1
-"""A tolerance above this share of the norm would also admit a gradient that is plainly wrong."""
-OTHER_KERNELS = 0.03
-"""On an accelerator, each process may choose its own kernels. Their rounding is not noise, and may reach this share."""
+_NEAR_IN_REVISION_0 = 0.03
 
 
 class Outcome(Enum):
@@ -50,7 +52,7 @@ class Outcome(Enum):
     UNTESTED = "untested"
     """No proven group is left, or its batches had no finite gradient."""
     DIFFERS = "differs"
-    """They differ for the first time, so the group tries again more thoroughly."""
+    """They differ for the first time, or may drift, so the group tries again more thoroughly."""
     FAILED = "failed"
 
     @property
@@ -79,6 +81,13 @@ class Finding(NamedTuple):
     witness: pb.ShardWork | None = None
     gradient: Gap = Gap(0.0, 0.0, 0.0)
     buffers: Gap = Gap(0.0, 0.0, 0.0)
+    between_groups: float = 0.0
+    """The size of the difference between two witnesses, or 0 if there was only one."""
+
+    @property
+    def exceeds_spread(self) -> bool:
+        """Whether the group is further from the witness than its own repeats explain."""
+        return self.gradient.is_too_large or self.buffers.is_too_large
 
 
 class Trust(Enum):
@@ -120,17 +129,22 @@ class Order(NamedTuple):
     shard: int
     witness: int
     repeats: Mapping[int, int]
-    """How often each unproven member computes the shard."""
+    """How often the unproven members and a second witness compute the shard, without counting it."""
     shares: dict[int, list[int]]
     """The shards of all members in that step."""
 
+    @property
+    def has_second_witness(self) -> bool:
+        """Whether a member in ``repeats`` is proven. Only such a member computes the shard just once."""
+        return 1 in self.repeats.values()
 
-def judge_proofs(members: Sequence[Member], tolerance: float) -> dict[int, Finding]:
-    """Return a finding for each unproven member, by replica rank. ``tolerance`` is the run's ``audit_tolerance``."""
-    return {member.rank: _finding(member, members, tolerance) for member in members if not member.is_proven}
+
+def judge_proofs(members: Sequence[Member], rules: Rules) -> dict[int, Finding]:
+    """Return a finding for each unproven member, by replica rank."""
+    return {member.rank: _finding(member, members, rules) for member in members if not member.is_proven}
 
 
-def _finding(own: Member, members: Sequence[Member], tolerance: float) -> Finding:
+def _finding(own: Member, members: Sequence[Member], rules: Rules) -> Finding:
     same_version = [member for member in members if member.version == own.version]
     peers = [member for member in same_version if member.may_witness]
     proven = [member for member in peers if member.is_proven]
@@ -139,10 +153,11 @@ def _finding(own: Member, members: Sequence[Member], tolerance: float) -> Findin
             return Finding(Outcome.PENDING)
         return Finding(_without_witness(own, peers, any(member.is_proven for member in members)))
     proof = own.work.proof
-    for witness in proven:
-        theirs = witness.work.proof
-        if proof.results and theirs.results and theirs.shard == proof.shard and _is_usable(theirs.results[0]):
-            return _compare(own, witness, tolerance)
+    witnesses = [member for member in proven if _has_result(member.work.proof, proof.shard)]
+    if proof.results and witnesses:
+        if rules.revision:
+            witnesses.sort(key=lambda member: member.missed_steps)
+        return _compare(own, witnesses, rules)
     return Finding(Outcome.UNTESTED if proof.tries >= MAX_TRIES else Outcome.PENDING)
 
 
@@ -159,29 +174,92 @@ def _without_witness(own: Member, peers: Sequence[Member], has_other_version: bo
     )
 
 
-def _is_usable(result: pb.TurnResult) -> bool:
-    return result.batches > 0 and math.isfinite(result.gradient.norm)
+def _has_result(proof: pb.Proof, shard: int) -> bool:
+    if not proof.results or proof.shard != shard:
+        return False
+    return proof.results[0].batches > 0 and math.isfinite(proof.results[0].gradient.norm)
 
 
-def _compare(own: Member, witness: Member, tolerance: float) -> Finding:
-    results, theirs = own.work.proof.results, witness.work.proof.results[0]
-    gaps = (
-        _gap([result.gradient for result in results], theirs.gradient, tolerance),
-        _gap([result.buffers for result in results], theirs.buffers, tolerance),
+def _compare(own: Member, witnesses: Sequence[Member], rules: Rules) -> Finding:
+    proof, witness = own.work.proof, witnesses[0]
+    theirs = witness.work.proof.results[0]
+    found = Finding(
+        Outcome.PENDING,
+        witness.work,
+        _gap([result.gradient for result in proof.results], theirs.gradient, rules.tolerance),
+        _gap([result.buffers for result in proof.results], theirs.buffers, rules.tolerance),
+        _between([member.work.proof.results[0] for member in witnesses]),
     )
-    distances = [gap.distance for gap in gaps if gap.is_too_large]
-    data_varies = any(result.data_varies for result in (theirs, *results))
-    if not distances:
-        outcome = _outcome_within_spread(results, gaps, tolerance)
-    elif data_varies and reads_other_data(results, theirs) and all(map(math.isfinite, distances)):
-        outcome = Outcome.OTHER_DATA
-    elif theirs.on_accelerator and all(distance <= OTHER_KERNELS for distance in distances):
-        outcome = Outcome.NEAR
-    elif own.work.proof.need != pb.Proof.DIFFERED:
-        outcome = Outcome.DIFFERS
-    else:
+    outcome = (_outcome if rules.revision else _outcome_in_revision_0)(proof, theirs, found, rules)
+    if outcome is Outcome.DIFFERS and proof.need == pb.Proof.DIFFERED:
         outcome = Outcome.DISPUTED if witness.missed_steps > own.missed_steps else Outcome.FAILED
-    return Finding(outcome, witness.work, *gaps)
+    return found._replace(outcome=outcome)
+
+
+def _outcome(proof: pb.Proof, theirs: pb.TurnResult, found: Finding, rules: Rules) -> Outcome:
+    results, is_first = proof.results, proof.need != pb.Proof.DIFFERED
+    if not math.isfinite(found.gradient.distance + found.buffers.distance):
+        return Outcome.DIFFERS
+    if found.exceeds_spread and reads_other_data(results, theirs):
+        if any(result.data_varies for result in (theirs, *results)):
+            return Outcome.OTHER_DATA
+        return Outcome.DIFFERS
+    within = _outcome_within_spread(results, found, rules.tolerance)
+    if is_first and within is Outcome.PASSED and _may_drift(results, theirs, found, rules):
+        return Outcome.DIFFERS
+    if not found.exceeds_spread:
+        return within
+    # Other rounding may send a token to an expert that had none, but hardly to the same one in two steps.
+    if any(is_first or index in proof.one_sided for index in one_sided(results, theirs)):
+        return Outcome.DIFFERS
+    grade = min(check.grade(difference(result, theirs), found.between_groups, theirs) for result in results)
+    if grade is Grade.SAME and rules.allows_rounding:
+        return within
+    if is_first or grade is Grade.FAR:
+        return Outcome.DIFFERS
+    return Outcome.NOISY if grade is Grade.NOISY else Outcome.NEAR
+
+
+def _outcome_in_revision_0(proof: pb.Proof, theirs: pb.TurnResult, found: Finding, rules: Rules) -> Outcome:
+    """Admit exactly the groups that release 0.4.0 admits."""
+    if not found.exceeds_spread:
+        return _outcome_within_spread(proof.results, found, rules.tolerance)
+    distances = [gap.distance for gap in (found.gradient, found.buffers) if gap.is_too_large]
+    if theirs.on_accelerator and all(distance <= _NEAR_IN_REVISION_0 for distance in distances):
+        return Outcome.NEAR
+    return Outcome.DIFFERS
+
+
+def difference(ours: pb.TurnResult, theirs: pb.TurnResult) -> check.Difference:
+    """Return how far two results are apart."""
+    buffers = _gap([ours.buffers], theirs.buffers, 0.0).distance
+    return check.Difference(
+        max(_gap([ours.gradient], theirs.gradient, 0.0).distance, buffers),
+        norms=max(
+            check.relative_distance([ours.gradient.norm], [theirs.gradient.norm]),
+            check.relative_distance(ours.norms, theirs.norms),
+        ),
+        forward=max(buffers, check.relative_distance([ours.loss], [theirs.loss])),
+    )
+
+
+def _between(witnessed: Sequence[pb.TurnResult]) -> float:
+    first = witnessed[0]
+    sizes = [difference(other, first).size for other in witnessed[1:] if other.data == first.data]
+    return min(filter(math.isfinite, sizes), default=0.0)
+
+
+def one_sided(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) -> list[int]:
+    """Return the indices of the parameters that have a gradient either in all ``results`` or in ``theirs``."""
+    rows = zip(theirs.norms, *(result.norms for result in results), strict=False)
+    return [index for index, (other, *own) in enumerate(rows) if all(bool(one) != bool(other) for one in own)]
+
+
+def _may_drift(results: Sequence[pb.TurnResult], theirs: pb.TurnResult, found: Finding, rules: Rules) -> bool:
+    """Two repeats cannot show a drift, but together with the witness's result they can suggest one."""
+    if found.gradient.noise <= max(LEAST_TOLERANCE, theirs.gradient.resolution, rules.tolerance):
+        return False
+    return check.is_in_line(results[0].gradient.bins, results[-1].gradient.bins, theirs.gradient.bins)
 
 
 def reads_other_data(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) -> bool:
@@ -189,11 +267,12 @@ def reads_other_data(results: Sequence[pb.TurnResult], theirs: pb.TurnResult) ->
     return all(result.data != theirs.data for result in results)
 
 
-def _outcome_within_spread(
-    results: Sequence[pb.TurnResult], gaps: Sequence[Gap], tolerance: float
-) -> Outcome:
-    spread = NOISE_FACTOR * max(gap.noise for gap in gaps)
-    if spread > max(LEAST_TOLERANCE, tolerance) and any(result.drifts for result in results):
+def _outcome_within_spread(results: Sequence[pb.TurnResult], found: Finding, tolerance: float) -> Outcome:
+    spread = NOISE_FACTOR * max(found.gradient.noise, found.buffers.noise)
+    drifts = any(result.drifts for result in results) or check.is_drifting(
+        [result.gradient.bins for result in results]
+    )
+    if drifts and spread > max(LEAST_TOLERANCE, tolerance):
         return Outcome.DRIFTS
     if spread <= max(HIDES_THE_ANSWER, tolerance):
         return Outcome.PASSED
@@ -204,17 +283,11 @@ def _gap(own: Sequence[pb.Sketch], theirs: pb.Sketch, tolerance: float) -> Gap:
     if not all(math.isfinite(sketch.norm) for sketch in (*own, theirs)):
         return Gap(math.inf, 0.0, 0.0)
     norm = max(sketch.norm for sketch in (*own, theirs)) or 1.0
-    noise = max((_distance(*pair) for pair in combinations(own, 2)), default=0.0) / norm
-    distance = min(_distance(sketch, theirs) for sketch in own) / norm
+    noise = (
+        max((check.distance(one.bins, other.bins) for one, other in combinations(own, 2)), default=0.0) / norm
+    )
+    distance = min(check.distance(sketch.bins, theirs.bins) for sketch in own) / norm
     return Gap(distance, noise, max(NOISE_FACTOR * noise, LEAST_TOLERANCE, theirs.resolution, tolerance))
-
-
-def _distance(one: pb.Sketch, other: pb.Sketch) -> float:
-    """All members must get the same bits, which ``math.dist`` does not promise across versions of Python."""
-    squares = 0.0
-    for first, second in zip(one.bins, other.bins, strict=False):
-        squares += (first - second) * (first - second)
-    return math.sqrt(squares)
 
 
 def kept_out(findings: Mapping[int, Finding]) -> Collection[int]:
@@ -274,6 +347,23 @@ def order_proof(
         changed[witness.rank].append(shard)
         return Order(shard, witness.rank, repeats, changed)
     return None
+
+
+def with_second_witness(
+    order: Order, policy: pb.BatchPolicy, members: Sequence[Member], rules: Rules
+) -> Order:
+    """After a difference, let the oldest other proven member compute the shard once."""
+    if not rules.revision or THOROUGH_REPEATS not in order.repeats.values():
+        return order
+    version = next(member.version for member in members if member.rank == order.witness)
+    for member in sorted(members, key=lambda member: member.missed_steps):
+        if member.rank == order.witness or member.rank not in order.shares:
+            continue
+        if policy.proves_idle and order.shares[member.rank]:
+            continue  # Its scalars would include the repeated batch.
+        if member.version == version and member.is_proven and member.may_witness:
+            return order._replace(repeats={**order.repeats, member.rank: 1})
+    return order
 
 
 def _has_differed(member: Member, finding: Finding) -> bool:

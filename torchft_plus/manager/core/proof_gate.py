@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from torchft_plus.manager.core.effects import Outbox
-from torchft_plus.manager.core.proof import Finding, Outcome, reads_other_data
+from torchft_plus.manager.core.gradient_check import Difference, Grade, grade
+from torchft_plus.manager.core.proof import Finding, Outcome, difference, one_sided, reads_other_data
 from torchft_plus.manager.core.replica import Replica
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -17,7 +19,7 @@ _REGISTER = (
 )
 _DOUBTS = {
     Outcome.NOISY: (
-        "its own results for one batch vary by {noise}. Draw random numbers from the global generators, which are "
+        "the results for one batch vary by {noise}. Draw random numbers from the global generators, which are "
         "seeded for each batch"
     ),
     Outcome.OTHER_DATA: (
@@ -25,7 +27,7 @@ _DOUBTS = {
         "its shuffle, and draw other random numbers from the global generators"
     ),
     Outcome.DRIFTS: (
-        "its own results for one batch vary by {noise}, and each forward changes a value of the model. Keep that value "
+        "its own results for one batch vary by {noise}, and each forward changes a value that they depend on. Keep that value "
         "in a persistent buffer"
     ),
     Outcome.NEAR: (
@@ -45,6 +47,18 @@ _RESERVATIONS = {
 }
 
 
+class _FirstDifference(NamedTuple):
+    text: str
+    difference: Difference
+    one_sided: Sequence[int]
+
+    def is_explained_by(self, finding: Finding) -> bool:
+        """Return whether a second comparison, which has passed, shows that the groups round differently enough."""
+        if finding.witness is None or not finding.exceeds_spread:
+            return False
+        return grade(self.difference, finding.between_groups, finding.witness.proof.results[0]) <= Grade.NOISY
+
+
 class ProofGate:
     """Follows this group's proof from step to step."""
 
@@ -52,8 +66,8 @@ class ProofGate:
         self._replica, self._out = replica, out
         self._tries = 0
         """The committed steps since the group's return in which it has computed a shard for a comparison."""
-        self._difference = ""
-        """What differed in the last comparison. Empty unless the group's need is DIFFERED."""
+        self._first: _FirstDifference | None = None
+        """What differed in the last comparison. None unless the group's need is DIFFERED."""
 
     def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted]) -> None:
         """Add this group's need and results to its ``block``, which has its work."""
@@ -63,6 +77,8 @@ class ProofGate:
         proof = block.work[0].proof
         proof.need, proof.tries, proof.shard = need, self._tries, first.shard
         proof.results.extend(map(_merged, zip(*(report.proof.results for report in reports), strict=False)))
+        if self._first is not None:
+            proof.one_sided.extend(self._first.one_sided)
         block.unproven = need != pb.Proof.NONE
         if need in (pb.Proof.RETURNED, pb.Proof.DIFFERED):
             # A gradient that is not finite may be wrong too, so the others compute its shards.
@@ -74,21 +90,21 @@ class ProofGate:
         self._tries += bool(own.results)
         if outcome is Outcome.PENDING:
             return
-        earlier, self._difference = self._difference, ""
-        difference = _difference(finding, own, names, witness)
+        first = self._first
+        self._first = None
+        text = _describe(finding, own, names, witness)
         if outcome is Outcome.DIFFERS:
-            self._replica.proof_need, self._difference = pb.Proof.DIFFERED, f"in step {step} {difference}"
+            self._replica.proof_need = pb.Proof.DIFFERED
+            self._first = _first_difference(finding, own, f"in step {step} {text}")
         else:
             self._replica.proof_need, self._tries = pb.Proof.NONE, 0
         if outcome is not Outcome.EXEMPT:
             self._log(finding, step, witness)
         if outcome in _DOUBTS:
-            noise = _percent(max(finding.gradient.noise, finding.buffers.noise))
-            self._warn(
-                step, _DOUBTS[outcome].format(noise=noise, difference=difference), _RESERVATIONS[outcome]
-            )
-        elif outcome is Outcome.PASSED and earlier:
-            self._warn(step, f"{earlier}. {_REGISTER}", _RESERVATIONS[Outcome.DISPUTED])
+            noise = _percent(max(finding.gradient.noise, finding.buffers.noise, finding.between_groups))
+            self._warn(step, _DOUBTS[outcome].format(noise=noise, difference=text), _RESERVATIONS[outcome])
+        elif outcome is Outcome.PASSED and first is not None and not first.is_explained_by(finding):
+            self._warn(step, f"{first.text}. {_REGISTER}", _RESERVATIONS[Outcome.DISPUTED])
 
     def failed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> str:
         """Log that this group has failed its proof, and return the error message."""
@@ -102,7 +118,7 @@ class ProofGate:
             )
         return (
             f"this group has returned with the right weights, but in step {step}"
-            f" {_difference(finding, own, names, witness)}. None of its gradients has counted, and it stays"
+            f" {_describe(finding, own, names, witness)}. None of its gradients has counted, and it stays"
             f" out; the other groups continue. {advice}"
         )
 
@@ -115,7 +131,7 @@ class ProofGate:
             outcome=finding.outcome.value,
             witness=witness,
             distance=distance,
-            noise=gap.noise,
+            noise=max(gap.noise, finding.between_groups),
         )
 
     def _warn(self, step: int, doubt: str, reservation: str) -> None:
@@ -131,6 +147,7 @@ def _merged(ranks: Sequence[pb.TurnResult]) -> pb.TurnResult:
         merged.data = (3 * merged.data + result.data) % 2**64
         merged.loss += result.loss
         merged.data_varies |= result.data_varies
+        merged.low_precision |= result.low_precision
         merged.drifts |= result.drifts
     for whole, parts in (
         (merged.gradient, [result.gradient for result in ranks]),
@@ -146,7 +163,16 @@ def _reads_other_data(finding: Finding, own: pb.Proof) -> bool:
     return finding.witness is not None and reads_other_data(own.results, finding.witness.proof.results[0])
 
 
-def _difference(finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> str:
+def _first_difference(finding: Finding, own: pb.Proof, text: str) -> _FirstDifference | None:
+    """Return None if the comparison is only repeated to look for a drift."""
+    if finding.witness is None or not finding.exceeds_spread:
+        return None
+    theirs = finding.witness.proof.results[0]
+    found = Difference(math.inf) if _reads_other_data(finding, own) else difference(own.results[0], theirs)
+    return _FirstDifference(text, found, one_sided(own.results, theirs))
+
+
+def _describe(finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> str:
     """Describe the earliest part of the computation that differs from the witness's, and its effect."""
     if finding.witness is None:
         return ""

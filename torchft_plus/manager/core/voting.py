@@ -40,6 +40,7 @@ from torchft_plus.manager.core.control_blocks import (
     wrong_head,
 )
 from torchft_plus.manager.core.effects import Outbox, Tell, TellEach, commits
+from torchft_plus.manager.core.gradient_check import Rules
 from torchft_plus.manager.core.handover import await_readers
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
@@ -91,6 +92,7 @@ class Voting:
         self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
         """By step and round. Peers may be ahead of this group."""
         self._is_canary = member.group.canary and member.group.batch.shards > 0
+        self._has_doubted_audit = False
         self._retries = 0
         self._nonfinite_steps = self._nonfinite_skips = 0
         """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
@@ -423,9 +425,10 @@ class Voting:
         work = sorted(
             (entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank
         )
+        rules = self._rules()
         canaries = canaries_of(blocks)
         audited = in_regular_audit(work, canaries)
-        verdict = judge(audited, policy.audit_tolerance)
+        verdict = judge(audited, rules)
         names = [member.names[rank] for rank in verdict.distrusted]
         if verdict.compared > 1 and not self.attempt.audited:
             self.attempt.audited = True
@@ -436,8 +439,10 @@ class Voting:
                     " if their kernels are not deterministic, raise audit_tolerance"
                 )
                 self._out.emit("warning", text=text)
+            if verdict.is_doubtful:
+                self._doubt_audit()
         if verdict.has_majority and member.rank in verdict.distrusted:
-            ranks = suspect_ranks(audited, verdict, member.rank, policy.audit_tolerance)
+            ranks = suspect_ranks(audited, verdict, member.rank, rules)
             member.end_fatally(
                 f"in the audit of step {step}, ranks {ranks} of {member.names[member.rank]} (leader at"
                 f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
@@ -445,7 +450,7 @@ class Voting:
             )
         untried = self._try_canaries(blocks, work, verdict.distrusted) if canaries else set[int]()
         compared = self._compared_members(blocks, verdict.distrusted)
-        findings = proof.judge_proofs(compared, policy.audit_tolerance)
+        findings = proof.judge_proofs(compared, rules)
         own = findings.get(member.rank)
         if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
             member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
@@ -455,10 +460,25 @@ class Voting:
         coverage = cover(policy, takers, verdict.distrusted + excluded, by_speed, proof.kept_out(findings))
         if findings:
             order = proof.order_proof(policy, compared, findings, coverage.next_step)
+            if order is not None:
+                order = proof.with_second_witness(order, policy, compared, rules)
             shares = coverage.next_step if order is None else order.shares
             coverage = replace(coverage, next_step=shares, proofs=findings, next_proof=order)
         coverage = await_readers(policy, work, coverage)
         return replace(coverage, audits_canary=True) if untried else coverage
+
+    def _rules(self) -> Rules:
+        return Rules(self._group.batch.audit_tolerance, self._group.exact_sums, self._member.check_revision)
+
+    def _doubt_audit(self) -> None:
+        if self._has_doubted_audit:
+            return
+        self._has_doubted_audit = True
+        text = (
+            f"in the audit of step {self.attempt.step}, the groups' gradients differ enough to hide an error. Test the"
+            " hosts, or set audit_tolerance if their kernels explain it"
+        )
+        self._out.emit("warning", text=text, reservation="the groups' gradients differed in an audit")
 
     def _compared_members(self, blocks: list[pb.ControlBlock], distrusted: list[int]) -> list[proof.Member]:
         """Return the in-sync members in rank order, or nothing if all are proven (rule M29)."""
@@ -495,11 +515,11 @@ class Voting:
         """Return the canaries whose gradients do not count in this round. If this group is one, act on its result."""
         step = self.attempt.step
         returning = returning_canaries(blocks)
-        trials = try_canaries(
-            work, canaries_of(blocks), returning, distrusted, self._group.batch.audit_tolerance
-        )
+        trials = try_canaries(work, canaries_of(blocks), returning, distrusted, self._rules())
         own = trials.get(self._member.rank)
-        if own is Trial.PASSED:
+        if own is Trial.DOUBTFUL:
+            self._doubt_audit()
+        if own is not None and own.admits:
             self._is_canary, self._replica.proof_need = False, pb.Proof.NONE
             self._out.emit(
                 "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
@@ -514,7 +534,7 @@ class Voting:
                 f"the canary cannot be audited, because no other group has the state of step {step - 1}",
                 exit_status.TRY_AGAIN,
             )
-        return {rank for rank, trial in trials.items() if trial is not Trial.PASSED}
+        return {rank for rank, trial in trials.items() if not trial.admits}
 
     def _next_round(self) -> pb.Attempt:
         audited = self.attempt.audited

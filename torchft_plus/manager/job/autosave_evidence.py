@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -10,8 +9,15 @@ from enum import IntEnum
 from itertools import combinations
 from typing import NamedTuple
 
-from torchft_plus.manager.core.proof import LEAST_TOLERANCE, NOISE_FACTOR, OTHER_KERNELS
+from torchft_plus.manager.core.gradient_check import (
+    LEAST_TOLERANCE,
+    NOISE_FACTOR,
+    ROUNDING_IN_16_BITS,
+    relative_distance,
+)
 
+_OTHER_PROCESSOR = 0.03
+"""The most by which another host may change a loss, or a gradient on a CPU."""
 _WEIGHT_ROUNDING = 1e-4
 _LEAST_VALUES = 128
 _RELATED = 0.6
@@ -99,7 +105,7 @@ def compare_starts(old: Start, new: Start) -> Finding:
         for then, now in zip(old.weights, new.weights, strict=False)
         if len(then) == len(now) and len({*then, *now}) > 1
     ]
-    changed = [pair for pair in pairs if _distance(*pair) > _WEIGHT_ROUNDING]
+    changed = [pair for pair in pairs if relative_distance(*pair) > _WEIGHT_ROUNDING]
     if not changed:
         return Finding()
     # A few tensors, such as a new head or an embedding, often come from a generator that has no seed.
@@ -128,26 +134,22 @@ def compare_results(old: Result, repeats: Sequence[Result]) -> Finding:
     if has_sketches and old.ends_turn == new.ends_turn and old.kernels == new.kernels:
         then, now = old.sketch, [result.sketch for result in repeats]
         text = "the next batch has another gradient"
+        rounding = _OTHER_PROCESSOR if old.processor else ROUNDING_IN_16_BITS
     elif old.loss and new.loss:
         then, now = [old.loss], [[result.loss] for result in repeats]
         text = "the next batch has another loss"
+        rounding = _OTHER_PROCESSOR
     else:
         return Finding(Answer.UNTESTED, "no gradient could be compared")
-    distances = [_distance(then, values) for values in now]
+    distances = [relative_distance(then, values) for values in now]
     if distances[0] <= max(LEAST_TOLERANCE, old.resolution):
         return Finding()
     if old.loss and new.loss:
         text += f" (the loss is {new.loss:.6g}, and was {old.loss:.6g})"
-    noise = max((_distance(*pair) for pair in combinations(now, 2)), default=0.0)
+    noise = max((relative_distance(*pair) for pair in combinations(now, 2)), default=0.0)
     if min(distances) <= NOISE_FACTOR * noise:
         return Finding(Answer.UNCLEAR, "the result of the next batch is not the same each time")
     rounds_alike = bool(old.processor) and old.processor == new.processor
-    if old.kernels != new.kernels or (min(distances) <= OTHER_KERNELS and not rounds_alike):
+    if old.kernels != new.kernels or (min(distances) <= rounding and not rounds_alike):
         return Finding(Answer.UNCLEAR, f"{text}, which other kernels may explain")
     return Finding(Answer.DIFFERENT, text)
-
-
-def _distance(one: Sequence[float], other: Sequence[float]) -> float:
-    """Return the distance as a share of the larger norm."""
-    gap = math.hypot(*(first - second for first, second in zip(one, other, strict=False)))
-    return gap / (max(math.hypot(*one), math.hypot(*other)) or 1.0)

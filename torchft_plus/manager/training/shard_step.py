@@ -98,11 +98,6 @@ class TurnCalls(ShardStep):
         return self._loop.core.audit_is_due
 
     @property
-    def audit_has_tolerance(self) -> bool:
-        """Whether an audit's fingerprint needs a sketch."""
-        return self._loop.core.batch.audit_tolerance > 0
-
-    @property
     def proof(self) -> pb.ProofOrder | None:
         """This group's part in the running step's comparison with a returning group, if it has one."""
         return self._loop.core.proof
