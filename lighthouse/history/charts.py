@@ -14,6 +14,9 @@ The time between commits is attributed to these causes, where a normal step is t
 - "catching up": the share of groups that are joining or catching up.
 - "groups that are down": the share of groups that are starting, restarting, frozen or lost, or have left.
 
+With a constant batch, an absence makes the steps longer instead of smaller. The time of a normal step with all groups is
+then useful, and the rest goes to the causes of the absent groups. A returning group is catching up until it has proved itself.
+
 Speeds, "goodput now" and the time left cover the last 20 steps. Live views also count an overdue step, so that a
 stalled run does not look healthy.
 """
@@ -27,8 +30,9 @@ from dataclasses import dataclass, field, replace
 from lighthouse.history.event import Event
 from lighthouse.history.faults import crash_message
 from lighthouse.history.marks import KEPT, Mark, mark_of
-from lighthouse.history.phases import Phases
+from lighthouse.history.phases import OF_A_RECOVERY, Phases
 from lighthouse.history.progress import Activity, RunProgress, loss_of
+from lighthouse.history.slowdown import longest_stretch, without_absence
 from lighthouse.history.stragglers import SLOW_SHARE, Stragglers
 
 MOST_POINTS = 400
@@ -82,6 +86,8 @@ class GroupChart:
     own_s: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_STEPS))
     """Recent step times, excluding the reduction and the wait for other groups."""
     committed_at: float | None = None
+    is_returning: bool = False
+    """It has fetched the state, and has not yet done its part in a step."""
     delay_s: float = 0.0
     """The total time that all other groups waited for this group alone."""
     fetches: dict[int, Event] = field(default_factory=dict[int, Event])
@@ -99,7 +105,7 @@ class Charts:
         self.points: list[Point] = []
         self.recent: deque[Point] = deque(maxlen=RECENT_STEPS)
         self.account: defaultdict[str, float] = defaultdict(float)
-        """The run's seconds by cause. An absent group counts in proportion to its share of all groups."""
+        """The run's seconds by cause."""
         self.tokens = 0.0
         self.loss: float | None = None
         self.groups: defaultdict[str, GroupChart] = defaultdict(GroupChart)
@@ -111,8 +117,12 @@ class Charts:
         self.stragglers = Stragglers()
         self._progress = progress
         self._phases = Phases()
+        self._stock_phases = Phases(ignored=OF_A_RECOVERY)
+        """The phases that are useful even during an absence."""
         self._outside_phases_s: deque[float] = deque(maxlen=RECENT_STEPS)
-        """The durations of the recent steps, without their phases."""
+        """The durations of the recent steps, without their phases and without what an absence has added."""
+        self._micro_batches = 0
+        """The size of a whole step of a constant batch."""
         self._has_begun = False
         self._steps_in_a_point = 1
         self._step = self._furthest_step = self._quorum_id = 0
@@ -138,6 +148,7 @@ class Charts:
             self._has_begun = event.replica_id != "lighthouse"
         self.latest = max(self.latest, event.time)
         self._phases.add(event)
+        self._stock_phases.add(event)
         if (mark := mark_of(event, self._step)) is not None:
             self.marks.append(mark)
         if event.replica_id == "lighthouse" and (message := event.text("sentence")):
@@ -231,6 +242,7 @@ class Charts:
                 group.fetches[event.group_rank] = event
             case "fetched" | "in_sync":
                 group.fetches.pop(event.group_rank, None)
+                group.is_returning |= event.kind == "in_sync"
             case _:
                 pass
 
@@ -239,6 +251,8 @@ class Charts:
         # After a total loss a newer quorum commits older steps.
         if step > self._step or (step < self._step and event.integer("quorum_id") > self._quorum_id):
             self._next_step(event)
+        if event.did_its_part:
+            group.is_returning = False
         since, group.committed_at = group.committed_at, event.time
         if event.fields.get("contributed") and "waited_s" in event.fields:
             if event.number("own_s"):
@@ -271,20 +285,49 @@ class Charts:
         if not self._step:
             self.account["the start"] += seconds
             return 0.0
-        outside_s = seconds - self._phases.seconds(event.time - seconds, event.time)
-        normal_s = statistics.median(self._outside_phases_s or [outside_s])
-        self._outside_phases_s.append(outside_s)
-        if outside_s > _STALL * normal_s:
-            self.account[self._trouble or "slow steps"] += outside_s - normal_s
-            seconds -= outside_s - normal_s
+        micro_batches = event.integer("micro_batches")
+        is_constant = micro_batches > 0
+        groups = max(1, len(self._progress.included))
+        absent = self._causes_of_absence(is_constant)
+        phases = self._stock_phases if absent else self._phases
+        outside_s = seconds - phases.seconds(event.time - seconds, event.time)
+        stretch = batch_share = 1.0
+        if is_constant and absent:
+            stretch = longest_stretch(micro_batches, groups - len(absent), groups)
+            batch_share = micro_batches / max(micro_batches, self._micro_batches)
+        elif is_constant:
+            self._micro_batches = micro_batches
+        normal_s = self._record_step(outside_s, stretch, batch_share)
+        if outside_s > _STALL * normal_s * stretch:
+            stall_s = outside_s - normal_s * stretch
+            self.account[self._trouble or "slow steps"] += stall_s
+            seconds -= stall_s
+            outside_s -= stall_s
         if event.fields.get("skipped") or event.integer("step") <= self._furthest_step:
             self.account["skipped steps" if event.fields.get("skipped") else "steps taken again"] += seconds
             return 0.0
-        states = [replica.state for replica in self._progress.included.values()] or [Activity.TRAINING]
-        for state, count in Counter(states).items():
-            cause = USEFUL if state is Activity.TRAINING else _AWAY.get(state, "groups that are down")
-            self.account[cause] += seconds * count / len(states)
-        return seconds * states.count(Activity.TRAINING) / len(states)
+        lost_s = max(0.0, outside_s - normal_s) if is_constant and absent else seconds * len(absent) / groups
+        for cause, count in Counter(absent).items():
+            self.account[cause] += lost_s * count / len(absent)
+        self.account[USEFUL] += seconds - lost_s
+        return seconds - lost_s
+
+    def _causes_of_absence(self, is_constant: bool) -> list[str]:
+        """Return a cause for each group that is absent from the step."""
+        causes: list[str] = []
+        for name, replica in self._progress.included.items():
+            if replica.state is not Activity.TRAINING:
+                causes.append(_AWAY.get(replica.state, "groups that are down"))
+            elif is_constant and name in self.groups and self.groups[name].is_returning:
+                causes.append(_AWAY[Activity.CATCHING_UP])
+        return causes
+
+    def _record_step(self, outside_s: float, stretch: float, batch_share: float) -> float:
+        """Record a step that has ``batch_share`` of the batch, and return how long all groups normally take for that."""
+        usual_s = batch_share * statistics.median(self._outside_phases_s or [0.0])
+        estimate_s = without_absence(outside_s, usual_s, stretch)
+        self._outside_phases_s.append(estimate_s / batch_share)
+        return usual_s or estimate_s
 
     def _plot(self, point: Point) -> None:
         points = self.points

@@ -8,12 +8,15 @@ from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
 
 _KEPT = 1_000
+OF_A_RECOVERY = ("opening the data", "repeating a batch")
+"""The phases in which a group takes over another's data, or proves itself."""
 
 
 class Phases:
-    """The periods in which at least one group was in a phase."""
+    """The periods in which at least one group was in a phase, other than one whose name is ``ignored``."""
 
-    def __init__(self) -> None:
+    def __init__(self, ignored: tuple[str, ...] = ()) -> None:
+        self._ignored = ("", *ignored)
         self._open: dict[str, float] = {}
         """When each group's running phase began."""
         self._periods: deque[tuple[float, float]] = deque(maxlen=_KEPT)
@@ -21,7 +24,7 @@ class Phases:
 
     def add(self, event: Event) -> None:
         """Process one event. A failure ends the group's phase, so the time to recover is not excused."""
-        if event.kind == "phase" and event.text("name"):
+        if event.kind == "phase" and event.text("name") not in self._ignored:
             self._open.setdefault(event.subject, event.time)
         elif event.subject in self._open and _ends_phase(event):
             begin, end = self._open.pop(event.subject), event.time

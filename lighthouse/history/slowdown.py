@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from statistics import median
 
@@ -9,6 +10,20 @@ from lighthouse.history.event import Event
 
 _NORMAL_STEPS, _MEASURED_STEPS = 20, 3
 _LEAST_FACTOR = 1.1
+
+
+def longest_stretch(micro_batches: int, present: int, groups: int) -> float:
+    """Return by what factor at most these micro-batches take longer in ``present`` groups than in all ``groups``."""
+    return math.ceil(micro_batches / max(1, present)) * groups / micro_batches
+
+
+def without_absence(seconds: float, usual_s: float, stretch: float) -> float:
+    """Estimate how long a step of ``seconds`` would have taken with all groups.
+
+    That is the usual time, unless the absence cannot explain the difference. So the estimate follows a job whose speed
+    changes during a long absence. ``usual_s`` is 0 if it is unknown.
+    """
+    return min(seconds, max(usual_s, seconds / stretch))
 
 
 class Slowdown:

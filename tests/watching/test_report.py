@@ -21,6 +21,7 @@ from lighthouse.common import wire
 from lighthouse.common.event_schema import FORMAT, LAUNCHER_EVENTS, LIGHTHOUSE_EVENTS, RANK_EVENTS
 from lighthouse.common.messages import Process
 from lighthouse.history.event import line_of
+from lighthouse.history.phases import OF_A_RECOVERY
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.page.document import document
@@ -65,6 +66,74 @@ def test_the_time_left_comes_from_the_launcher_or_else_from_a_trainer(launcher, 
     plan = event("a", 5, "plan", steps_wanted=50, steps_per_commit=1)
     report = report_of(history_of(launcher, [plan], *(step(ALL, n, 8 + 2 * n) for n in range(1, 11))))
     assert (report["steps_wanted"], report["eta_s"]) == (steps_wanted, 2 * (steps_wanted - 10))
+
+
+def _while_d_is_down(
+    whole: int, micro_batches: int, seconds: list[float], calm_steps: int = 21
+) -> RunHistory:
+    """A constant batch of ``whole`` micro-batches takes steps of 1 s until 30 s, and then these steps without d."""
+    return history_of(
+        begin(ALL, 1_000),
+        *(step(ALL, n, 30 - calm_steps + n, micro_batches=whole) for n in range(1, calm_steps + 1)),
+        [event("launcher", 30.5, "exit", replica_id="d", first=True, signal="SIGKILL")],
+        *(
+            step(ALL[:3], calm_steps + n, 30 + sum(seconds[:n]), micro_batches=micro_batches)
+            for n in range(1, len(seconds) + 1)
+        ),
+    )
+
+
+@pytest.mark.parametrize(
+    ("whole", "micro_batches", "seconds"),
+    [
+        pytest.param(4, 4, 2.0, id="one micro-batch"),
+        pytest.param(4, 4, 1.6, id="a part of the step does not grow"),
+        pytest.param(16, 16, 1.45, id="four micro-batches"),
+        pytest.param(3, 3, 1.0, id="a spare"),
+        pytest.param(4, 3, 1.0, id="short steps"),
+    ],
+)
+def test_an_absence_is_charged_what_it_costs_a_constant_batch(whole, micro_batches, seconds) -> None:
+    report = report_of(_while_d_is_down(whole, micro_batches, [seconds] * 50))
+    useful_s = micro_batches / whole
+    assert report["account_s"] == pytest.approx(
+        {"the start": 10, "useful": 20 + 50 * useful_s, "groups that are down": 50 * (seconds - useful_s)}
+    )
+    assert report["goodput_now"] == pytest.approx(useful_s / seconds)
+
+
+def test_an_absence_is_charged_without_a_normal_step_and_after_a_change_of_speed() -> None:
+    assert report_of(_while_d_is_down(4, 4, [2.0] * 30, calm_steps=1))["goodput_now"] == 0.5
+    assert report_of(_while_d_is_down(4, 4, [2.0] * 10 + [6.0] * 40))["goodput_now"] == 0.5
+
+
+def test_a_stall_during_an_absence_and_the_proof_after_it_have_their_own_causes() -> None:
+    history = _while_d_is_down(4, 4, [2.0, 9.0, 2.0])
+    later = [
+        event("d", 43.1, "in_sync"),
+        *step(ALL[:3], 25, 45, micro_batches=4),
+        *step(ALL, 26, 47, micro_batches=4),
+        *step(ALL, 27, 48.2, micro_batches=4),
+    ]
+    for one in later:
+        history.add(one)
+    assert report_of(history)["account_s"] == pytest.approx(
+        {"the start": 10, "useful": 26.2, "groups that are down": 3, "slow steps": 7, "catching up": 2}
+    )
+
+
+@pytest.mark.parametrize(("name", "useful_s"), [("evaluating", 62), *((name, 22) for name in OF_A_RECOVERY)])
+def test_a_phase_that_an_absence_causes_is_not_useful(name: str, useful_s: float) -> None:
+    history = _while_d_is_down(4, 4, [2.0])
+    phase = [event("a", 33, "phase", name=name), event("a", 73, "phase", name="")]
+    for one in (*phase, *step(ALL[:3], 23, 74, micro_batches=4)):
+        history.add(one)
+    assert report_of(history)["account_s"]["useful"] == pytest.approx(useful_s)
+
+
+def test_the_loaders_use_the_names_of_a_recoverys_phases() -> None:
+    source = "".join(map(Path.read_text, ROOT.glob("torchft_plus/data/*.py")))
+    assert [name for name in OF_A_RECOVERY if f'"{name}"' not in source] == []
 
 
 def test_a_stalled_run_shows_low_goodput() -> None:

@@ -62,6 +62,16 @@ def test_goodput_and_time_since_failure_follow_the_commits(
     assert ledger.run_id == "19700102-000000-500000"
 
 
+@pytest.mark.parametrize(
+    ("micro_batches", "tokens", "seconds"), [(4, 400, 2.0), (4, 400, 1.7), (16, 400, 1.45), (3, 300, 1.0)]
+)
+def test_the_longer_steps_of_a_long_absence_never_become_useful(micro_batches, tokens, seconds) -> None:
+    ledger = steady()
+    for step in range(1, 51):
+        ledger.commit(outcome(10 + step, 3, micro_batches=micro_batches), 2, tokens, 10 + step * seconds)
+    assert ledger.values(0)["ft/goodput"] == pytest.approx((9 + 50 * tokens / 400) / (9 + 50 * seconds))
+
+
 def play(work: Sequence[tuple[float, int]], steps: int) -> tuple[dict[str, float], list[str]]:
     """Run steps in which each group takes its (seconds, tokens). Return the first group's metrics and messages."""
     throughput = Throughput()

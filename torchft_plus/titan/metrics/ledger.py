@@ -2,7 +2,7 @@
 
 ``ft/goodput`` counts as lost the time of absent groups, skipped steps, all time between a checkpoint and the resume from it,
 and the excess of any step whose time per token is over 1.5 times the median of the last 15. Clock skew between hosts adds
-an error of the same size.
+an error of the same size. With a constant batch, an absent group costs the time by which it lengthens the steps.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from statistics import median_low
 
+from lighthouse.history.slowdown import longest_stretch, without_absence
 from torchft_plus.manager.training.outcome import StepOutcome
 
 # Names of step scalars. All but the first are sent only when there is something to report.
@@ -81,12 +82,21 @@ class Ledger:
         self.batches += round(scalars.get(BATCHES, 0.0))
         self.tokens += tokens
         if seconds and tokens:
-            cost = seconds * outcome.contributors / tokens
+            cost = self._cost(outcome, tokens, seconds)
             self.costs = [*self.costs, cost][-_USUAL_OF_STEPS:]
             usual = median_low(self.costs)
             self.useful_s += (
                 (usual if cost > _STALL_FACTOR * usual else cost) * tokens / self.most_contributors
             )
+
+    def _cost(self, outcome: StepOutcome, tokens: float, seconds: float) -> float:
+        """Return the step's group-seconds per token, without the waits for groups that stand in for an absent one."""
+        groups = self.most_contributors
+        if not outcome.micro_batches or outcome.contributors == groups:
+            return seconds * outcome.contributors / tokens
+        usual_s = median_low(self.costs or [0.0]) * tokens / groups
+        stretch = longest_stretch(outcome.micro_batches, outcome.contributors, groups)
+        return without_absence(seconds, usual_s, stretch) * groups / tokens
 
     def values(self, batches_read: int) -> dict[str, float]:
         """Return the values to log. ``batches_read`` is the sum of all committed data positions."""
