@@ -22,6 +22,8 @@ from torchft_plus.config import ConfigError, RunFile, check_lighthouse
 from torchft_plus.config.chaos import selected
 from torchft_plus.config.paths import Expander
 from torchft_plus.config.run_file import NO_FILE
+from torchft_plus.goodput.absence import absence_of
+from torchft_plus.goodput.run_batch import batch_of
 from torchft_plus.launch.check import check
 from torchft_plus.launch.display.view import standard_console
 from torchft_plus.launch.faults.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
@@ -118,13 +120,19 @@ def _check(options: argparse.Namespace) -> int:
     groups = checked.launch.replicas if checked.has_launch else checked.fault_tolerance.group_size or 1
     parameters, limit_mb = options.parameters_per_rank, checked.fault_tolerance.catch_up_max_mb
     recovery = {"recovery": describe_recovery(parameters, limit_mb)} if parameters else {}
+    batch = batch_of(checked)
+    absence = None if batch is None else absence_of(batch)
     if options.json:
         result = {"format": 1, "groups": groups, "faults": len(checked.chaos), "not_checked": unchecked}
-        print(json.dumps(result | recovery))
+        print(json.dumps(result | recovery | {"absence": absence and asdict(absence)}))
     else:
         subject = "The run" if options.file == NO_FILE else options.file
         print(f"{subject} is good: {groups} groups, faults to inject: {len(checked.chaos)}.")
         print(f"Not checked: {'; '.join(unchecked)}.", *recovery.values(), sep="\n")
+        if absence is not None:
+            print(absence.cost)
+            if absence.remedy:
+                print(f"Cheapest remedy: {absence.remedy}")
     return GOOD
 
 

@@ -13,12 +13,13 @@ from typing import Any
 from rich.console import Console
 from rich.progress import track
 
-from lighthouse.common.command_line import GOOD, STATUSES, Parser
+from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, Parser
 from lighthouse.tools import Command
-from torchft_plus.config import ConfigError
+from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.goodput.plot import draw_png, draw_svg
 from torchft_plus.goodput.report import as_json, as_text
-from torchft_plus.goodput.scenario import POLICIES, PRESETS, Scenario
+from torchft_plus.goodput.run_batch import batch_of
+from torchft_plus.goodput.scenario import BATCHES, POLICIES, PRESETS, Scenario
 from torchft_plus.goodput.study import Study, run_study
 
 UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
@@ -26,7 +27,8 @@ UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _DESCRIPTION = """\
 Estimate goodput at a given failure rate. Compares this system with torchft-like policies, restarts from checkpoints
 (at full size, elastic, or from cloud storage), and a single controller that rolls back to a snapshot.
-Goodput is committed steps x contributing groups, divided by the same product for a run without failures.
+Goodput is the committed samples, divided by those of a run without failures in which all groups compute.
+A run file gives the groups and the batch. It overrides the preset, and flags override both.
 The results come from a model. docs/benchmarks.md describes its assumptions.
 """
 
@@ -63,6 +65,7 @@ def _parser() -> Parser:
     parser.add_argument(
         "--json", action="store_true", default=False, help="print each seed's results as JSON"
     )
+    parser.add_argument("file", type=Path, nargs="?", default=None, metavar="FILE", help="a run file (TOML)")
     default = Scenario()
     parser.add_argument("--preset", choices=list(PRESETS), default=None, help="start from a known cluster")
     parser.add_argument("--policy", default=",".join(POLICIES), help="comma-separated; default: %(default)s")
@@ -75,7 +78,19 @@ def _parser() -> Parser:
         help="failures simulated with the real protocol code to measure recovery time; default: 6",
     )
     parser.add_argument("--out", type=Path, default=None, help="folder for table, JSON and plot")
-    parser.add_argument("--replicas", type=int, help=f"replica groups; default: {default.replicas}")
+    parser.add_argument(
+        "--replicas", type=int, help=f"replica groups, including spares; default: {default.replicas}"
+    )
+    parser.add_argument(
+        "--batch",
+        choices=BATCHES,
+        help="our batch mode; default: elastic, or constant with the next two flags",
+    )
+    parser.add_argument("--micro-batches", type=float, help="micro-batches of a group in a step; default: 1")
+    parser.add_argument("--spares", type=int, help="how many of the groups are hot spares; default: 0")
+    parser.add_argument(
+        "--min-replicas", type=int, help="the fewest of our groups that take a step; default: 1"
+    )
     parser.add_argument("--hours", type=float, help=f"length of the run; default: {default.hours:g}")
     parser.add_argument(
         "--mtbf",
@@ -90,7 +105,7 @@ def _parser() -> Parser:
         help="failures at equal intervals, not at random times",
     )
     for name, what in (
-        ("step-seconds", "step time without failures"),
+        ("step-seconds", "step time without failures, with all its micro-batches"),
         ("restart-seconds", "time from a failure until the restarted process has built its model"),
         ("reconfigure-seconds", "time to set up communicators (ours and torchft-like)"),
         ("snapshot-seconds", "the pause for a copy of the state into host memory"),
@@ -150,9 +165,36 @@ def _policies(text: str) -> list[str]:
 
 def _scenario(options: argparse.Namespace) -> Scenario:
     values: dict[str, Any] = dict(PRESETS[options.preset].values) if options.preset is not None else {}
+    if options.file is not None:
+        values |= _values_of(RunFile.load(options.file))
+    if "micro_batches" in options or getattr(options, "spares", 0):
+        values["batch"] = "constant"
     known = Scenario.__dataclass_fields__
     values.update({name: value for name, value in vars(options).items() if name in known})
     return Scenario(**values)
+
+
+def _values_of(run: RunFile) -> dict[str, Any]:
+    """Return the fields of a ``Scenario`` that the run file decides."""
+    if (batch := batch_of(run)) is None:
+        raise ConfigError(f"{run.path} does not set fault_tolerance.enable: set it, or leave the file out")
+    if batch.assumption:
+        print(
+            f"{PROGRAM}: warning: {batch.assumption} --batch and --micro-batches override that.",
+            file=sys.stderr,
+        )
+    sharing = batch.sharing
+    return {
+        "replicas": sharing.groups,
+        "batch": sharing.batch,
+        "micro_batches": sharing.shards / sharing.active,
+        "spares": sharing.spares,
+        "max_micro_batches": sharing.max_micro_batches,
+        "recomputes": run.fault_tolerance.batching.on_death == "top_up",
+        "min_replicas": sharing.min_groups,
+        "idle_steps": 2 if run.launch.runs_titan else 1,  # TorchTitan opens the proof's data in between.
+        "sync_every": run.fault_tolerance.steps_per_commit,
+    }
 
 
 def _write(study: Study, folder: Path) -> str:

@@ -75,6 +75,14 @@ class Elastic(ABC):
     def happened(self, kind: str, group: int, at_s: float) -> None:
         """Handle an event that the policy scheduled with ``at``."""
 
+    def batches(self) -> float:
+        """Return the size of each step of the current unit, in what one group computes in a normal step."""
+        return len(self.contributors)
+
+    def resumed(self) -> None:
+        """Begin the first unit after a total loss."""
+        self.finish_s = self.now_s + self.unit_s
+
     # --- what a policy can do -------------------------------------------------------------------------------
 
     def delay(self, seconds: float) -> None:
@@ -143,13 +151,13 @@ class Elastic(ABC):
             self.ledger.lost_steps += self.unit_steps
             self.doomed = False
         else:
-            self.ledger.commit(self.unit_steps, len(self.contributors))
+            self.ledger.commit(self.unit_steps, self.batches())
         self.finish_s += self.unit_s
         if self.waits():
             self.boundary()
             return
         count = whole(until_s - self.now_s, self.unit_s)
-        self.ledger.commit(count * self.unit_steps, len(self.contributors))
+        self.ledger.commit(count * self.unit_steps, self.batches())
         self.finish_s += count * self.unit_s
         self.now_s += count * self.unit_s
 
@@ -211,7 +219,7 @@ class Elastic(ABC):
         self._note_time()
         del self._restarting[group]
         self.contributors.add(group)
-        self.finish_s = self.now_s + self.unit_s
+        self.resumed()
         for other, ready_s in sorted(self._restarting.items()):
             if ready_s <= self.now_s:
                 self._restarting[other] = self.now_s

@@ -11,13 +11,13 @@ class Account:
     """The result of one run under one policy."""
 
     goodput: float
-    """Committed steps x contributors, divided by the same product for a run without failures."""
+    """Committed samples, divided by those of a run without failures in which all groups compute."""
     steps: int
     """Steps that were committed and not rolled back."""
     lost_steps: float
     """Steps that healthy groups computed, but that were never committed or were rolled back."""
     stall_s: float
-    """Seconds in which no group was computing."""
+    """Seconds beyond the normal time of all computed steps: waits, and the longer steps of a constant batch."""
     failures: int
     """The number of group failures."""
     total_losses: int
@@ -33,9 +33,9 @@ class Ledger:
     replicas: int
     checkpoint_steps: int
     steps: int = 0
-    weighted: int = 0
-    """Sum of the contributors of each step."""
-    since_checkpoint: int = 0
+    weighted: float = 0
+    """Sum of the batches of each step. A batch is what one group computes in a normal step."""
+    since_checkpoint: float = 0
     """The part of ``weighted`` that is in no checkpoint yet."""
     lost_steps: float = 0.0
     stall_s: float = 0.0
@@ -47,15 +47,15 @@ class Ledger:
     def __post_init__(self) -> None:
         self.seconds_with = [0.0] * (self.replicas + 1)
 
-    def commit(self, steps: int, contributors: int) -> None:
+    def commit(self, steps: int, batches: float) -> None:
         """Commit ``steps`` consecutive steps. Checkpoints are written at multiples of ``checkpoint_steps``."""
         saved = (self.steps + steps) // self.checkpoint_steps * self.checkpoint_steps
         unsaved = self.steps + steps - saved
         if saved > self.steps:
             self.since_checkpoint = 0
-        self.since_checkpoint += contributors * min(steps, unsaved)
+        self.since_checkpoint += batches * min(steps, unsaved)
         self.steps += steps
-        self.weighted += steps * contributors
+        self.weighted += steps * batches
 
     def roll_back(self) -> None:
         """Go back to the last checkpoint."""

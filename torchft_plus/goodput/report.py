@@ -8,6 +8,7 @@ from dataclasses import asdict
 from typing import Any
 
 from torchft_plus.goodput.ledger import Account
+from torchft_plus.goodput.scenario import Scenario
 from torchft_plus.goodput.study import Study
 
 
@@ -47,10 +48,17 @@ def describe(study: Study) -> str:
     kind = "" if math.isinf(s.mtbf_s) else f", one failure per {s.mtbf_s:g} s of the whole cluster"
     window = f", torchft-like policies average every {s.sync_every} steps" if s.sync_every > 1 else ""
     window += f" (window lost: {s.window_loss})" if s.sync_every > 1 else ""
+    ours = f"; ours: {_batch(s)}" if "ours" in study.accounts else ""
     return (
         f"{s.replicas} groups, {s.hours:g} h{kind}, steps of {s.step_s:g} s, restart {s.restart_s:g} s, state "
-        f"{s.state_gb:g} GB at {s.bandwidth_gbps:g} Gb/s, checkpoint every {s.checkpoint_minutes:g} min{window}"
+        f"{s.state_gb:g} GB at {s.bandwidth_gbps:g} Gb/s, checkpoint every {s.checkpoint_minutes:g} min{window}{ours}"
     )
+
+
+def _batch(scenario: Scenario) -> str:
+    if scenario.batch != "constant":
+        return f'batch = "{scenario.batch}"'
+    return f'batch = "constant", micro-batches a group: {scenario.micro_batches:.3g}, hot spares: {scenario.spares}'
 
 
 def as_json(study: Study) -> dict[str, Any]:

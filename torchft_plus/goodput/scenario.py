@@ -7,8 +7,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from torchft_plus.config import ConfigError
+from torchft_plus.config.batch import MAX_SHARDS
+from torchft_plus.goodput.sharing import Sharing
 
 POLICIES = ("ours", "torchft", "torchft-tuned", "checkpoint", "elastic", "cloud-async", "controller")
+BATCHES = ("constant", "elastic", "wait")
 MAX_REPLICAS = 64
 """Simulating a recovery involves every pair of groups, so its cost is quadratic."""
 MAX_FAILURES = 1_000_000
@@ -51,6 +54,18 @@ class Scenario:
     """Gigabits a second at which a whole state goes to cloud storage and back; 0: a quarter of ``bandwidth_gbps``."""
     lighthouse_mtbf_s: float = math.inf
     lighthouse_restart_s: float = 30.0
+    batch: str = "elastic"
+    """This field and those below apply only to our policy. The others compute on all ``replicas``."""
+    micro_batches: float = 1.0
+    """The mean number that a computing group has in a step of ``step_s``."""
+    spares: int = 0
+    """How many of the ``replicas`` are hot spares."""
+    max_micro_batches: int = 0
+    recomputes: bool = True
+    """Whether the others compute a dead group's micro-batches within the step of its death."""
+    min_replicas: int = 1
+    idle_steps: int = 1
+    """With a constant batch, the steps between a joiner's replay and its proof."""
 
     def __post_init__(self) -> None:
         for name in (field.name for field in fields(self)):
@@ -75,6 +90,15 @@ class Scenario:
             self._check(name, getattr(self, name) >= 0, "give 0 or more")
         for name in ("snapshot_s", "cloud_gbps"):
             self._check(name, 0 <= getattr(self, name) < math.inf, "give 0 or more")
+        self._check("batch", self.batch in BATCHES, f"give one of {', '.join(BATCHES)}")
+        self._check("micro_batches", 1 <= self.micro_batches <= MAX_SHARDS, f"give 1 to {MAX_SHARDS}")
+        self._check(
+            "spares",
+            0 <= self.spares < self.replicas,
+            f"give 0 to {self.replicas - 1}, since replicas includes them",
+        )
+        self._check("spares", self.batch == "constant" or not self.spares, "give 0, or use a constant batch")
+        self._check("min_replicas", 1 <= self.min_replicas <= self.replicas, f"give 1 to {self.replicas}")
         self._check("sync_every", self.sync_every >= 1, "give at least 1 step")
         self._check("window_loss", self.window_loss in ("any", "sync"), 'give "any" or "sync"')
         for name in ("silent_share", "reduce_share", "apply_share"):
@@ -92,6 +116,19 @@ class Scenario:
     def _check(self, name: str, good: bool, fix: str) -> None:
         if not good:
             raise ConfigError(f"{name} is {getattr(self, name)}: {fix}")
+
+    @property
+    def sharing(self) -> Sharing:
+        """How the groups share a step under our policy."""
+        active = self.replicas - self.spares
+        return Sharing(
+            groups=self.replicas,
+            batch=self.batch,
+            shards=round(self.micro_batches * active) if self.batch == "constant" else active,
+            spares=self.spares,
+            max_micro_batches=self.max_micro_batches,
+            min_groups=self.min_replicas,
+        )
 
     @property
     def duration_s(self) -> float:

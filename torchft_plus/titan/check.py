@@ -35,20 +35,12 @@ def check_run(
         require_files: With False, a missing tokenizer or dataset is only a warning.
     """
     version = versions.check_installed()
-    environment = {
-        name: value for name, value in (os.environ | run.launch.env).items() if name != "REPLICA_ID"
-    }
-    environment["TORCHFT_LIGHTHOUSE"] = run.fault_tolerance.lighthouse or "127.0.0.1:1"
-    config = read(
-        ["--job.config_file", str(run.path), *run.trainer_arguments], environment, elsewhere=elsewhere
-    )
+    config = _read(run, elsewhere)
     warnings += versions.warnings()
     if config.function and not thorough and version >= (0, 3):
         warnings += _with_given_batch(config).warnings
         return [f"what {config.function} returns"]
-    # Search for the user's modules where the ranks will find them.
-    folders = [os.getcwd(), *run.launch.env.get("PYTHONPATH", "").split(os.pathsep), *sys.path]
-    with replaced(sys, path=folders):
+    with replaced(sys, path=_import_folders(run)):
         config = complete(config, version)
         check_layout(config, version, run.launch.ranks_per_replica if run.has_launch else None)
         check_checkpoint_folder(config, version, elsewhere)
@@ -63,6 +55,45 @@ def check_run(
             warnings.append(f"the run cannot start unless its hosts have what this machine lacks: {error}")
     warnings += config.warnings
     return ["the contents of data, tokenizer and checkpoints", "whether the model fits into memory"]
+
+
+def micro_batches_of(run: RunFile) -> tuple[int | None, int]:
+    """Return the micro-batches in a constant global batch, and the most parts into which one of them can be split.
+
+    The first is 0 if no global batch size is set, and None if a group's number of ranks is unknown. Raises ConfigError.
+    """
+    config = _read(run, elsewhere=True)
+    if config.function:
+        with replaced(sys, path=_import_folders(run)):
+            config = complete(config, versions.check_installed())
+    table: dict[str, Any] = config.tables.get("parallelism", {})
+    training: dict[str, Any] = config.tables.get("training", {})
+    degrees = {name: max(1, table.get(f"{name}_degree", 1)) for name in _DEGREES}
+    local = max(1, training.get("local_batch_size", 8))
+    sequences = local // config.made.training.max_context_length if config.batch_in_tokens else local
+    parts = 1 if degrees["pipeline_parallel"] > 1 else max(1, sequences)
+    if (size := training.get("global_batch_size", -1)) <= 0:
+        return 0, parts
+    if (shard := table.get("data_parallel_shard_degree", -1)) < 1:
+        if not run.has_launch:
+            return None, parts
+        shard = max(1, run.launch.ranks_per_replica // math.prod(degrees.values()))
+    return size // (local * shard * degrees["data_parallel_replicate"]), parts
+
+
+def _read(run: RunFile, elsewhere: bool) -> TitanConfig:
+    environment = {
+        name: value for name, value in (os.environ | run.launch.env).items() if name != "REPLICA_ID"
+    }
+    environment["TORCHFT_LIGHTHOUSE"] = run.fault_tolerance.lighthouse or "127.0.0.1:1"
+    return read(
+        ["--job.config_file", str(run.path), *run.trainer_arguments], environment, elsewhere=elsewhere
+    )
+
+
+def _import_folders(run: RunFile) -> list[str]:
+    """Return where the ranks will search for the user's modules."""
+    return [os.getcwd(), *run.launch.env.get("PYTHONPATH", "").split(os.pathsep), *sys.path]
 
 
 def _with_given_batch(config: TitanConfig) -> TitanConfig:
