@@ -23,6 +23,7 @@ TINY = {
     "model.flavor": "debugmodel",
     "training.dataset": "c4_test",
     "training.seq_len": 16,
+    "training.global_batch_size": -1,
     "training.steps": 3,
     "lr_scheduler.warmup_steps": 1,
     "metrics.log_freq": 1,

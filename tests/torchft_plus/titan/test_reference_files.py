@@ -16,6 +16,9 @@ from titan_runs import ROOT
 from torchft_plus.cli import main
 from torchft_plus.config import RunFile
 from torchft_plus.launch.faults.chaos import ChaosSchedule
+from torchft_plus.titan import versions
+from torchft_plus.titan.adapters import complete, load_adapter
+from torchft_plus.titan.config import read
 
 pytestmark = pytest.mark.titan
 SLURM, KUBERNETES = "configs/reference_mi300_slurm.toml", "configs/reference_mi355_kubernetes.toml"
@@ -77,6 +80,26 @@ def test_the_llama_files_render_as_shipped(name, capsys):
         == 0
     ), capsys.readouterr().err
     assert ("nvidia.com/gpu" if name == "h100" else "amd.com/gpu") in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", ["h100", "mi300"])
+def test_a_shipped_recipe_has_the_settings_of_the_file_with_tables(name, capsys):
+    files = [f"configs/{folder}llama3_8b_{name}.toml" for folder in ("", "recipes/")]
+    tables, recipe = (RunFile.load(ROOT / file) for file in files)
+    assert (tables.fault_tolerance, tables.launch) == (recipe.fault_tolerance, recipe.launch)
+    if (version := versions.check_installed()) < (0, 4):
+        assert main(["check", files[1]]) == 2
+        return
+    made = []
+    for file in files:
+        assert main(["check", file]) == 0, capsys.readouterr().err
+        assert "7 micro-batches instead of 6, and the run keeps about 0.86" in capsys.readouterr().out
+        config = complete(read(["--job.config_file", file], {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"}), version)
+        settings = load_adapter(version).settings(config)
+        settings.checkpointer.folder = ""
+        settings.optim.optimizer.optimizers[0].foreach = None  # Both are fused.
+        made.append((settings.training, settings.optim, settings.checkpointer, settings.debug))
+    assert made[0] == made[1]
 
 
 def test_the_kubernetes_file_renders(capsys):
