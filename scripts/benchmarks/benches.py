@@ -48,6 +48,7 @@ class Listing:
 
 
 _LISTINGS = (
+    Listing("kills", 45, "--groups 2 --kills 1 --kill-every 15 --step-seconds 1 --restart-seconds 2"),
     Listing("recovery", 45, "--kills 1"),
     Listing(
         "goodput",
