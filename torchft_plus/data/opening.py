@@ -79,4 +79,4 @@ class Openings:
         proof = manager._loop.core.proof  # pyright: ignore[reportPrivateUsage]
         if proof is not None and proof.repeats > 1:
             return 0.0
-        return job_of(manager).settings.busy_timeout_ms / 1000 / 3
+        return job_of(manager).settings.busy_timeout_ms / 1000

@@ -17,8 +17,8 @@ SLOW_WORK = Configured(
     Cost.MEMBERSHIP,
 )
 OPENING_RETRIES = Configured(
-    "`busy_timeout_ms` / 3",
-    DEFAULT_BUSY_TIMEOUT_MS / 1000 / 3,
+    "`busy_timeout_ms`",
+    DEFAULT_BUSY_TIMEOUT_MS / 1000,
     "An absent group's data to open without an error",
     "The last error is raised, and another group tries.",
     Cost.STATE,
