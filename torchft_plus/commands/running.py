@@ -11,6 +11,7 @@ import textwrap
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
@@ -33,6 +34,9 @@ from torchft_plus.launch.run import launch, load_for_launch, supervise, train
 from torchft_plus.launch.run_paths import for_agent, for_launcher
 from torchft_plus.launch.watch.watchdog import hang_limits
 from torchft_plus.process import fault_orders
+
+if TYPE_CHECKING:
+    from torchft_plus.titan.config import TitanConfig
 
 _RUN = """\
 Start a Lighthouse and the replica groups that the run file or the flags describe, on this machine or on the
@@ -116,11 +120,12 @@ def _check(options: argparse.Namespace) -> int:
     checked = RunFile.load(options.file, options.overrides)
     if checked.has_launch:
         checked = for_launcher(checked, os.environ)
-    unchecked = check(checked, thorough=True, require_files=options.require_files)
+    configs: list[TitanConfig] = []
+    unchecked = check(checked, thorough=True, require_files=options.require_files, on_config=configs.append)
     groups = checked.launch.replicas if checked.has_launch else checked.fault_tolerance.group_size or 1
     parameters, limit_mb = options.parameters_per_rank, checked.fault_tolerance.catch_up_max_mb
     recovery = {"recovery": describe_recovery(parameters, limit_mb)} if parameters else {}
-    batch = batch_of(checked)
+    batch = batch_of(checked, configs[0] if configs else None)
     absence = None if batch is None else absence_of(batch)
     if options.json:
         result = {"format": 1, "groups": groups, "faults": len(checked.chaos), "not_checked": unchecked}

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from torchft_plus.config import RunFile
 from torchft_plus.goodput.sharing import Sharing
+
+if TYPE_CHECKING:
+    from torchft_plus.titan.config import TitanConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,8 +23,11 @@ class RunBatch:
     """The most parts into which TorchTitan's micro-batch can be split. None for a script."""
 
 
-def batch_of(run: RunFile) -> RunBatch | None:
-    """Return the batch of ``run``, or None without fault tolerance. Calls a TorchTitan recipe. Raises ConfigError."""
+def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None:
+    """Return the batch of ``run``, or None without fault tolerance. Raises ConfigError.
+
+    A TorchTitan recipe is called, unless ``config`` has its result.
+    """
     table = run.fault_tolerance
     if not (table.enable or run.launch.command):
         return None
@@ -33,9 +40,9 @@ def batch_of(run: RunFile) -> RunBatch | None:
     sequences = None
     if batch == "constant" and run.launch.runs_titan:
         # Imported here: other trainers need no torchtitan.
-        from torchft_plus.titan.check import micro_batches_of
+        from torchft_plus.titan.check import config_of, micro_batches_of
 
-        in_global_batch, sequences = micro_batches_of(run)
+        in_global_batch, sequences = micro_batches_of(run, config or config_of(run))
         shards = in_global_batch or shards
         if in_global_batch is None:
             assumption = f"This assumes {shards} micro-batches, since the file does not give a group's ranks."

@@ -7,10 +7,11 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from lighthouse.common.command_line import PROGRAM
 from torchft_plus.communicators.backends import BACKENDS
@@ -21,8 +22,17 @@ from torchft_plus.device.environment import VISIBLE, slice_devices
 from torchft_plus.launch.updates import versions
 from torchft_plus.launch.updates.program import entry_point, option_without_path
 
+if TYPE_CHECKING:
+    from torchft_plus.titan.config import TitanConfig
 
-def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[str]:
+
+def check(
+    run: RunFile,
+    *,
+    thorough: bool,
+    require_files: bool = True,
+    on_config: Callable[[TitanConfig], None] | None = None,
+) -> list[str]:
     """Check what ``RunFile.load`` has not: the trainer's part and, for a file with [launch], this machine.
 
     If nothing is wrong, the file's warnings are printed to standard error.
@@ -32,6 +42,7 @@ def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[s
         thorough: include the checks that import torch and torchtitan, which takes seconds. ``run`` leaves them to the ranks.
         require_files: with False, a cluster run's missing tokenizer or dataset is only a warning, since this machine may
             not be part of the cluster.
+        on_config: gets TorchTitan's completed config, if the run has one.
 
     Returns:
         Descriptions of what was not checked.
@@ -60,7 +71,12 @@ def check(run: RunFile, *, thorough: bool, require_files: bool = True) -> list[s
 
         require_files |= run.launch.is_local
         unchecked += check_run(
-            run, warnings, thorough=thorough, elsewhere=not run.has_launch, require_files=require_files
+            run,
+            warnings,
+            thorough=thorough,
+            elsewhere=not run.has_launch,
+            require_files=require_files,
+            on_config=on_config,
         )
     else:
         tables = "".join(f", and [{name}], which is left to it" for name in run.training)

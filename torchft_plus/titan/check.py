@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from importlib.metadata import version as installed
 from pathlib import Path
@@ -22,7 +23,13 @@ _DEGREES = ("data_parallel_replicate", "context_parallel", "tensor_parallel", "p
 
 
 def check_run(
-    run: RunFile, warnings: list[str], *, thorough: bool, elsewhere: bool, require_files: bool = True
+    run: RunFile,
+    warnings: list[str],
+    *,
+    thorough: bool,
+    elsewhere: bool,
+    require_files: bool = True,
+    on_config: Callable[[TitanConfig], None] | None = None,
 ) -> list[str]:
     """Run the TorchTitan part of ``launch.check.check``, and return descriptions of what was not checked.
 
@@ -33,6 +40,7 @@ def check_run(
         elsewhere: The run executes on another machine, so the tokenizer, the data and the variables in their paths
             need not exist here.
         require_files: With False, a missing tokenizer or dataset is only a warning.
+        on_config: Gets the completed config, so that the caller need not call the recipe again.
     """
     version = versions.check_installed()
     config = _read(run, elsewhere)
@@ -46,6 +54,8 @@ def check_run(
         check_checkpoint_folder(config, version, elsewhere)
         if thorough:
             load_adapter(version).settings(config)
+    if on_config is not None:
+        on_config(config)
     if not elsewhere:
         try:
             _check_files(config)
@@ -57,15 +67,20 @@ def check_run(
     return ["the contents of data, tokenizer and checkpoints", "whether the model fits into memory"]
 
 
-def micro_batches_of(run: RunFile) -> tuple[int | None, int]:
+def config_of(run: RunFile) -> TitanConfig:
+    """Return the run's config with its tables. Only a recipe needs torchtitan for that. Raises ConfigError."""
+    config = _read(run, elsewhere=True)
+    if not config.function:
+        return config
+    with replaced(sys, path=_import_folders(run)):
+        return complete(config, versions.check_installed())
+
+
+def micro_batches_of(run: RunFile, config: TitanConfig) -> tuple[int | None, int]:
     """Return the micro-batches in a constant global batch, and the most parts into which one of them can be split.
 
-    The first is 0 if no global batch size is set, and None if a group's number of ranks is unknown. Raises ConfigError.
+    The first is 0 if no global batch size is set, and None if a group's number of ranks is unknown.
     """
-    config = _read(run, elsewhere=True)
-    if config.function:
-        with replaced(sys, path=_import_folders(run)):
-            config = complete(config, versions.check_installed())
     table: dict[str, Any] = config.tables.get("parallelism", {})
     training: dict[str, Any] = config.tables.get("training", {})
     degrees = {name: max(1, table.get(f"{name}_degree", 1)) for name in _DEGREES}

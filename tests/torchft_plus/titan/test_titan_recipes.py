@@ -183,6 +183,16 @@ def test_a_full_validation_pass_with_data_parallelism_is_refused_by_check(capsys
 # --- recipes -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("command", ["check", "simulate --policy=checkpoint --seeds=1"])
+def test_the_price_of_an_absence_takes_one_call_of_the_recipe(command, capsys):
+    Path("loud_recipes.py").write_text(
+        "import my_recipes\ndef small_llama():\n    print('CALLED')\n    return my_recipes.small_llama()"
+    )
+    Path("loud.toml").write_text(Path("my_run.toml").read_text().replace("my_recipes", "loud_recipes"))
+    assert main([*command.split(), "loud.toml"]) == 0
+    assert capsys.readouterr().out.count("CALLED") == 1
+
+
 def test_the_documented_recipe_passes_check_without_a_warning(capsys):
     assert main(["check", "my_run.toml"]) == 0
     assert not capsys.readouterr().err
