@@ -32,9 +32,11 @@ from lighthouse.history.faults import crash_message
 from lighthouse.history.marks import KEPT, Mark, mark_of
 from lighthouse.history.phases import OF_A_RECOVERY, Phases
 from lighthouse.history.progress import Activity, RunProgress, loss_of
-from lighthouse.history.slowdown import longest_stretch, without_absence
+from lighthouse.history.slowdown import lengthens_steps, longest_stretch, without_absence
 from lighthouse.history.stragglers import SLOW_SHARE, Stragglers
 
+_JITTER = 0.2
+"""While a spare stands in, a step that is longer by less than this share is not charged to the absence."""
 MOST_POINTS = 400
 RECENT_STEPS = 20
 _STALL = 1.5
@@ -307,6 +309,13 @@ class Charts:
             self.account["skipped steps" if event.fields.get("skipped") else "steps taken again"] += seconds
             return 0.0
         lost_s = max(0.0, outside_s - normal_s) if is_constant and absent else seconds * len(absent) / groups
+        is_covered = (
+            is_constant
+            and batch_share == 1
+            and not lengthens_steps(micro_batches, groups - len(absent), groups)
+        )
+        if is_covered and lost_s < _JITTER * normal_s:
+            lost_s = 0.0
         for cause, count in Counter(absent).items():
             self.account[cause] += lost_s * count / len(absent)
         self.account[USEFUL] += seconds - lost_s

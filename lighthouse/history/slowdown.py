@@ -17,13 +17,20 @@ def longest_stretch(micro_batches: int, present: int, groups: int) -> float:
     return math.ceil(micro_batches / max(1, present)) * groups / micro_batches
 
 
+def lengthens_steps(micro_batches: int, present: int, groups: int) -> bool:
+    """Return whether the busiest of ``present`` groups computes more than that of all ``groups``."""
+    return math.ceil(micro_batches / max(1, present)) > math.ceil(micro_batches / groups)
+
+
 def without_absence(seconds: float, usual_s: float, stretch: float) -> float:
     """Estimate how long a step of ``seconds`` would have taken with all groups.
 
     That is the usual time, unless the absence cannot explain the difference. So the estimate follows a job whose speed
     changes during a long absence. ``usual_s`` is 0 if it is unknown.
     """
-    return min(seconds, max(usual_s, seconds / stretch))
+    estimate_s = min(seconds, max(usual_s, seconds / stretch))
+    # Jitter would move the estimate in one direction only.
+    return usual_s if usual_s / _LEAST_FACTOR < estimate_s < usual_s * _LEAST_FACTOR else estimate_s
 
 
 class Slowdown:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import random
 import re
 import shutil
 import subprocess
@@ -100,6 +101,14 @@ def test_an_absence_is_charged_what_it_costs_a_constant_batch(whole, micro_batch
         {"the start": 10, "useful": 20 + 50 * useful_s, "groups that are down": 50 * (seconds - useful_s)}
     )
     assert report["goodput_now"] == pytest.approx(useful_s / seconds)
+
+
+@pytest.mark.parametrize(("whole", "seconds"), [(3, 1.0), (4, 2.0)])
+def test_jitter_does_not_change_the_charge_for_a_long_absence(whole, seconds) -> None:
+    noise = random.Random(0)
+    steps = [seconds * noise.gauss(1, 0.05) for _ in range(1_000)]
+    account = report_of(_while_d_is_down(whole, whole, steps))["account_s"]
+    assert account["useful"] == pytest.approx(1_020, rel=0.005)
 
 
 def test_an_absence_is_charged_without_a_normal_step_and_after_a_change_of_speed() -> None:
