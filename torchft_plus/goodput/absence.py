@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from torchft_plus.goodput.run_batch import RunBatch
-from torchft_plus.goodput.sharing import Sharing
 
 _GOOD_SPEED = 0.8
 """Micro-batches are split no further than this needs, since smaller ones use a device less well."""
@@ -41,6 +40,14 @@ def absence_of(batch: RunBatch) -> Absence:
         return Absence(
             kept, f"{start} the batch shrinks, and the run keeps {kept:.2f} of its samples a second."
         )
+    if sharing.spares and sharing.shards % sharing.active:
+        return Absence(
+            kept,
+            f"{start} the run keeps its speed. But every step is longer than it need be, because {sharing.active} active"
+            f" groups cannot share {sharing.shards} micro-batches evenly.",
+            f"Make the number of micro-batches a multiple of {sharing.active}, through the global batch size or"
+            " fault_tolerance.virtual_groups.",
+        )
     if kept == 1:
         effect = "the others take its place, and the run keeps its speed"
     elif sharing.batch_kept(left) < 1:
@@ -50,7 +57,9 @@ def absence_of(batch: RunBatch) -> Absence:
             f"the busiest computes {sharing.load(left)} micro-batches instead of {sharing.load(sharing.groups)},"
             f" and the run keeps about {kept:.2f} of its speed"
         )
-    remedy = "" if kept == 1 else _smaller_micro_batches(batch) or _spare(sharing)
+    remedy = "" if kept == 1 else _smaller_micro_batches(batch) or _spare(batch)
+    if remedy and not batch.names_mode:
+        remedy += ' That key needs fault_tolerance.batch = "constant".'
     return Absence(kept, f"{start} {effect}. {batch.assumption}".strip(), remedy)
 
 
@@ -80,13 +89,15 @@ def _smaller_micro_batches(batch: RunBatch) -> str:
     return f"{change}. A new run then keeps about {speeds[parts]:.2f}, with the same devices and global batch size."
 
 
-def _spare(sharing: Sharing) -> str:
+def _spare(batch: RunBatch) -> str:
+    sharing = batch.sharing
     groups = sharing.groups
     key = "virtual_groups" if sharing.shards == groups else "active_groups"
+    size = f" and group_size = {groups + 1}" if batch.names_groups else ""
     idle_share = 1 / (groups + 1)
     break_even = idle_share / (1 - sharing.speed_kept(groups - 1))
     return (
-        f"Add a hot spare: run {groups + 1} groups with fault_tolerance.{key} = {groups}. It takes"
+        f"Add a hot spare: run {groups + 1} groups with fault_tolerance.{key} = {groups}{size}. It takes"
         f" {100 * idle_share:.0f} % of the devices, so it pays only if a group is absent for over"
         f" {100 * break_even:.0f} % of the time."
     )

@@ -114,9 +114,11 @@ class Ours(Elastic):
         """See ``Elastic``. A hot spare adds nothing to a step."""
         if self._sharing.batch != "constant":
             return super().batches()
-        return self._sharing.active * min(
-            self._sharing.batch_kept(len(self.contributors)), 1 - self._skipped_share
-        )
+        sharing = self._sharing
+        busy: float = sharing.active
+        if sharing.spares:  # Leaving them idle may make the others share a step unevenly.
+            busy = min(busy, sharing.shards / sharing.load(sharing.groups))
+        return busy * min(sharing.batch_kept(len(self.contributors)), 1 - self._skipped_share)
 
     def resumed(self) -> None:
         """Begin a step, if there are enough groups."""

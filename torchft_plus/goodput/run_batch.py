@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from torchft_plus.config import RunFile
+from torchft_plus.config import TITAN, RunFile
 from torchft_plus.goodput.sharing import Sharing
 
 if TYPE_CHECKING:
@@ -21,6 +21,9 @@ class RunBatch:
     """A sentence about what the file leaves open. Empty if it decides everything."""
     sequences: int | None = None
     """The most parts into which TorchTitan's micro-batch can be split. None for a script."""
+    names_mode: bool = True
+    names_groups: bool = False
+    """Whether the file sets ``batch``, and ``group_size``. A remedy must agree with both."""
 
 
 def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None:
@@ -34,11 +37,12 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
     options = table.batching
     groups = run.launch.replicas if run.has_launch else table.group_size or 1
     shards = options.virtual_groups or table.group_size or groups
-    is_elastic_by_default = run.launch.runs_titan or table.windows.semi_sync_method is not None
+    runs_titan = run.launch.runs_titan or TITAN in run.launch.command
+    is_elastic_by_default = runs_titan or table.windows.semi_sync_method is not None
     batch = options.batch or ("elastic" if is_elastic_by_default else "constant")
     assumption = ""
     sequences = None
-    if batch == "constant" and run.launch.runs_titan:
+    if batch == "constant" and runs_titan:
         # Imported here: other trainers need no torchtitan.
         from torchft_plus.titan.check import config_of, micro_batches_of
 
@@ -56,4 +60,6 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
         max_micro_batches=options.max_micro_batches,
         min_groups=max(table.min_replica_size, run.lighthouse.min_replicas or 1),
     )
-    return RunBatch(sharing, assumption, sequences)
+    return RunBatch(
+        sharing, assumption, sequences, names_mode=bool(options.batch), names_groups=bool(table.group_size)
+    )

@@ -203,3 +203,20 @@ def test_check_prints_the_price_of_an_absent_group(keys, kept, text, capsys) -> 
     assert text in capsys.readouterr().out
     assert main(["check", "--json", *words]) == 0
     assert json.loads(capsys.readouterr().out)["absence"]["speed_kept"] == kept
+
+
+def test_a_spare_that_doubles_every_step_is_priced_and_named() -> None:
+    words = f"{SEVENTEEN} --fault_tolerance.active_groups=16 --training.global_batch_size=-1".split()
+    assert "a multiple of 16" in absence_of(batch_of(RunFile.load(LLAMA, words))).remedy
+    scenario = replace(CONSTANT, spares=1, micro_batches=4 / 3)
+    assert run_policy("ours", scenario, [], RECOVERY, 0).goodput == 0.5
+
+
+def test_a_remedy_names_the_keys_that_must_change_with_it() -> None:
+    assert "group_size = 17" in absence_of(batch_of(RunFile.load(LLAMA))).remedy
+    assert 'batch = "constant"' in absence_of(batch_of(RunFile.load(CONFIGS / "plain_pytorch.toml"))).remedy
+
+
+def test_titan_has_the_same_price_under_a_command() -> None:
+    run = RunFile.load(LLAMA, ['--launch.command=["python", "-m", "torchft_plus.titan"]'])
+    assert absence_of(batch_of(run)).speed_kept == pytest.approx(6 / 7)
