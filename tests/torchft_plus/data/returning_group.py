@@ -163,9 +163,9 @@ class Group(Training):
             data,
             batch="constant",
             accumulate=accumulate,
-            split_turns=True,
             seed=0,
             balance=False,
+            **({"split_turns": True} if accumulate > 1 else {}),  # Release 0.4.0 does not have this key.
         )
         for step in loader.steps(10**6):
             for rows in step:

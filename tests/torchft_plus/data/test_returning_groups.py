@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -11,6 +12,7 @@ from dataclasses import replace
 import pytest
 import returning_group
 import torch
+from releases import ALL_COMMITS, checkout
 from returning_group import GROUPS, Group, Script, by_torch_alone, noisy
 
 from lighthouse.common import exit_status
@@ -174,3 +176,14 @@ def test_dropout_and_nondeterministic_kernels_keep_no_group_out(precision, retur
     outcomes = [one["outcome"] for one in events(tmp_path, "proof")]
     print({outcome: outcomes.count(outcome) for outcome in set(outcomes)})
     assert outcomes.count("passed") == returns
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_group_of_release_0_4_0_proves_itself_to_one_of_today(tmp_path):
+    environment = os.environ | {"PYTHONPATH": str(checkout(ALL_COMMITS["0.4.0"]))}
+    with running(noisy("bf16")) as (address, _):
+        command = [sys.executable, returning_group.__file__, address, "2", "bf16"]
+        subprocess.run(command, check=True, timeout=850, env=environment)
+    assert [one["outcome"] for one in events(tmp_path, "proof")].count("passed") == 2
