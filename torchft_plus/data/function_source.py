@@ -154,6 +154,10 @@ class FunctionSource(EpochSource):
             while ranks:
                 ranks.popitem()[1].close()
 
+    def prepare_first_batch(self, share: int) -> None:
+        """Build the loader that the next ``first_batch`` reads."""
+        self._loaders.build_ahead(share)
+
     def first_batch(self, share: int) -> list[Any]:
         if self._stream is not None:
             first = self._stream.first_batch(share)

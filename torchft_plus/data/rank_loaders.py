@@ -132,6 +132,7 @@ class RankLoaders:
         self._shows_identity = reading.shows_identity
         self.own = self._build(builder.own, self.home)
         self._own_is_taken = False
+        self._built_ahead: dict[int, Any] = {}
         self.has_exact_length = _has_exact_length(self.own)
         """Whether the loaders are streams whose end is known without reading ahead."""
         is_stream = not issubclass(type(self.own), DataLoader) or stream_of(self.own) is not None
@@ -173,10 +174,16 @@ class RankLoaders:
         loader = self._build_copy(share)
         return RankLoader(self, loader, Follower(self.changes, loader))
 
+    def build_ahead(self, share: int) -> None:
+        """Build the copy for the next call of ``with_unread_copy``."""
+        with self.using(share):
+            self._built_ahead[share] = self._build_copy(share)
+
     def with_unread_copy(self, share: int, read: Callable[[RankLoader], list[Any]]) -> list[Any]:
         """Call ``read`` with a copy that is the same in all groups, unless it works only after the script's changes."""
+        loader = self._built_ahead.pop(share) if share in self._built_ahead else self._build_copy(share)
         try:
-            return read(_Unfollowed(self, self._build_copy(share), None))
+            return read(_Unfollowed(self, loader, None))
         except Exception:
             if not self.changes.all:
                 raise

@@ -173,6 +173,8 @@ class StepLoader(EpochLoop):
         """See ``Turns.parts``. It is fixed at the first step."""
         self._turns: Turns | None = None
         self._filler: list[Any] = []
+        self._filler_is_early = False
+        """Its loader was built before this group had the run's state, so other groups may have another batch."""
         self._seeded = ExitStack()
         """Restores the global generators after the step of a flat loop."""
         super().__init__(manager, name, accumulate)
@@ -494,6 +496,14 @@ class StepLoader(EpochLoop):
                 reducer.contribution.take_buffers_of_one_group(self._group == 0)
         if self.batch == "constant":
             self._begin_turns()
+            self._prepare_filler()
+
+    def _prepare_filler(self) -> None:
+        """A returning group's first steps have no work. It builds a loader for them before the others wait for it."""
+        job = job_of(self._manager)
+        if isinstance(self._chosen, FunctionSource) and job.from_leader(job.peers_hold_state):
+            self._chosen.prepare_first_batch(self._share(0))
+            self._filler_is_early = True
 
     def _count_parts(self) -> int:
         """Return into how many parts the groups may split a turn without changing the result."""
@@ -743,6 +753,11 @@ class StepLoader(EpochLoop):
                 self._comparisons.rounds_count()
 
     def _fill(self) -> list[Any]:
+        if self._filler_is_early and self._calls.audit_is_due:
+            self._filler_is_early = False
+            self._filler = []
+            assert isinstance(self._chosen, FunctionSource)
+            self._chosen.prepare_first_batch(self._share(0))
         if not self._filler:
             self._follow_seed()
             if self._source.is_stream:

@@ -12,6 +12,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupGloo, prepare
 from torchft_plus.data import opening
 from torchft_plus.data.seeding import generators_kept
+from torchft_plus.manager.job.services import job_of
 
 
 @pytest.fixture
@@ -133,3 +134,44 @@ def test_a_loader_is_opened_again_in_a_phase_and_retried(managers, is_stream, tm
     warnings = [event for event in events_in(tmp_path / "replica_0.0.jsonl") if event["kind"] == "warning"]
     assert sum("is tried again" in event["text"] for event in warnings) == 1
     assert not any(event.get("reservation") for event in warnings)
+
+
+def test_a_returning_group_builds_its_loaders_before_the_others_wait_for_it(managers):
+    first, late = managers(0), managers(1)
+    has_stepped, is_over = threading.Event(), threading.Event()
+    built_in_a_step = []
+
+    def outcomes(manager):
+        def build(rank, ranks):
+            if manager.started:
+                built_in_a_step.append(manager.replica_id())
+            return DataLoader(torch.rand(10**5, 1, generator=torch.Generator().manual_seed(rank)))
+
+        net = torch.nn.Linear(1, 1)
+        model, optimizer, loader = prepare(
+            manager, net, torch.optim.SGD(net.parameters(), 0.01), build, batch="constant"
+        )
+        for step in loader.steps(10**5):
+            for row in step:
+                model(row).sum().backward()
+            optimizer.step()
+            yield step.outcome
+
+    def train():
+        for _ in outcomes(first):
+            if job_of(late).peers_hold_state():
+                has_stepped.set()
+            if is_over.wait(0.01):
+                break
+        first.end(None)
+
+    with ThreadPoolExecutor(1) as pool:
+        trained = pool.submit(train)
+        try:
+            assert has_stepped.wait(60)
+            assert any(outcome.contributed for outcome in outcomes(late))
+        finally:
+            is_over.set()
+            late.end(None)
+        trained.result()
+    assert set(built_in_a_step) == {"replica_0"}
