@@ -151,6 +151,8 @@ class ConstantBatch(Generic[B]):
         """A forward was seen to use a generator from which a loader that opens in the background may draw too."""
         self._seed_rank = manager.ranks.rank if per_rank else 0
         """Ranks that may hold parts of one model must draw the same numbers."""
+        self._reading_seed_rank = self._seed_rank
+        """Ranks that share a batch must load the same one, even if their models draw different numbers."""
         ranks = settings.group_world_size
         # Scalars are summed over the ranks of a group, while their weights are averaged.
         self._loss_share = 1 / ranks if per_rank else 1.0
@@ -263,7 +265,8 @@ class ConstantBatch(Generic[B]):
     def _seed(self, shard: int, position: int, *purpose: str) -> None:
         """Seed the global generators. A run that began in release 0.3.0 or earlier has no seed of its own."""
         of_run = self._manager._data.positions.get(SHARDS_SEED)
-        seed_all(seed_of(shard, position, self._seed_rank, *purpose, *([] if of_run is None else [of_run])))
+        rank = self._seed_rank if purpose else self._reading_seed_rank
+        seed_all(seed_of(shard, position, rank, *purpose, *([] if of_run is None else [of_run])))
 
 
 class _MicroBatches(Step, Generic[B]):

@@ -10,6 +10,7 @@ import dataclasses
 import pickle
 import shutil
 import sys
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -125,12 +126,24 @@ def _state_at(
                 ' data. If the loader cannot repeat its batches, add "dataloader" to the stock job\'s exclude_from_loading'
                 " instead of exporting."
             )
+        if _has_exact_shuffle(loaders.saver(loader).state_dict()):
+            raise ConfigError(
+                f"data share {name} is a Hugging Face stream with a shuffle buffer, which the stock job cannot restore: add"
+                ' "dataloader" to its exclude_from_loading instead of exporting.'
+            )
         return loaders.stock_state(loader)
     finally:
         reader.close()
         stop_workers(loader)
         if hasattr(loader, "close"):
             loader.close()
+
+
+def _has_exact_shuffle(state: Any) -> bool:
+    """Return whether ``state`` includes that of an ``ExactShuffle``, which only this package can load."""
+    if isinstance(state, dict):
+        return {"anchor", "yielded"} <= state.keys() or _has_exact_shuffle(list(state.values()))
+    return isinstance(state, list | tuple) and any(map(_has_exact_shuffle, state))
 
 
 def _merged(first: Any, second: Any) -> Any:
@@ -158,4 +171,5 @@ def _copy(checkpoint: Path, out: Path, entries: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
+    warnings.filterwarnings("ignore", "torch.distributed is disabled")
     sys.exit(main())

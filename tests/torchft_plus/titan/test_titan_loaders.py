@@ -126,6 +126,13 @@ def test_a_loader_that_has_failed_to_open_is_replaced(share, monkeypatch):
     assert [batch[0] for batch in group.step(2, [share])] == [10 + share, 12 + share]
 
 
+def test_the_helper_thread_leaves_the_trainers_loader_alone():
+    group = Group(0, {})
+    group.readers.open_shard(0, 4)
+    assert [batch[0] for batch in group.step(2, [0])] == [10, 12]
+    assert group.context.port.loader.position == 0
+
+
 def test_a_second_failure_of_a_group_builds_no_further_loader(monkeypatch):
     survivor, steps = run_with_a_death()
     monkeypatch.delattr(ShareLoaders, "further")

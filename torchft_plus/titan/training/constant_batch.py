@@ -88,7 +88,7 @@ class ShardReaders:
         """If True, each step carries the readers' states, so that a group that takes over a share rereads nothing."""
 
     def step_begins(self, shares: Collection[int]) -> None:
-        """Close the readers of the shares that are not in ``shares``, except for the newest few."""
+        """Close the readers of the shares that are not in ``shares``, except for the newest few without workers."""
         self._close_others(shares, _IDLE_READERS)
 
     def _close_others(self, shares: Collection[int], kept: int) -> None:
@@ -96,7 +96,8 @@ class ShardReaders:
         idle = [
             share for share in reversed(readers) if share not in shares and readers[share] is not self._own
         ]
-        for share in idle[kept:]:
+        staying = [share for share in idle if not readers[share].has_workers][:kept]
+        for share in set(idle).difference(staying):
             self._open.pop(share).close()
         self._used = {}
 
@@ -123,12 +124,10 @@ class ShardReaders:
         """Open the reader of a share that another group still holds. Called on a helper thread."""
         self._opening = (share,)
         try:
-            # The trainer must not change a loader while this thread reads it.
-            changes = self._context.loaders.changes
-            may_be_own = not (changes and changes.all)
-            if not may_be_own and self._open.get(share) is self._own:
+            # The trainer may change its own loader at any time, so this thread never reads that.
+            if self._open.get(share) is self._own:
                 del self._open[share]
-            self.prepare(share, position, may_be_own)
+            self.prepare(share, position, may_be_own=False)
         finally:
             self._opening = ()
 
@@ -196,7 +195,9 @@ class _SharedBatch(ConstantBatch[list[Batch]]):
     def begin(self, plan: StepPlan, shares: int) -> None:
         """Close the readers that the step of ``plan`` does not need."""
         self._turns.parts = self._policy.shards // shares
-        self._readers.step_begins({*self._turns.by_shard(plan.shards), *self.opening})
+        read = self._turns.by_shard([*plan.shards, *self._compared])
+        self._read_from = {share: start for share, start in self._read_from.items() if share in read}
+        self._readers.step_begins({*read, *self.opening})
 
     def counted(self) -> list[Batch]:
         """Return the batches that count in the running step."""

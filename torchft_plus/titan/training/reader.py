@@ -35,6 +35,7 @@ class ShareReader:
         """Set with a constant batch, where even another augmentation of the same samples breaks the promise."""
         self._context = context
         self._loader = loader
+        self.has_workers = bool(getattr(loader, "num_workers", 0))
         self._share = share
         self._identity = context.loaders.identity(share)
         changes = context.loaders.changes
