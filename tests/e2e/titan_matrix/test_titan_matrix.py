@@ -146,7 +146,9 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     short = [one for one in reservations if one.startswith("steps lacked a part of the global batch")]
     is_elastic = summary["steps_per_commit"] == 1 and "batch constant" not in row.arguments
     assert bool(short) == is_elastic, said
-    others = [one for one in reservations if one not in short]
+    of_loss = [one for one in reservations if "BatchWiseLoadBalanceLoss" in one]
+    assert bool(of_loss) == (COLUMN == V04 and row.model in ("qwen3", "gpt_oss")), said
+    others = [one for one in reservations if one not in short + of_loss]
     assert others == (["steps were skipped", "batches were lost"] if row.not_finite else []), said
     spawns = [
         one["replica_id"] for one in lines(folder / "events" / "launcher.jsonl") if one["kind"] == "spawn"

@@ -353,6 +353,10 @@ if __name__ == "__main__":
         die_in_sync(int(sync))
     if step := os.environ.get("TITAN_DIE_IN_STEP"):
         die_in_step(int(step), json.loads(os.environ.get("TITAN_DIE_AFTER", "[]")))
+    if "TITAN_SEEDS" in os.environ:
+        wrap_micro_batch(
+            lambda _, __, compute: print("a forward has the seed", torch.initial_seed()) or compute()
+        )
     if "TITAN_DROPOUT" in os.environ:
         add_dropout()
     if step := os.environ.get("TITAN_MARK_STEP"):

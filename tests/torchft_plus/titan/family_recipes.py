@@ -1,0 +1,47 @@
+"""One of torchtitan 0.4's own recipes, which ``FAMILY`` names, made small enough for a CPU. ``FAMILY_FOLDER`` has the assets."""
+
+import functools
+import importlib
+import os
+
+from torchtitan.components import data
+from torchtitan.components.data.text_datasets import TextProcessor
+
+TOKENS = 32
+SMALL = {
+    "n_layers": 2,
+    "hidden_dim": 64,
+    "dense_hidden_dim": 64,
+    "moe_hidden_dim": 32,
+    "num_experts": 8,
+    "top_k": 2,
+}
+
+
+def build_small(build, **named):
+    return build(**{key: SMALL.get(key, value) for key, value in named.items()})
+
+
+def recipe():
+    family, function = os.environ["FAMILY"].split(":")
+    folder = os.environ["FAMILY_FOLDER"]
+    flavors = importlib.import_module(f"torchtitan.models.{family}.flavors")
+    if family == "deepseek_v4":
+        del SMALL["n_layers"]  # Each of its layers has another attention.
+    for name, build in list(vars(flavors).items()):
+        if name.startswith("_build_") and name.endswith("_layers") and "mtp" not in name:
+            setattr(flavors, name, functools.partial(build_small, build))
+    config = getattr(importlib.import_module(f"torchtitan_recipes.tests.models.{family}"), function)(TOKENS)
+    source = data.IndexedJsonlSource.Config(patterns=(f"{folder}/text/data.json",))
+    dataset = data.SingleDatasetConfig(source=source, processor=TextProcessor.Config())
+    config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=dataset)
+    config.hf_assets_path = f"{folder}/tokenizer"
+    config.dump_folder = f"{folder}/dump"
+    config.checkpointer = None
+    config.debug.seed = 1
+    config.comm.trace_buf_size = 0
+    config.training.num_tokens_per_microbatch_per_dp_rank = TOKENS
+    config.training.num_tokens_per_train_step = 4 * TOKENS
+    config.training.mixed_precision_param = "float32"
+    config.training.disable_cuda_graphs = True
+    return config
