@@ -70,8 +70,9 @@ def test_the_three_checks_agree(kernels, between, turn, scale, outcome, trial):
     assert judge(work, DEFAULT) == (3, [] if outcome.admits else [0], is_doubtful)
 
 
-def test_two_groups_do_not_excuse_their_own_difference_in_an_audit():
-    assert not judge(audited([result(0, CPU), result(1e-4, CPU)], CPU), DEFAULT).has_majority
+@pytest.mark.parametrize("half", [1, 2, 3])
+def test_two_halves_do_not_excuse_their_own_difference_in_an_audit(half):
+    assert not judge(audited([result(0, CPU), result(1e-4, CPU)] * half, CPU), DEFAULT).has_majority
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ import pytest
 from lighthouse.history.event import Event
 from torchft_plus.config import RunFile
 from torchft_plus.config.run_file import NO_FILE
+from torchft_plus.manager.core.proof_gate import RESERVATIONS
 from torchft_plus.verify.rehearsal import one_job
 from torchft_plus.verify.rehearsal.measurements import Span
 from torchft_plus.verify.rehearsal.report import StockTiming, conclude
@@ -193,10 +194,10 @@ def test_what_follows_an_eviction_explains_it(kind, text):
     assert text in script.stages.failure
 
 
-@pytest.mark.parametrize(("outcome", "status"), [("passed", 0), ("near", 5)])
-def test_a_proof_with_a_reservation_is_inconclusive(outcome, status):
+@pytest.mark.parametrize(("reservation", "status"), [("", 0), *((one, 5) for one in RESERVATIONS.values())])
+def test_a_proof_with_a_reservation_is_inconclusive(reservation, status):
     script = Script()
-    script.log(A, "proof", outcome=outcome)
+    script.log(A, "warning", reservation=reservation)
     assert script.play().report()[0] == status
 
 

@@ -65,13 +65,12 @@ def grades_of(entry: pb.ShardWork, witness: pb.ShardWork, noise: float, rules: R
 
 
 def noise_among(work: Sequence[pb.ShardWork], least_members: int) -> float:
-    """Return the least difference within which most proven members agree, or 0 if they are too few or too far apart."""
+    """Return the least difference within which half of the proven members agree, or 0 if they are too few or too far apart."""
     proven = [entry for entry in work if entry.proof.need == pb.Proof.NONE]
     if len(proven) < least_members:
         return 0.0
-    noise = min(
-        sorted(_size(entry, center) for entry in proven)[len(proven) // 2] for center in proven[:_CENTERS]
-    )
+    half = max(1, (len(proven) - 1) // 2)  # With more, an even split would excuse itself.
+    noise = min(sorted(_size(entry, center) for entry in proven)[half] for center in proven[:_CENTERS])
     return noise if noise <= check.HIDES_THE_ANSWER else 0.0
 
 

@@ -37,7 +37,7 @@ _DOUBTS = {
     Outcome.DISPUTED: "{difference}, but that group has missed more steps. " + _REGISTER,
     Outcome.UNTESTED: "no other group that has trained had a gradient to compare with",
 }
-_RESERVATIONS = {
+RESERVATIONS = {
     Outcome.NOISY: "a returning group's gradient was too noisy to be checked",
     Outcome.OTHER_DATA: "a returning group read other batches, because the training data is not repeatable",
     Outcome.DRIFTS: "a returning group's gradient could not be checked, because each forward changes the model",
@@ -102,9 +102,9 @@ class ProofGate:
             self._log(finding, step, witness)
         if outcome in _DOUBTS:
             noise = _percent(max(finding.gradient.noise, finding.buffers.noise, finding.between_groups))
-            self._warn(step, _DOUBTS[outcome].format(noise=noise, difference=text), _RESERVATIONS[outcome])
+            self._warn(step, _DOUBTS[outcome].format(noise=noise, difference=text), RESERVATIONS[outcome])
         elif outcome is Outcome.PASSED and first is not None and not first.is_explained_by(finding):
-            self._warn(step, f"{first.text}. {_REGISTER}", _RESERVATIONS[Outcome.DISPUTED])
+            self._warn(step, f"{first.text}. {_REGISTER}", RESERVATIONS[Outcome.DISPUTED])
 
     def failed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> str:
         """Log that this group has failed its proof, and return the error message."""

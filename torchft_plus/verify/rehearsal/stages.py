@@ -8,6 +8,7 @@ from enum import Enum
 
 from lighthouse.history.event import Event
 from torchft_plus.launch.faults.chaos import Injection
+from torchft_plus.manager.core.proof_gate import RESERVATIONS
 from torchft_plus.process.witness_notes import COMPARED_STEPS
 from torchft_plus.verify.rehearsal.measurements import Measurements
 
@@ -60,7 +61,7 @@ class Stages:
         self.failure = ""
         """Why the stage after ``passed`` has failed, if it has."""
         self.doubt = ""
-        """Which group was admitted although its proof was not conclusive, if any."""
+        """The reservation with which a returning group was admitted, if any."""
         self.measurements = Measurements()
         self._groups, self._limit_s = groups, limit_s
         self._progress_s: float | None = None
@@ -108,8 +109,8 @@ class Stages:
             self._fail(event.text("text"))
         elif event.kind == "replay_rejected":
             self._fail(f"the state of {group} was rejected when it returned: {event.text('reason')}")
-        elif event.kind == "proof" and event.text("outcome") not in ("passed", "differs", "failed"):
-            self.doubt = f'{group} has returned, but the outcome of its proof is "{event.text("outcome")}"'
+        elif event.kind == "warning" and event.text("reservation") in RESERVATIONS.values():
+            self.doubt = event.text("reservation")
 
     def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
         """See ``Schedule``."""
