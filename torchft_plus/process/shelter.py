@@ -124,6 +124,11 @@ class Shelter:
         ownership.remove_own(closed, self.folder)
         return damage
 
+    def remove_if_empty(self) -> None:
+        """Leave no folder behind in a run that has saved nothing."""
+        for folder in (self._starting, self.folder):
+            ownership.remove_if_empty(folder)
+
     def _keep(self, start: Path, entry: _Entry) -> None:
         path, file = Path(entry.path), _file_of(start, entry.path)
         if not os.path.lexists(path) or self.folder.is_relative_to(path):

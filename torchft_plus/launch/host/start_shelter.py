@@ -35,6 +35,7 @@ class StartShelter:
         self._spool = Spool("shelter")
         self._openings: dict[str, _Task] = {}
         self._last: _Task | None = None
+        self._is_closed = False
 
     @property
     def is_idle(self) -> bool:
@@ -56,6 +57,9 @@ class StartShelter:
         """Call when all processes are gone."""
         for incarnation in list(self._openings):
             self.release(incarnation)
+        if not self._is_closed:
+            self._is_closed = True
+            self._submit(self._shelter.remove_if_empty)
 
     def _submit(self, work: Callable[[], None]) -> _Task:
         self._last = _Task(errand(self._spool, work), time.monotonic() + SHELTER.s)
