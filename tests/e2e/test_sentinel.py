@@ -184,6 +184,13 @@ def test_another_learning_rate_on_one_group_is_named_and_healed(make_cluster: Ma
     cluster.assert_digests_equal(GROUPS, at_least=3)
 
 
+@pytest.fixture
+def common_job_id(monkeypatch):
+    """Without one, the Lighthouse would refuse a group with another TRAINER_LR as part of another run."""
+    monkeypatch.setenv("TORCHFT_PLUS_JOB_ID", "one")
+
+
+@pytest.mark.usefixtures("common_job_id")
 def test_a_script_that_sets_another_learning_rate_again_ends(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(expected=3)
     for group in GROUPS:
@@ -195,6 +202,7 @@ def test_a_script_that_sets_another_learning_rate_again_ends(make_cluster: MakeC
     assert "again after it was healed" in reasons[-1][1] and len(reasons) == 2, reasons
 
 
+@pytest.mark.usefixtures("common_job_id")
 def test_another_learning_rate_of_two_groups_ends_with_both_values(make_cluster: MakeCluster) -> None:
     groups = GROUPS[:2]
     cluster = make_cluster(expected=2)

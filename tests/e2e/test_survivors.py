@@ -69,7 +69,7 @@ def train(
 
 
 def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None:
-    events = train(tmp_path, "1:backward", 6, WAITING)
+    events = train(tmp_path, "1:backward", 9, WAITING)
     fetched = {one["process"]: one["size_bytes"] for one in events["fetched"]}
     assert fetched["replica_1.0"] == 0 and fetched["replica_1.1"] > 30e6
 
@@ -89,4 +89,4 @@ def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None
     ids=["fsdp", "tp", "pp", "fsdp-tp"],
 )
 def test_each_layout_continues_with_one_new_rank(deaths: str, more: str, tmp_path: Path) -> None:
-    train(tmp_path, deaths, 6 if WAITING in more else 30, more)
+    train(tmp_path, deaths, 9 if WAITING in more else 30, more)

@@ -35,8 +35,8 @@ def sources(release):
 
 
 class MixedCluster(Cluster):
-    def start_lighthouse(self, release=TODAY):
-        flags = [f"--bind=127.0.0.1:{self.port}", "--expected_replicas=2", f"--store={self.folder}/store"]
+    def start_lighthouse(self, release=TODAY, store="store"):
+        flags = [f"--bind=127.0.0.1:{self.port}", "--expected_replicas=2", f"--store={self.folder}/{store}"]
         heard = len(self.lighthouse_events("listening"))
         with (self.folder / "lighthouse.log").open("ab") as log:
             self.lighthouse = subprocess.Popen(
@@ -138,7 +138,7 @@ def test_the_first_release_with_the_right_token_is_told_its_version(cluster):
     cluster.start_lighthouse()
     cluster.assert_refused("old", "5e2441e", TODAY, "5e2441e")
     cluster.kill_lighthouse()
-    cluster.start_lighthouse("5e2441e")
+    cluster.start_lighthouse("5e2441e", store="older-store")
     cluster.assert_refused("new", TODAY, TODAY, "5e2441e")
     with pytest.raises(LighthouseRefused, match=f"{TODAY}.*5e2441e"):
         fetch_status(f"127.0.0.1:{cluster.port}", security=TOKEN)
