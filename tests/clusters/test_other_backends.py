@@ -85,6 +85,7 @@ def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: 
     assert "holds a run that has ended" in run.tool("run", "run.toml", status=2)
 
 
+@pytest.mark.long
 def test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse(make_run: MakeRun) -> None:
     bind = f"127.0.0.1:{PortPicker().pick()}"
     run = make_run(

@@ -62,6 +62,7 @@ def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRu
         assert json.loads((tmp_path / f"{name}.json").read_text()) == [2] * 601
 
 
+@pytest.mark.long
 def test_a_slow_group_moves_to_a_spare_that_has_passed_its_check(make_run: MakeRun) -> None:
     check = ["sh", "-c", 'echo "no GPU"; test $TORCHFT_PLUS_HOST != host_0']
     keys = f'max_replicas = 4\non_slow = "replace"\nslow_after_s = 1\nhost_check = {json.dumps(check)}\n'

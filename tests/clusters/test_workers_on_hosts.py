@@ -75,6 +75,7 @@ def check_the_end(run: ClusterRun, **restarts: int) -> None:
     assert summary["workers"] == {name: {"state": "stopped", "restarts": n} for name, n in expected.items()}
 
 
+@pytest.mark.long
 def test_workers_outlive_a_launcher_and_a_silent_agent(make_run: MakeRun) -> None:
     bind = f"127.0.0.1:{PortPicker().pick()}"
     run = make_run(2, f'backend = "agents"\nadopt = true\nbind = "{bind}"\n{POOLS}')

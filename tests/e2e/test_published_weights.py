@@ -118,6 +118,7 @@ def test_readers_follow_through_failures_and_a_total_loss(make_cluster: MakeClus
     until(lambda: held <= known(), 60, "a reader's weights are no learner's", cluster)
 
 
+@pytest.mark.long
 def test_a_reader_with_the_read_only_token_gets_whole_tensors_from_fsdp2(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(script=SCRIPT, security=RUN, expected=2, timeout_ms=60_000)
     environment = cluster.environment(

@@ -128,6 +128,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Run]]:
         run.launcher.wait()
 
 
+@pytest.mark.long
 def test_ten_kills_of_ranks_standbys_and_the_zygote_lose_no_step_and_leak_nothing(
     start: Callable[..., Run],
 ) -> None:

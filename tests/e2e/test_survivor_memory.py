@@ -28,10 +28,11 @@ def census(cluster: Cluster, group: str) -> Event:
     ("groups", "ranks", "kills"),
     [
         (2, 1, 20),
-        pytest.param(3, 1, 60, marks=pytest.mark.long),
-        pytest.param(2, 2, 30, marks=pytest.mark.long),
+        (3, 1, 60),
+        (2, 2, 30),
     ],
 )
+@pytest.mark.long
 def test_a_survivors_memory_does_not_grow(
     groups: int, ranks: int, kills: int, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

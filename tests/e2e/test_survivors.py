@@ -68,6 +68,7 @@ def train(
     return events
 
 
+@pytest.mark.long
 def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None:
     events = train(tmp_path, "1:backward", 9, WAITING)
     fetched = {one["process"]: one["size_bytes"] for one in events["fetched"]}

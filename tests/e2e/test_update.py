@@ -176,6 +176,7 @@ def assert_trained_by_torch_alone(folder: Path, steps: int) -> None:
     torch.testing.assert_close(torch.load(folder / "replica_0.pt"), model.state_dict(), rtol=0, atol=1e-5)
 
 
+@pytest.mark.long
 def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_path: Path) -> None:
     (tmp_path / "power.yaml").write_text("2")
     (tmp_path / "factor.txt").write_text("1")
@@ -197,7 +198,8 @@ def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_
     assert_trained_by_torch_alone(tmp_path, last)
 
 
-@pytest.mark.parametrize("group", [pytest.param("replica_1", marks=pytest.mark.long), ""], ids=["one", "all"])
+@pytest.mark.parametrize("group", ["replica_1", ""], ids=["one", "all"])
+@pytest.mark.long
 def test_a_version_that_crashes_repeatedly_after_its_update_is_reverted(tmp_path: Path, group: str) -> None:
     save = """\
     if os.path.exists("save") and manager.current_step() % 5 == 0:

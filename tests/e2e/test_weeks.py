@@ -148,9 +148,8 @@ def test_a_group_leaves_on_a_signal_wherever_it_waits(make_cluster: MakeCluster,
     print(f"{wait}: left after {cluster.events(A, 'left')[0]['time'] - sent:.2f} s")
 
 
-@pytest.mark.parametrize(
-    "token", [TOKEN, pytest.param("", marks=pytest.mark.long)], ids=["token", "no token"]
-)
+@pytest.mark.parametrize("token", [TOKEN, ""], ids=["token", "no token"])
+@pytest.mark.long
 def test_unauthenticated_traffic_on_every_port_costs_no_step_and_blocks_no_joiner(
     make_cluster: MakeCluster, token: str
 ) -> None:

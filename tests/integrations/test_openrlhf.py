@@ -28,7 +28,12 @@ STEPS = 40
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    ("dtype", "ranks"), [("float32", 2), ("bfloat16", 1), pytest.param("bfloat16", 2, marks=pytest.mark.long)]
+    ("dtype", "ranks"),
+    [
+        pytest.param("float32", 2, marks=pytest.mark.long),
+        ("bfloat16", 1),
+        pytest.param("bfloat16", 2, marks=pytest.mark.long),
+    ],
 )
 def test_zero_2_trains_through_a_kill_like_plain_torch(tmp_path, dtype, ranks):
     first, healed = run(tmp_path, "openrlhf", ranks=ranks, dtype=dtype, kill=5, steps=STEPS)

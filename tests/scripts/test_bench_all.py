@@ -108,6 +108,7 @@ sys.exit(__main__.main(["all", "--only", "convergence", "compression", "--out", 
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_bench_that_fails_does_not_end_the_others(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FAILING, str(tmp_path)]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=110, check=False)

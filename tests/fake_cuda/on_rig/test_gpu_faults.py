@@ -67,13 +67,13 @@ FAULTS = {
 
 
 def cases() -> Iterator[object]:
-    """Each fault at each phase in one layout, and a death during RCCL's init and shrink; ``--long`` adds the other pairs."""
+    """A kill and one other fault at each phase, and a death during RCCL's init and shrink; ``--long`` adds all pairs."""
     for number, (phase, fault) in enumerate(itertools.product(PHASES, FAULTS)):
         names = [name for name, layout in LAYOUTS.items() if layout.has(phase)]
+        other_fault = ("error", "hang", "stop")[list(PHASES).index(phase) % 3]
         for name in names:
-            yield pytest.param(
-                phase, fault, name, marks=[] if name == names[number % len(names)] else [pytest.mark.long]
-            )
+            in_ci = fault in ("kill", other_fault) and name == names[number % len(names)]
+            yield pytest.param(phase, fault, name, marks=[] if in_ci else [pytest.mark.long])
         for name in (name for name, layout in ROCM_LAYOUTS.items() if layout.has(phase)):
             yield pytest.param(
                 phase, fault, name, marks=[] if (phase, fault) == ("rebuild", "kill") else [pytest.mark.long]

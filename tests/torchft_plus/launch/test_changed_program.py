@@ -60,6 +60,7 @@ def run_with_an_edit(folder, action):
 
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_the_output_and_the_verdict_name_the_edited_file(tmp_path):
     status, output, factors = run_with_an_edit(tmp_path, "warn")
     assert (status, factors) == (0, ["factor-1", "factor-22"]), output

@@ -87,6 +87,7 @@ def came_back(folder: Path) -> bool:
 
 @pytest.mark.e2e
 @pytest.mark.timeout(1800)
+@pytest.mark.long
 def test_the_training_example_is_killed_stopped_and_resumed(tmp_path: Path) -> None:
     train, checkpoints = example(), tmp_path / "checkpoints"
     first = launch(tmp_path / "first", checkpoints)
