@@ -126,6 +126,7 @@ class _Channel:
         request = self._agent.call("createXferReq", _nixl.NIXL_READ, here, there, self._peer, b"", [])
         started_s = time.monotonic()
         try:
+            self._stream.check_wait(started_s)  # Over TCP, an abandoned read can make UCX end the donor.
             status = self._agent.call("postXferReq", request, b"")
             while status != _nixl.NIXL_SUCCESS:
                 self._stream.check_wait(started_s)
