@@ -28,7 +28,7 @@ def test_a_repeated_exception_ends_the_run_with_its_traceback_and_loses_no_step(
     assert status == 1 and "Traceback (most recent call last)" in end and "in read_sample" in end, console
     assert "The checkpoint of step 6 is on disk" in end, console
     (tmp_path / "steps").unlink()
-    status, console = launch(tmp_path, "mended", autosave, groups=groups)
+    status, console = launch(tmp_path, "fixed", autosave, groups=groups)
     assert status == 0 and (tmp_path / "steps").read_text().split()[0] == "7", console
     assert (tmp_path / "weight").read_text() == WEIGHT
 

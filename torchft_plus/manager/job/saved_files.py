@@ -56,7 +56,7 @@ class SavedFiles:
         self._requested_step = 0
         self._step = 0
         self.must_save_again = False
-        """A lost checkpoint is to be made up for before the next step. Equal on all ranks. Whoever saves resets it."""
+        """True on all ranks if a checkpoint was lost, so a new one is due before the next step. The saving code resets it."""
 
     def restore(self) -> None:
         """Put back what a starting script has removed. Call before checkpoints are read or written."""
