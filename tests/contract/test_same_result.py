@@ -145,6 +145,7 @@ def test_a_spare_takes_over_and_audits_pass(tmp_path, stock):
     run.assert_equals(stock, world_size=2)
     spare = [row["contributed"] for row in run.steps if row["group"] == 2]
     assert not spare[0] and spare[-1], run
+    assert not run.events("samples_skipped")
     assert run.events("audit") and not any(event["distrusted"] for event in run.events("audit"))
 
 

@@ -138,6 +138,11 @@ class RankCore:
         return self._step.weight
 
     @property
+    def is_spare(self) -> bool:
+        """Whether the batch is constant, and this group has no part of it in the running step."""
+        return self.batch.shards > 0 and not (self.shards or self._step.top_up)
+
+    @property
     def audit_is_due(self) -> bool:
         """Whether this group takes part in an audit in the step after the head (rule M14)."""
         return (self._audits_canary or self._has_regular_audit()) and not self.catching_up
@@ -274,8 +279,7 @@ class RankCore:
     def weigh(self, weight: float, has_communicator: bool) -> list[RankEffect]:
         """Set this group's weight in the step. For a window, the weight is known only at its end."""
         step = self._step
-        is_spare = self.batch.shards and not (self.shards or step.top_up)
-        step.weight = 0.0 if self.catching_up or is_spare or step.abstention is not None else weight
+        step.weight = 0.0 if self.catching_up or self.is_spare or step.abstention is not None else weight
         if self.is_successor and (self.batch.wait or not self.batch.shards):  # Otherwise it gets no shards.
             step.weight, step.withheld = 0.0, step.weight
         step.begun_on = self.quorum_id if has_communicator else 0

@@ -64,6 +64,8 @@ class StepData:
         self._phases = [self.iteration]
         self._own: dict[str, int] = {}
         """Positions after the running step."""
+        self._is_spare = False
+        """A spare's loader follows the positions of the others, but it has no samples to skip."""
 
     def add(self, data: DataOfSteps) -> None:
         """Add a data source."""
@@ -95,6 +97,7 @@ class StepData:
         self._own = dict(positions)
         for data in self._all:
             self._own.update(data.positions())
+        self._is_spare = loop.core.is_spare
         outcome = loop.finish(scalars, self._own, reader_states, self.loop_phase())
         for data_phase in self._phases:
             if data_phase.steps is not None and not outcome.top_up:
@@ -113,7 +116,7 @@ class StepData:
         """Advance the positions by a committed step. Log the samples whose gradients were not applied."""
         for name, end in self._own.items():
             is_skipped = outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed)
-            if is_skipped and not name.startswith(NOT_DATA):
+            if is_skipped and not self._is_spare and not name.startswith(NOT_DATA):
                 start = self.positions.get(name, 0)
                 self._events.emit("samples_skipped", step=outcome.head.step, data=name, start=start, end=end)
         self.positions.update(outcome.positions)
