@@ -47,7 +47,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "hosts": list,
         "min_replica_size": int | None,
     },
-    "plan": {"steps_wanted": int, "steps_per_commit": int},
+    "plan": {"steps_wanted": int | None, "steps_per_commit": int},
     "quorum": {
         "quorum_id": int,
         "replica_rank": int,
@@ -293,6 +293,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "lost_output": str | None,
         "exit_code": int,
         "unfired": _LIST | None,
+        "reservations": _LIST | None,
     },
     **_OF_ANY_LOG,
 }

@@ -8,6 +8,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind
 from lighthouse.history.phases import Phases
 from lighthouse.history.stalls import Stalls
+from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.timeline import Failure, Timeline
 
 KEPT = 1_000
@@ -22,9 +23,9 @@ def _plans_restart(event: Event) -> bool:
 
 
 class Absences:
-    """Derives failures and their timelines from events. ``unit`` names a committed step: "step" or "sync"."""
+    """Derives failures and their timelines from events."""
 
-    def __init__(self, unit: str) -> None:
+    def __init__(self, unit: StepUnit) -> None:
         self.failures: deque[Failure] = deque(maxlen=KEPT)
         self.failure_count = 0
         self.healed: deque[Failure] = deque(maxlen=KEPT)

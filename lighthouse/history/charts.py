@@ -13,6 +13,8 @@ The time between commits is attributed to these causes, where a normal step is t
 - "useful": of the remaining time, the share of groups that are training.
 - "catching up": the share of groups that are joining or catching up.
 - "groups that are down": the share of groups that are starting, restarting, frozen or lost, or have left.
+- "windows that did not count": with DiLoCo or LocalSGD, the share of groups that are training again at a sync, but do not
+  contribute to it.
 
 With a constant batch, an absence makes the steps longer instead of smaller. The time of a normal step with all groups is
 then useful, and the rest goes to the causes of the absent groups. A returning group is catching up until it has proved itself.
@@ -33,11 +35,13 @@ from lighthouse.history.marks import KEPT, Mark, mark_of
 from lighthouse.history.phases import OF_A_RECOVERY, Phases
 from lighthouse.history.progress import Activity, RunProgress, loss_of
 from lighthouse.history.slowdown import lengthens_steps, longest_stretch, without_absence
+from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stragglers import SLOW_SHARE, Stragglers
 
 _JITTER = 0.2
 """While a spare stands in, a step that is longer by less than this share is not charged to the absence."""
-MOST_POINTS = 400
+MOST_POINTS = 399
+"""An odd number, because all but the first are merged in pairs."""
 RECENT_STEPS = 20
 _STALL = 1.5
 """A step that takes more than this many normal steps counts its excess as lost time."""
@@ -118,6 +122,7 @@ class Charts:
         self.marks: deque[Mark] = deque(maxlen=KEPT)
         self.stragglers = Stragglers()
         self._progress = progress
+        self._unit = StepUnit()
         self._phases = Phases()
         self._stock_phases = Phases(ignored=OF_A_RECOVERY)
         """The phases that are useful even during an absence."""
@@ -145,6 +150,8 @@ class Charts:
 
     def add(self, event: Event) -> None:
         """Process one event."""
+        self._unit = self._unit.after(event)
+        event = self._unit.reworded(event)
         if not self._has_begun:  # A Lighthouse may have been running long before the job's first event.
             self.began = self._committed_at = event.time
             self._has_begun = event.replica_id != "lighthouse"
@@ -276,9 +283,11 @@ class Charts:
             event.time, step, 1, seconds, useful_s, tokens, self.loss, event.integer("contributors")
         )
         self.tokens += tokens
-        if self._step:  # The first step includes the startup time.
+        if self._step:
             self.recent.append(point)
             self._plot(replace(point))
+        else:  # The first step has no speed, because it includes the startup time.
+            self._plot(replace(point, seconds=0.0))
         self._step, self._furthest_step = step, max(step, self._furthest_step)
         self._committed_at, self._trouble, self._quorum_id = event.time, "", event.integer("quorum_id")
 
@@ -291,6 +300,9 @@ class Charts:
         is_constant = micro_batches > 0
         groups = max(1, len(self._progress.included))
         absent = self._causes_of_absence(is_constant)
+        if self._unit.is_sync:
+            missing = groups - max(0, event.integer("contributors"))
+            absent += ["windows that did not count"] * max(0, missing - len(absent))
         phases = self._stock_phases if absent else self._phases
         outside_s = seconds - phases.seconds(event.time - seconds, event.time)
         stretch = batch_share = 1.0
@@ -344,9 +356,10 @@ class Charts:
             points[-1].merge(point)
             return
         if len(points) >= MOST_POINTS:
-            for first, second in zip(points[::2], points[1::2], strict=True):
+            for first, second in zip(points[1::2], points[2::2], strict=True):
                 first.merge(second)
-            points[:], self._steps_in_a_point = points[::2], 2 * self._steps_in_a_point
+            del points[2::2]
+            self._steps_in_a_point *= 2
         points.append(point)
 
     def _blame_slowest(self) -> None:

@@ -1,4 +1,4 @@
-"""The changes that the timeline marks: versions, migrations and gradient spikes. Pure."""
+"""The changes that the timeline marks: versions, migrations, gradient spikes and communicator failures. Pure."""
 
 from __future__ import annotations
 

@@ -65,6 +65,8 @@ class ReplicaProgress:
     """A rank of the current incarnation has logged its exit, with or without an error."""
     failed: bool = False
     """A rank of the current incarnation has logged an exception or a non-zero exit status."""
+    is_away: bool = False
+    """It has left its quorum because it was busy, and has not adopted another."""
     removed: bool = False
     """The run has been scaled down, and no longer includes this group."""
     pulse: Pulse = field(default_factory=Pulse)
@@ -110,7 +112,7 @@ class RunProgress:
     @property
     def out_of_sync(self) -> frozenset[str]:
         """Groups that are known to take no steps or to lack the newest state."""
-        # A group is joining after a save, too. If that took long, the others have continued without it.
+        # A group is joining after a long save, too. The others may or may not have continued without it.
         in_touch = (Activity.JOINING, Activity.TRAINING, Activity.BUSY)
         return frozenset(
             name
@@ -146,6 +148,7 @@ class RunProgress:
                 self.stopped |= event.text("order") == "stop"
             case "quorum":
                 self._adopt(event)
+                replica.is_away = False
                 replica.quorum_id = event.integer("quorum_id")
                 members = event.fields.get("members")
                 replica.participants = len(members) if isinstance(members, list) else 0
@@ -160,7 +163,9 @@ class RunProgress:
             case "loss":
                 replica.loss = event.number("value")
             case "busy" if replica.state in (Activity.TRAINING, Activity.BUSY):
-                replica.state = Activity.BUSY if event.text("activity") else Activity.JOINING
+                replica.state = Activity.BUSY if event.text("activity") else self._state_after_busy(replica)
+            case "away":
+                replica.is_away = True
             case "end":
                 replica.step, replica.done = event.integer("step"), bool(event.fields.get("done"))
                 self.step, replica.exited = max(self.step, replica.step), True
@@ -175,6 +180,10 @@ class RunProgress:
                 replica.state, replica.exited = Activity.LEFT, True
             case _:
                 pass
+
+    def _state_after_busy(self, replica: ReplicaProgress) -> Activity:
+        is_member = replica.replica_id in self.members and not replica.is_away
+        return Activity.TRAINING if is_member else Activity.JOINING
 
     def _take_pulse(self, event: Event) -> None:
         if (replica := self.replicas.get(event.replica_id)) is not None:

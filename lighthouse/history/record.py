@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 
 from lighthouse.common import exit_status
 from lighthouse.history.absences import KEPT, Absences
+from lighthouse.history.communicator_failures import CommunicatorFailures
+from lighthouse.history.contributions import Contributions
 from lighthouse.history.digests import Digests
 from lighthouse.history.event import Event
 from lighthouse.history.faults import injected_kind, is_crash_while_leaving
@@ -15,6 +17,7 @@ from lighthouse.history.programs import Programs
 from lighthouse.history.saves import Saves
 from lighthouse.history.shares import OwnShares
 from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
+from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.workers import WorkerRecords
 
@@ -53,8 +56,10 @@ class RunRecord:
     """
 
     def __init__(self, steps_per_commit: int = 1) -> None:
-        self.steps_per_commit = steps_per_commit
-        self.absences = Absences("sync" if steps_per_commit > 1 else "step")
+        self.unit = StepUnit(steps_per_commit)
+        self.absences = Absences(self.unit)
+        self.communicator_failures = CommunicatorFailures()
+        self.contributions = Contributions()
         self.digests = Digests()
         self.workers = WorkerRecords()
         self.shares = OwnShares()
@@ -123,13 +128,10 @@ class RunRecord:
         """Whether a final save was requested, and no group has completed it."""
         return self.saves.final_is_missing(self.step)
 
-    def set_steps_per_commit(self, steps_per_commit: int) -> None:
-        """Set the number of training steps per committed step."""
-        self.steps_per_commit = steps_per_commit
-        self.absences.unit = "sync" if steps_per_commit > 1 else "step"
-
     def add(self, event: Event) -> None:
         """Process one event."""
+        self.unit = self.absences.unit = self.unit.after(event)
+        event = self.unit.reworded(event)
         if event.replica_id in ("launcher", "lighthouse"):
             self._writers.add(event.replica_id)
         if event.replica_id != "lighthouse":  # The Lighthouse may run long before and after the job.
@@ -137,6 +139,9 @@ class RunRecord:
             self.seconds = max(self.seconds, event.time - self._began)
         if not self.workers.add(event):
             self.absences.add(event)
+        self.communicator_failures.add(event, self.step)
+        if self.unit.is_sync or event.kind != "commit":
+            self.contributions.add(event)
         self.digests.add(event)
         self.shares.add(event)
         self.saves.add(event)
@@ -266,14 +271,15 @@ class RunRecord:
             if base_step < self.saves.resumable_step:
                 name = f" ({self.saves.resumable_name})" if self.saves.resumable_name else ""
                 self.ignored_checkpoint = (
-                    f"the run fell back to step {base_step} beside its checkpoint of step "
-                    f"{self.saves.resumable_step}{name}"
+                    f"the run fell back to step {self.unit.steps(base_step)} beside its checkpoint of step "
+                    f"{self.unit.steps(self.saves.resumable_step)}{name}"
                 )
             if (lost_steps := step - base_step) > counted:
                 self.rolled_back_steps += lost_steps - counted
                 self.total_losses[-1] = (
-                    f"total loss: no group had the state of step {step} any more;"
-                    f" training resumes from step {base_step}, {lost_steps} steps are lost"
+                    f"total loss: no group had the state of step {self.unit.steps(step)} any more;"
+                    f" training resumes from step {self.unit.steps(base_step)},"
+                    f" {self.unit.steps(lost_steps)} steps are lost"
                 )
 
     def _reload(self, quorum: Event) -> None:
@@ -304,7 +310,9 @@ class RunRecord:
     def _count(self, event: Event, text: str, times: int = 1) -> None:
         if text not in self.incidents and len(self.incidents) >= KEPT:
             text = f"another event {event.kind!r}"
-        step = event.integer("step", self.step)
+        # The step of a save is the trainer's own.
+        is_in_steps = self.unit.is_sync and event.kind == "not_saved"
+        step = event.integer("commit" if is_in_steps else "step", self.step)
         incident = self.incidents.setdefault(text, Incident(event.kind, text, step, step))
         # Every group logs the same skip, and one save may consist of several busy blocks.
         if not (event.kind in ("skip", "busy") and incident.count and incident.last_step == step):
@@ -348,9 +356,7 @@ class RunRecord:
             self._surviving -= set(event.texts("condemned"))
         elif kind == "commit" and event.fields.get("contributed"):
             self._surviving.add(group)
-        elif group in self._surviving and (
-            kind == "refused" or (kind == "commit" and self.steps_per_commit > 1)
-        ):
+        elif group in self._surviving and (kind == "refused" or (kind == "commit" and self.unit.is_sync)):
             self.lost_steps.append(
                 (group, event.integer("step"), event.text("reason") or "its window did not count")
             )

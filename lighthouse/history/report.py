@@ -10,9 +10,11 @@ from typing import Any
 
 from lighthouse.core.forming import natural
 from lighthouse.history.charts import USEFUL, Charts, GroupChart, Point
+from lighthouse.history.marks import KEPT, Mark
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
 from lighthouse.history.stack_text import finding_of, stack_lines
+from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.history.timeline import Failure
 from lighthouse.history.workers import WorkerRecord
@@ -56,7 +58,8 @@ def report_of(
     }
     slow = charts.slow()
     tokens = charts.recent[-1].tokens / max(1, charts.recent[-1].members) if charts.recent else 0.0
-    return {
+    communicator_failures = list(history.record.communicator_failures.recent)
+    report: dict[str, Any] = {
         "schema": SCHEMA,
         "job_id": job_id,
         "began": charts.began,
@@ -82,6 +85,11 @@ def report_of(
         "hosts": _hosts(charts),
         "failure_count": summary.failure_count,
         "failures": [_failure(recent) for recent in summary.failures[-LAST_FAILURES:]],
+        "communicator_failure_count": summary.communicator_failure_count,
+        "communicator_failures": [
+            _failure(recent) | {"healed": recent.after("continued") is not None}
+            for recent in communicator_failures[-LAST_FAILURES:]
+        ],
         "stacks": [
             asdict(finding_of(event)) | {"lines": stack_lines(event, in_full=True)}
             for event in history.record.recent_stacks
@@ -93,11 +101,39 @@ def report_of(
         "divergence_count": len(summary.divergences),
         "unseen_event_count": history.record.unseen_events,
         "points": [_point(point) for point in charts.points],
-        "marks": [asdict(mark) for mark in charts.marks],
+        "marks": _marks(charts, communicator_failures),
         "decisions": [{"time": moment, "text": text} for moment, text in charts.decisions],
         "reservations": summary.reservations if is_over else [],
         "summary": summary_lines(summary, is_over),
     }
+    return with_training_steps(report)
+
+
+def with_training_steps(report: dict[str, Any]) -> dict[str, Any]:
+    """Return a report of any release with a count of training steps beside each count of commits."""
+    unit = StepUnit(report["steps_per_commit"])
+
+    def converted(entry: dict[str, Any]) -> dict[str, Any]:
+        added: dict[str, float | None] = {
+            f"training_{key}": entry[key] and unit.steps(entry[key])
+            for key in ("step", "steps", "steps_wanted")
+            if key in entry
+        }
+        if "steps_per_s" in entry:
+            added["training_steps_per_s"] = entry["steps_per_s"] and _finite(
+                unit.steps_per_s(entry["steps_per_s"])
+            )
+        return entry | added
+
+    lists = ("groups", "failures", "communicator_failures", "points", "marks")
+    return converted(report) | {key: [converted(entry) for entry in report.get(key, ())] for key in lists}
+
+
+def _marks(charts: Charts, communicator_failures: Sequence[Failure]) -> list[dict[str, Any]]:
+    failures = (
+        Mark(one.time, one.step, "communicator", one.replica_id, one.what) for one in communicator_failures
+    )
+    return [asdict(mark) for mark in sorted([*charts.marks, *failures], key=lambda mark: mark.time)[-KEPT:]]
 
 
 def _state(replica: ReplicaProgress, is_silent: bool) -> Activity:

@@ -71,7 +71,6 @@ class RunHistory:
             self.needed_groups = max(self.needed_groups, event.integer("needed_groups"))
         elif event.kind == "plan" and self.description is None:
             self._plan = event
-            self.record.set_steps_per_commit(max(1, event.integer("steps_per_commit")))
         self.record.add(event)
         self.progress.apply(event)
         self.charts.add(event)
@@ -137,12 +136,13 @@ class RunHistory:
             end is None and self.over is not None
         ):  # The launcher has also seen what is rotated out of the logs.
             summary.exit_code = self.over.integer("exit_code")
+            if "reservations" in self.over.fields:
+                summary.reservations = list(self.over.texts("reservations"))
         return summary
 
     def _of_launcher(self, event: Event) -> None:
         if event.kind == "run":
             self.description, self.over, self._hosts = event, None, dict.fromkeys(event.texts("hosts"))
-            self.record.set_steps_per_commit(max(1, event.integer("steps_per_commit")))
             for name in event.texts("groups"):
                 self._add_group(name)
         elif event.kind == "scale":

@@ -114,6 +114,11 @@ class Summary:
     """The newest step in a checkpoint that the run has reported or resumed from, 0 for none, or None if that is not known."""
     ignored_checkpoint: str = ""
     """Describes a checkpoint that a total loss should have resumed from."""
+    expected_contributions: int = 0
+    """With DiLoCo or LocalSGD, one for each group and sync. Otherwise 0."""
+    missing_contributions: int = 0
+    communicator_failure_count: int = 0
+    """Failures of the communicator between the groups that removed no group. ``failures`` does not list them."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the contents of summary.json."""
@@ -161,7 +166,10 @@ def summarise(
         digests=record.digests.verdict(digests_expected),
         lost_steps=list(record.lost_steps),
         forked_steps=[] if record.total_losses else sorted(record.forked_steps),
-        steps_per_commit=record.steps_per_commit,
+        steps_per_commit=record.unit.steps_per_commit,
+        expected_contributions=record.contributions.expected,
+        missing_contributions=record.contributions.missing,
+        communicator_failure_count=record.communicator_failures.count,
         failures=[failure for failure in absences.failures if failure not in missed],
         total_losses=list(record.total_losses),
         divergences=list(record.digests.divergences),
@@ -206,6 +214,11 @@ def _reservations(summary: Summary, record: RunRecord) -> list[str]:
         # A loader takes a group whose batch was dropped for an absent one.
         if skip.kind == "batches_skipped" and skip.count > record.spikes["dropped"]
     ]
+    if missing := summary.missing_contributions:
+        found.append(
+            f"{missing} of {summary.expected_contributions} contributions {'is' if missing == 1 else 'are'} missing,"
+            f" each one group's window of {summary.steps_per_commit} steps"
+        )
     if summary.total_losses and not record.unrepaired_losses:
         found.append("steps were computed again after a total loss")
     found += ["batches were dropped for gradient spikes"] * ("dropped" in record.spikes)

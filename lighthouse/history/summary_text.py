@@ -7,14 +7,13 @@ from collections.abc import Sequence
 
 from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.record import Incident
+from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.timeline import Failure
 
 _IN_FULL = 8
 """With more failures than this, each gets one line instead of its timeline."""
 _ROWS = 40
-_COMMITS = {"step": "commits", "sync": "syncs"}
-_NORMAL = {"step": "a normal step takes", "sync": "a normal window takes"}
 
 
 def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = True) -> list[str]:
@@ -23,15 +22,17 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     The verdict is omitted if the run is not over. Pass ``with_verdict=False`` for a run that was not meant to
     finish.
     """
-    of = f" of {summary.steps_wanted}" if summary.steps_wanted is not None else ""
+    unit = StepUnit(summary.steps_per_commit)
+    of = f" of {unit.steps(summary.steps_wanted)}" if summary.steps_wanted is not None else ""
     loss = f", loss {summary.loss:.4f}" if summary.loss is not None else ""
     unfinished = "so far" if not is_over else "NOT FINISHED" if with_verdict else "ended"
     state = (
         "finished" if is_over and summary.finished else f"{unfinished} ({summary.reason.removesuffix('.')})"
     )
-    unit = _unit(summary)
-    inner = f" ({summary.steps * summary.steps_per_commit} inner steps)" if unit == "sync" else ""
-    lines = [f"Run {state}: {summary.steps}{of} {unit}s committed{inner}{loss}, {summary.seconds:.1f} s."]
+    syncs = f" in {summary.steps} sync{'s' * (summary.steps != 1)}" if unit.is_sync else ""
+    lines = [
+        f"Run {state}: {unit.steps(summary.steps)}{of} steps committed{syncs}{loss}, {summary.seconds:.1f} s."
+    ]
     lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
     lines += [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in summary.total_losses]
     if summary.ignored_checkpoint:
@@ -42,19 +43,26 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
             lines += _failure_lines(number, failure, unit, is_over)
     else:
         lines += _failure_table(summary.failures, summary.failure_count, unit)
-    lines += [f"Stacks after {unit} {hang.step}: {hang.text}." for hang in summary.hangs[-_ROWS:]]
+    if count := summary.communicator_failure_count:
+        lines.append(f"Communicator failures: {count}.")
+    lines += [f"Stacks after {unit.name(hang.step)}: {hang.text}." for hang in summary.hangs[-_ROWS:]]
     lines += _stall_lines(summary, unit)
     lines += [_incident_line(incident, unit) for incident in summary.incidents if incident.kind != "busy"]
     lines += [
         f"The others waited {s:.1f} s for {name}, which is slow." for name, s in summary.stragglers.items()
     ]
     lines += [f"NOT INJECTED: {text}." for text in summary.missed_faults if is_over]
+    if summary.expected_contributions:
+        lines.append(
+            f"Contributions missing from the syncs: {summary.missing_contributions} of {summary.expected_contributions}."
+        )
     lines.append(_lost_line(summary, unit))
     lines += [
-        f"  {replica_id}, {unit} {step}: {reason}" for replica_id, step, reason in summary.lost_steps[-_ROWS:]
+        f"  {replica_id}, {unit.name(step)}: {reason}"
+        for replica_id, step, reason in summary.lost_steps[-_ROWS:]
     ]
     if summary.forked_steps:
-        steps = ", ".join(map(str, summary.forked_steps[:10]))
+        steps = ", ".join(str(unit.steps(step)) for step in summary.forked_steps[:10])
         lines.append(f"TRAINING FORKED: more than one quorum committed steps {steps}.")
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
@@ -71,40 +79,46 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
 
 
-def _unit(summary: Summary) -> str:
-    return "sync" if summary.steps_per_commit > 1 else "step"
+def _commits(unit: StepUnit) -> str:
+    return "syncs" if unit.is_sync else "commits"
 
 
-def _lost_line(summary: Summary, unit: str) -> str:
-    steps = "Inner steps" if unit == "sync" else "Steps"
-    lost = summary.lost_step_count * summary.steps_per_commit
+def _normal(unit: StepUnit) -> str:
+    return "a normal window takes" if unit.is_sync else "a normal step takes"
+
+
+def _lost_line(summary: Summary, unit: StepUnit) -> str:
+    steps = "Inner steps" if unit.is_sync else "Steps"
+    lost = unit.steps(summary.lost_step_count)
     if not summary.total_losses:
         return f"{steps} lost by survivors: {lost}."
-    rolled_back = summary.rolled_back_step_count * summary.steps_per_commit
+    rolled_back = unit.steps(summary.rolled_back_step_count)
     amount = f"at least {rolled_back}" if rolled_back else "none known"
     return f"{steps} lost by total loss: {amount}." + (f" Also lost by survivors: {lost}." if lost else "")
 
 
-def _saved_line(saved: int, committed: int, unit: str) -> str:
+def _saved_line(saved: int, committed: int, unit: StepUnit) -> str:
     if saved >= committed:
-        return f"The checkpoint of {unit} {saved} is on disk, so no {unit} is lost."
-    newest = f"the newest known checkpoint is of {unit} {saved}" if saved else "no checkpoint is known"
-    lost = f"{unit} {committed} is" if committed == saved + 1 else f"{unit}s {saved + 1} to {committed} are"
+        return f"The checkpoint of {unit.name(saved)} is on disk, so no step is lost."
+    newest = f"the newest known checkpoint is of {unit.name(saved)}" if saved else "no checkpoint is known"
+    first = unit.steps(saved) + 1
+    last = unit.steps(committed)
+    lost = f"step {last} is" if first == last else f"steps {first} to {last} are"
     return f"NOT SAVED: {newest}, so {lost} lost, unless the script has saved in its own way."
 
 
-def _failure_lines(number: int, failure: Failure, unit: str, is_over: bool) -> list[str]:
+def _failure_lines(number: int, failure: Failure, unit: StepUnit, is_over: bool) -> list[str]:
     by = ", injected" if failure.injected else ""
-    lines = [f"Failure {number}: {failure.what} after {unit} {failure.step}{by}."]
+    lines = [f"Failure {number}: {failure.what} after {unit.name(failure.step)}{by}."]
     lines += [f"  last message: {failure.message}"] if failure.message else []
     for moment in sorted(failure.moments, key=lambda m: m.after_s):
         note = f"  ({moment.detail})" if moment.detail else ""
         lines.append(f"  +{moment.after_s:8.3f} s  {moment.label}{note}")
     if failure.gap_s is not None:
         normal = (
-            f"; {_NORMAL[unit]} {failure.normal_step_s:.3f} s" if failure.normal_step_s is not None else ""
+            f"; {_normal(unit)} {failure.normal_step_s:.3f} s" if failure.normal_step_s is not None else ""
         )
-        lines.append(f"  survivors' longest gap between {_COMMITS[unit]}: {failure.gap_s:.3f} s{normal}")
+        lines.append(f"  survivors' longest gap between {_commits(unit)}: {failure.gap_s:.3f} s{normal}")
     if not (failure.healed or failure.failed_again or is_over):
         lines.append(f"  {failure.replica_id} has not contributed again yet")
     elif not failure.healed:
@@ -113,7 +127,7 @@ def _failure_lines(number: int, failure: Failure, unit: str, is_over: bool) -> l
     return lines
 
 
-def _failure_table(failures: Sequence[Failure], count: int, unit: str) -> list[str]:
+def _failure_table(failures: Sequence[Failure], count: int, unit: StepUnit) -> list[str]:
     """Return one line per failure, with times in seconds since the failure. summary.json has the full timelines."""
     last = f", the last {_ROWS}" if count > _ROWS else ""
     lines = [f"{count} failures{last} (seconds):", "  detected  gap    healed  what"]
@@ -121,31 +135,32 @@ def _failure_table(failures: Sequence[Failure], count: int, unit: str) -> list[s
         detected, healed = failure.after("detected"), failure.after("joiner's first commit")
         cells = [_cell(detected), _cell(failure.gap_s), _cell(healed)]
         lines.append(
-            f"  {cells[0]:8}  {cells[1]:5}  {cells[2]:6}  {failure.what} after {unit} {failure.step}"
+            f"  {cells[0]:8}  {cells[1]:5}  {cells[2]:6}  {failure.what} after {unit.name(failure.step)}"
         )
     gaps = [failure.gap_s for failure in failures if failure.gap_s is not None]
     normal = [failure.normal_step_s for failure in failures if failure.normal_step_s is not None]
     if gaps and normal:
         lines.append(
-            f"  survivors' gap between {_COMMITS[unit]}: median {statistics.median(gaps):.3f} s, longest {max(gaps):.3f} s;"
-            f" {_NORMAL[unit]} {statistics.median(normal):.3f} s"
+            f"  survivors' gap between {_commits(unit)}: median {statistics.median(gaps):.3f} s, longest {max(gaps):.3f} s;"
+            f" {_normal(unit)} {statistics.median(normal):.3f} s"
         )
     return lines
 
 
-def _stall_lines(summary: Summary, unit: str) -> list[str]:
+def _stall_lines(summary: Summary, unit: StepUnit) -> list[str]:
     if not summary.stalls:
         return []
     return [f"Stalls of healthy groups: {summary.stall_count}. The longest:"] + [
-        f"  {stall.seconds:.3f} s for {unit} {stall.step} ({_NORMAL[unit]} {stall.normal_step_s:.3f} s):"
+        f"  {stall.seconds:.3f} s for step {unit.steps(stall.step)} ({_normal(unit)} {stall.normal_step_s:.3f} s):"
         f" {stall.cause or 'no group was absent'}"
         for stall in summary.stalls[:_IN_FULL]
     ]
 
 
-def _incident_line(incident: Incident, unit: str) -> str:
-    first, last = incident.first_step, incident.last_step
-    when = f"{unit} {first}" if first == last else f"{unit}s {first} to {last}"
+def _incident_line(incident: Incident, unit: StepUnit) -> str:
+    first = unit.steps(incident.first_step)
+    last = unit.steps(incident.last_step)
+    when = f"step {first}" if first == last else f"steps {first} to {last}"
     return f"{incident.count} x {incident.text} ({when})."
 
 
@@ -153,13 +168,13 @@ def _cell(seconds: float | None) -> str:
     return "-" if seconds is None else f"{seconds:.3f}"
 
 
-def _divergence_lines(divergence: Divergence, unit: str) -> list[str]:
+def _divergence_lines(divergence: Divergence, unit: StepUnit) -> list[str]:
     lines = [f"REPLICAS DIFFERED: {divergence.reason}."]
     healed = dict(divergence.healed_steps)
     if divergence.outcome == "heal":
         for replica_id in divergence.condemned:
             outcome = (
-                f"healed, in sync again at {unit} {healed[replica_id]}"
+                f"healed, in sync again at {unit.name(healed[replica_id])}"
                 if replica_id in healed
                 else "not healed"
             )
@@ -169,16 +184,16 @@ def _divergence_lines(divergence: Divergence, unit: str) -> list[str]:
     return lines
 
 
-def _digest_line(digests: DigestVerdict, unit: str) -> str:
+def _digest_line(digests: DigestVerdict, unit: StepUnit) -> str:
     if digests.unequal:
         return (
             f"REPLICAS DIFFER: {digests.unequal} of {digests.compared} digests are unequal,"
-            f" first at {unit} {digests.first_unequal_step}."
+            f" first at {unit.name(digests.first_unequal_step or 0)}."
         )
     if digests.checked_commits and not digests.expected:
         return (
             f"Digests: {digests.checked_commits} commits checked, all equal;"
-            f" the last full check was at {unit} {digests.last_full_check}."
+            f" the last full check was at {unit.name(digests.last_full_check or 0)}."
         )
     if digests.compared:
         return f"Digests: {digests.compared} compared, all equal."
@@ -200,7 +215,9 @@ def _verdict_line(summary: Summary) -> str:
         else "the run did not finish",
         ExitCode.REFUSED: "the trainer rejected its configuration",
         ExitCode.REPLICAS_DIFFER: "the replicas could not be verified as equal",
-        ExitCode.STEPS_LOST: "steps were lost",
+        ExitCode.STEPS_LOST: "steps were lost"
+        if summary.lost_step_count or summary.rolled_back_step_count or not summary.total_losses
+        else "all groups were lost at once, but no committed step is known to be lost",
         ExitCode.DIVERGED: "the replicas differ, and no majority identifies the correct state",
         ExitCode.NOT_FINITE: "all groups had non-finite gradients",
         ExitCode.OUT_OF_DATA: "the data ran out before the last step",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from lighthouse.history.event import Event
+from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.units import transfer
 
 HEALED = "joiner's first commit"
@@ -13,6 +14,7 @@ _LABELS = {
     "revoked": "old quorum ended",
     "new quorum": "new quorum formed",
     "survivors' first commit": "survivors continued training",
+    "continued": "new quorum committed",
     "killed": "group killed by the launcher",
     "restarted": "group restarted",
     "woken": "group resumed",
@@ -52,7 +54,7 @@ class Moment:
 
 @dataclass(slots=True)
 class Failure:
-    """One absence of one replica group: a failure, injected or real, or a period in which it was busy."""
+    """A failure of a group or a communicator, injected or real, or a period in which a group was busy."""
 
     replica_id: str
     what: str
@@ -85,12 +87,12 @@ class Timeline:
 
     Args:
         failure: The failure to fill in.
-        unit: The name of a committed step: "step" or "sync".
+        unit: What a commit stands for.
         runs_on: Whether the process may return by itself. Otherwise the launcher must resume or restart it.
         busy: Whether the absence is planned: the group is saving, is validating or was drained.
     """
 
-    def __init__(self, failure: Failure, unit: str, runs_on: bool, busy: bool) -> None:
+    def __init__(self, failure: Failure, unit: StepUnit, runs_on: bool, busy: bool) -> None:
         self.busy = busy
         self.failure = failure
         self.runs_on = runs_on
@@ -162,7 +164,8 @@ class Timeline:
             and event.integer("quorum_id") >= self._quorum_id
         ):
             how = "all-reduce retried" if event.integer("retries") else "no retry needed"
-            self._mark("survivors' first commit", event, f"{self._unit} {event.integer('step')}, {how}")
+            step = self._unit.steps(event.integer("step"))
+            self._mark("survivors' first commit", event, f"step {step}, {how}")
 
     def _of_victim(self, event: Event) -> None:
         names = {"start": "program up", "quorum": "in a quorum", "in_sync": "in sync"}
@@ -183,7 +186,7 @@ class Timeline:
         parts = self._fetched = [*(e for e in self._fetched if e.integer("step") == step), event]
         size, seconds = sum(e.number("size_bytes") for e in parts), max(e.number("seconds") for e in parts)
         self.failure.moments = [moment for moment in self.failure.moments if moment.name != "state fetched"]
-        self._mark("state fetched", event, f"{self._unit} {step}, {transfer(size, seconds)}")
+        self._mark("state fetched", event, f"step {self._unit.steps(step)}, {transfer(size, seconds)}")
 
     def _mark(self, name: str, event: Event, note: str = "") -> None:
         if not self.has(name):

@@ -70,6 +70,7 @@ async def serve(listener: socket.socket, host: str, source: Source, security: Se
         await _drop_silent(handlers, page)
     finally:
         server.close()
+        page.end_streams()
         await runner.cleanup()
 
 
@@ -96,6 +97,12 @@ class _Page:
         self._source, self._security, self._is_local = source, security, is_local
         self._html = document()
         self._cache: dict[str, _CachedReport] = {}
+        self._is_ending = asyncio.Event()
+
+    def end_streams(self) -> None:
+        """Make each stream end with a new report, so that a page that is left open has the verdict."""
+        self._cache.clear()
+        self._is_ending.set()
 
     async def index(self, _request: web.Request) -> web.Response:
         return web.Response(text=self._html, content_type="text/html", headers=_HEADERS)
@@ -114,7 +121,9 @@ class _Page:
         self.watchers.add(request.protocol)
         try:
             with contextlib.suppress(ConnectionError):
-                while True:
+                is_last = False
+                while not is_last:
+                    is_last = self._is_ending.is_set()
                     cached = self._cached_report(request.query.get("job", ""))
                     about = json.dumps(
                         {
@@ -125,9 +134,10 @@ class _Page:
                     await response.write(f'data: {about[:-1]}, "report": '.encode())
                     await response.write(b"null" if cached is None else cached.text)
                     await response.write(b"}\n\n")
-                    await asyncio.sleep(
-                        max(0.01, cached.good_until_s - time.monotonic()) if cached else EVERY_S
-                    )
+                    pause_s = max(0.01, cached.good_until_s - time.monotonic()) if cached else EVERY_S
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(pause_s):
+                            await self._is_ending.wait()
         finally:
             self.watchers.discard(request.protocol)
         return response

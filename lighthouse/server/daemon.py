@@ -238,6 +238,8 @@ class LighthouseDaemon:
         view = self._view_of(job)
         silent = silent_groups(view, self._config.timeouts.heartbeat_timeout_ms)
         readers = self._weights.readers(job.job_id)
+        if self._stopping.done():  # A launcher stops its Lighthouse right after it has sent the verdict.
+            job.history.fold_all()
         return report_of(job.history.run, job.job_id, time.time(), view.waiting, silent, readers)
 
     def takes_actions(self) -> bool:

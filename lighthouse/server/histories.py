@@ -116,7 +116,14 @@ class JobHistory:
 
     def fold(self) -> bool:
         """Add a batch of the events that are due to the history. Return True if more may be due."""
-        until_s = time.time() - HOLD_S
+        return self._fold_until(time.time() - HOLD_S)
+
+    def fold_all(self) -> None:
+        """Add all held events to the history. Call it when no earlier ones can arrive."""
+        while self._fold_until(math.inf):
+            pass
+
+    def _fold_until(self, until_s: float) -> bool:
         for _ in range(FOLDED_AT_ONCE):
             if not self._waiting or self._waiting[0][0] > until_s:
                 return False

@@ -47,6 +47,7 @@ def test_the_report_agrees_with_the_release(release, run):
         "finished" if then["finished"] else "ended",
         then["exit_code"],
     )
+    assert report["communicator_failures"] == [], "a kill is a failure of its group"
     assert report["total_loss_count"] == len(then["total_losses"])
     # Both groups were killed after step 4, and began again at step 0.
     assert report["rolled_back_step_count"] == (4 if run == "plain_total_loss" else 0)
@@ -75,6 +76,23 @@ def test_logs_without_a_launcher_have_an_end(release, tmp_path):
         14,
         1,
     )
+
+
+@pytest.mark.parametrize("release", STORED_RELEASES)
+def test_runs_of_any_release_can_be_compared(release, capsys):
+    run, baseline = FIXTURES / "5e2441e/runs/plain_kill", FIXTURES / release / "runs/diloco_kill"
+    assert main(["report", str(run), "--baseline", str(baseline), "--json"]) == 0
+    points = json.loads(capsys.readouterr().out)["baseline"]["points"]
+    window = json.loads((baseline / "summary.json").read_text())["steps_per_commit"]
+    events = map(json.loads, (baseline / "events/replica_0.0.jsonl").read_text().splitlines())
+    logged = [(window * one["step"], one["contributors"]) for one in events if one["kind"] == "commit"]
+    assert [(point["training_step"], point["members"]) for point in points] == logged
+    assert read_history(baseline).summary().missing_contributions == sum(2 - groups for _, groups in logged)
+
+
+def test_a_baseline_without_logs_is_refused(tmp_path, capsys):
+    assert main(["report", str(FIXTURES / "0.4.0/runs/plain_kill"), "--baseline", str(tmp_path / "no")]) == 2
+    assert f"--baseline: {tmp_path / 'no'} has no event logs" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text('{"exit_code": ')])

@@ -26,6 +26,7 @@ from run_security import TOKEN, make_tls
 from terminal import terminal
 
 from lighthouse.common.security import Security
+from lighthouse.history.comparison import with_baseline
 from lighthouse.history.event import Event
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
@@ -146,7 +147,11 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
     page.locator("#yes").click()
     assert run.launcher.wait(60) == 1 and (run.directory / "saved").exists()
     assert "An operator has stopped the run" in (run.directory / "launcher.out").read_text()
-    page.get_by_text("does not answer").wait_for()
+    page.locator("body[data-live=no]").wait_for()
+    assert (
+        page.locator("#verdict").inner_text() == (run.directory / "launcher.out").read_text().splitlines()[-1]
+    )
+    assert page.locator("#status").inner_text().endswith("ended, exit status 1")
 
     report = json.loads(run.tool("report", "run", "--json"))
     jsonschema.validate(report, json.loads((ROOT / "docs/report.schema.json").read_text()))
@@ -246,6 +251,25 @@ def served(history: RunHistory) -> Iterator[tuple[str, LauncherPage]]:
         assert ask(link, "") == 200
         assert ask(link, "api/report", Host="foreign.example") == 403
         yield link, server
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_an_open_page_shows_the_verdict_or_else_that_its_server_has_gone(
+    browser: Any, has_ended: bool
+) -> None:
+    history = with_a_death()
+    history.add(event("launcher", 72.5, "chaos", action="fail_communicator", target="b.0"))
+    with served(history) as (link, _):
+        page, wrong = visit(browser, link)
+        page.locator("#failures summary", has_text="b.0 had a communicator failure after step 60").wait_for()
+        assert page.locator("svg .communicator line").count() == 3
+        if has_ended:
+            history.add(event("launcher", 73, "over", finished=True, exit_code=0, reservations=["it rained"]))
+    page.locator("body[data-live=no]").wait_for()
+    assert (
+        page.locator("#verdict").inner_text() == "Exit status 0: the run finished, but it rained." * has_ended
+    )
+    assert ("does not answer" in page.locator("#status").inner_text()) != has_ended and not wrong
 
 
 def test_the_timeline_marks_versions_migrations_and_spikes_and_shows_their_text_as_text(browser: Any) -> None:
@@ -382,7 +406,7 @@ def test_a_stuck_group_does_not_count_as_training() -> None:
 def test_a_saved_report_needs_no_network_and_no_label_is_cut_off(
     browser: Any, tmp_path: Path, width: int, scheme: str
 ) -> None:
-    report = report_of(with_a_death(), "job")
+    report = with_baseline(report_of(with_a_death(), "job"), report_of(with_a_death()), "folder" * 40)
     report["points"][-1]["loss"] = 0.00001158
     report["groups"][-1]["last_failure"]["what"] += " with a long reason" * 20
     (tmp_path / "report.html").write_text(document(report))
@@ -393,8 +417,13 @@ def test_a_saved_report_needs_no_network_and_no_label_is_cut_off(
         color_scheme=scheme,
         offline=True,
     )
-    lefts = page.evaluate("[...document.querySelectorAll('svg text')].map((text) => text.getBBox().x)")
-    assert len(lefts) == 15 and min(lefts) >= 0
+    assert page.locator("svg .baseline polyline").count() == page.locator("svg .run polyline").count() == 3
+    for chart in page.locator("svg").all():
+        assert chart.locator(".x-axis text").count() >= 3 and chart.locator(".y-axis text").count() >= 3
+        box = chart.evaluate(
+            "(svg) => [svg.getBBox().x, svg.getBBox().x + svg.getBBox().width, svg.clientWidth]"
+        )
+        assert 0 <= box[0] < box[1] <= box[2]
     assert width < 1280 or page.evaluate("groups.scrollWidth <= groups.parentNode.clientWidth")
     check_looks(page)
     assert wrong == []

@@ -167,7 +167,8 @@ def test_a_group_that_is_in_sync_at_the_end_is_not_absent(is_in_sync):
     history = history_of(start(steps_per_commit=5), joins, syncs, finish())
     absences = history.record.absences
     assert (absences.not_yet_counted, absences.absent) == ((["b"], []) if is_in_sync else ([], ["b"]))
-    (reservation,) = history.summary().reservations
+    missing, reservation = history.summary().reservations
+    assert missing.startswith("2 of 4 contributions are missing")
     assert ("without b" in reservation) != is_in_sync
 
 

@@ -18,7 +18,8 @@ from lighthouse.calls import LighthouseUnreachable, fetch_report
 from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, seconds
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.security import Security
-from lighthouse.history.report import SCHEMA, report_of
+from lighthouse.history.comparison import with_baseline
+from lighthouse.history.report import SCHEMA, report_of, with_training_steps
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, add_place, locate
@@ -39,6 +40,12 @@ def _report_parser() -> Parser:
     parser = Parser("report", _REPORT, f"{SECURITY}\n\n{STATUSES}")
     add_place(parser)
     parser.add_argument(
+        "--baseline",
+        type=Path,
+        metavar="FOLDER",
+        help="another run's folder, such as an undisturbed run's: plot both runs, and compare their losses",
+    )
+    parser.add_argument(
         "--out", type=Path, help="the HTML file (default: report.html, in the run folder if there is one)"
     )
     parser.add_argument(
@@ -49,9 +56,12 @@ def _report_parser() -> Parser:
 
 def _read(folder: Path) -> Report:
     try:
-        return report_of(read_history(folder, with_hosts=True))
+        report = report_of(read_history(folder, with_hosts=True))
     except ConfigError as error:
         raise BadUse(str(error).removesuffix(".")) from error
+    if report["began"] is None:
+        raise BadUse(f"{folder} has no event logs: name a run folder, or that of TORCHFT_PLUS_EVENTS")
+    return report
 
 
 def _fetch(address: str, job_id: str, security: Security) -> Report:
@@ -60,18 +70,21 @@ def _fetch(address: str, job_id: str, security: Security) -> Report:
         check_format(f"the report of the Lighthouse at {address}", report.get("schema"), SCHEMA)
     except FormatError as error:
         raise BadUse(str(error)) from error
-    return report
+    return with_training_steps(report)  # An earlier release's Lighthouse has none.
 
 
 def _report(options: argparse.Namespace) -> int:
     folder = Path(options.where)
     if is_folder := bool(options.where) and folder.is_dir():
         report = _read(folder)
-        if report["began"] is None:
-            raise BadUse(f"{folder} has no event logs: name a run folder, or that of TORCHFT_PLUS_EVENTS")
     else:
         address, security = locate(options.where)
         report = _fetch(address, options.job_id, security)
+    if options.baseline is not None:
+        try:
+            report = with_baseline(report, _read(options.baseline), str(options.baseline))
+        except BadUse as error:
+            raise BadUse(f"--baseline: {error}") from error
     if options.json:
         print(json.dumps(report))
         return GOOD
@@ -82,7 +95,8 @@ def _report(options: argparse.Namespace) -> int:
         raise BadUse(f"{out} cannot be written ({error.strerror}): choose another file with --out") from error
     lost = [f"{cause} {duration(s)}" for cause, s in report["account_s"].items() if cause != "useful"]
     goodput = f"Goodput: {percent(report['goodput'])}." + (f" The rest: {', '.join(lost)}." if lost else "")
-    print("\n".join([*report["summary"], goodput, *_slow(report), f"The plots are in {out}."]))
+    comparison = [report["baseline"]["comparison"]] if "baseline" in report else []
+    print("\n".join([*report["summary"], goodput, *_slow(report), *comparison, f"The plots are in {out}."]))
     return GOOD
 
 
@@ -130,12 +144,12 @@ def _top(options: argparse.Namespace) -> int:
 def _glance(report: Report) -> str:
     training = sum(group["state"] == "training" for group in report["groups"])
     parts = [
-        f"{report['state']}, step {report['steps']}"
-        + (f" of {report['steps_wanted']}" if report["steps_wanted"] else ""),
+        f"{report['state']}, step {report['training_steps']}"
+        + (f" of {report['training_steps_wanted']}" if report["steps_wanted"] else ""),
         f"{training} of {len(report['groups'])} groups training" if report["state"] == "running" else "",
         f"{number(report['tokens_per_s'])} tokens/s"
         if report["tokens"]
-        else f"{number(report['steps_per_s'])} steps/s",
+        else f"{number(report['training_steps_per_s'])} steps/s",
         f"goodput {percent(report['goodput_now'])} now, {percent(report['goodput'])} overall",
         "" if report["loss"] is None else f"loss {number(report['loss'])}",
         "" if report["eta_s"] is None else f"{duration(report['eta_s'])} left",
@@ -181,7 +195,7 @@ def _screen(report: Report, rows: int) -> Group:
             detail = f"{percent(fetch['done_bytes'] / fetch['size_bytes'])} at {number((fetch['bytes_per_s'] or 0) / 1e6)} MB/s"
         cells = [
             ",".join(group["hosts"]),
-            group["step"],
+            group["training_step"],
             duration(group["own_step_s"]),
             duration(group["delay_s"]),
         ]

@@ -333,7 +333,14 @@ class Supervisor:
         self._poll(self._clock.now_s())
         summary = self._history.summary(end, number)
         unfired = list(self._history.record.unfired_chaos)
-        self._log.emit("over", **asdict(end), signal=number, exit_code=summary.exit_code, unfired=unfired)
+        self._log.emit(
+            "over",
+            **asdict(end),
+            signal=number,
+            exit_code=summary.exit_code,
+            unfired=unfired,
+            reservations=summary.reservations,
+        )
         self._poll(self._clock.now_s())
         return summary
 

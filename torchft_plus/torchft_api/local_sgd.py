@@ -130,6 +130,7 @@ class DiLoCo:
             )
         chosen = codec or ("int8" if should_quantize else None)
         self._manager = manager
+        manager.events.emit("plan", steps_per_commit=schedule.window)
         self._inner_schedule = RateSchedule("inner_schedule", [inner_optimizer], manager.state)
         self._outer_schedule = OuterRateSchedule("outer_schedule", outers, manager.state)
         self._schedules = (self._inner_schedule, self._outer_schedule)

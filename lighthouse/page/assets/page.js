@@ -8,16 +8,23 @@ const ACTIONS = {
   scale: ["Scale", "Added groups start and download the state. Removed groups leave after their current step."],
   stop: ["Stop", "All groups leave after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."],
 };
+const RECOVERIES = { "joiner's first commit": "back", "continued": "a new quorum committed" };
 const view = { report: null, mayWrite: false, rows: ROWS, job: "", stream: null };
 const seemsGone = (group) => ["lost", "silent", "frozen", "restarting"].includes(group.state);
 
+function drawVerdict(report) {
+  const verdict = byId("verdict");
+  verdict.hidden = report.state === "running";
+  verdict.className = report.exit_code ? "bad" : report.reservations?.length ? "busy" : "good";
+  update(verdict, verdict.hidden ? "" : report.summary.at(-1));
+}
+
 function drawGlance(report) {
   const training = report.groups.filter((group) => group.state === "training").length;
-  const unit = report.steps_per_commit > 1 ? "Syncs" : "Steps";
   const figures = {
-    [`${unit} committed`]: count(report.steps) + (report.steps_wanted ? ` / ${count(report.steps_wanted)}` : ""),
+    "Steps committed": count(report.training_steps) + (report.training_steps_wanted ? ` / ${count(report.training_steps_wanted)}` : ""),
     "Groups training": report.state === "running" ? `${count(training)} / ${count(report.groups.length)}` : "–",
-    [`${unit} per second`]: number(report.steps_per_s),
+    "Steps per second": number(report.training_steps_per_s),
     "Tokens per second": number(report.tokens_per_s),
     "Goodput now": report.state === "running" ? percent(report.goodput_now) : "–",
     "Goodput of the run": percent(report.goodput),
@@ -39,7 +46,7 @@ function groupRow(group) {
     name,
     element("span", { class: `state ${TONES[group.state]}` }, group.state),
     element("td", { class: "wraps" }, group.hosts.join(", ") || "–"),
-    count(group.step),
+    count(group.training_step),
     duration(group.own_step_s) + (group.own_tokens_per_s ? `, ${number(group.own_tokens_per_s)} tokens/s` : ""),
     element("td", {}, duration(group.delay_s), slow),
     count(group.restarts),
@@ -96,10 +103,11 @@ function failureDetails(failure, index) {
     element("td", {}, moment.label, moment.detail ? element("span", { class: "faint" }, ` (${moment.detail})`) : null),
     bar(Math.max(0, moments[place - 1]?.after_s ?? 0) / whole, Math.max(0, moment.after_s) / whole),
   ]));
-  const back = moments.find((moment) => moment.name === "joiner's first commit");
-  const end = back ? `back after ${duration(back.after_s)}` : failure.failed_again ? "failed again" : "not recovered";
-  const gap = failure.gap_s === null ? "" : `; the survivors' longest step took ${duration(failure.gap_s)}`;
-  const title = `${clock(failure.time)} ${failure.what} after step ${count(failure.step)}: ${end}${gap}`;
+  const last = moments.find((moment) => moment.name in RECOVERIES);
+  const end = last ? `${RECOVERIES[last.name]} after ${duration(last.after_s)}` : failure.failed_again ? "failed again" : "not recovered";
+  const commit = view.report.steps_per_commit > 1 ? "window" : "step";
+  const gap = failure.gap_s === null ? "" : `; the survivors' longest ${commit} took ${duration(failure.gap_s)}`;
+  const title = `${clock(failure.time)} ${failure.what} after step ${count(failure.training_step)}: ${end}${gap}`;
   const attributes = { "data-key": `${failure.replica_id} ${failure.time}`, ...(index < 2 && { open: "" }) };
   const table = element("table", {}, ...tableParts(["After", "Event", "Duration"], rows));
   const message = failure.message ? element("p", { class: "faint" }, `Last message: ${failure.message}`) : null;
@@ -119,8 +127,9 @@ function drawStacks({ stacks = [] }) {
 }
 
 function drawLists(report) {
-  const failures = report.failures.toReversed().map(failureDetails);
-  const truncated = report.failure_count > failures.length ? `The last ${failures.length} of ${count(report.failure_count)}.` : "";
+  const failures = [...report.failures, ...report.communicator_failures].sort((one, other) => one.time - other.time).reverse().map(failureDetails);
+  const failureCount = report.failure_count + (report.communicator_failure_count ?? 0);
+  const truncated = failureCount > failures.length ? `${count(failureCount - failures.length)} earlier failures are not shown.` : "";
   update(byId("failures"), ...failures, element("p", { class: "faint" }, failures.length ? truncated : "None."));
   const total = Object.values(report.account_s).reduce((sum, seconds) => sum + seconds, 0) || 1;
   const spent = Object.entries(report.account_s).map(([cause, s]) => row([cause, duration(s), percent(s / total), bar(0, s / total)]));
@@ -140,9 +149,9 @@ function draw() {
   Object.assign(byId("replicas"), { max: report?.max_replicas ?? "", placeholder: report?.replicas ?? "" });
   if (!report?.began) return setStatus("No run has started yet.");
   const state = report.exit_code === null ? "" : `, exit status ${report.exit_code}`;
-  const waiting = report.waiting ? `; the Lighthouse is waiting ${report.waiting}` : "";
+  const waiting = report.waiting && report.state === "running" ? `; the Lighthouse is waiting ${report.waiting}` : "";
   setStatus(`${report.job_id || "The run"}: ${report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
-  for (const part of [drawGlance, drawCurves, drawStacks, drawGroups, drawWorkers, drawBands, drawLists]) part(report);
+  for (const part of [drawVerdict, drawGlance, drawCurves, drawStacks, drawGroups, drawWorkers, drawBands, drawLists]) part(report);
 }
 
 const setStatus = (text) => update(byId("status"), text);
@@ -199,7 +208,10 @@ async function watch() {
   });
   if (!shouldRetry || stream !== view.stream) return;
   document.body.dataset.live = "no";
-  setStatus(`The Lighthouse does not answer; retrying.${view.report ? ` Showing data as of ${clock(view.report.time)}.` : ""}`);
+  // A launcher's Lighthouse ends with its run. The page still retries, because the next run may use the same address.
+  if (!view.report || view.report.state === "running") {
+    setStatus(`The Lighthouse does not answer; retrying.${view.report ? ` Showing data as of ${clock(view.report.time)}.` : ""}`);
+  }
   setTimeout(() => stream === view.stream && watch(), 1000);
 }
 

@@ -6,10 +6,10 @@ const TONES = {
   "training": "good", "catching up": "joining", "joining": "joining", "starting": "busy", "busy": "busy",
   "restarting": "bad", "lost": "bad", "silent": "bad", "stuck": "bad", "frozen": "bad", "left": "away",
 };
-const MARKS = { version: "◆", migration: "▶", spike: "▲" };
+const MARKS = { version: "◆", migration: "▶", spike: "▲", communicator: "×" };
 
 function element(name, attributes = {}, ...children) {
-  const isDrawn = ["svg", "line", "polyline", "text"].includes(name);
+  const isDrawn = ["svg", "g", "circle", "line", "polyline", "text"].includes(name);
   const made = isDrawn ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
   made.append(...children.filter((child) => child !== null));

@@ -148,7 +148,9 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     assert bool(short) == is_elastic, said
     of_loss = [one for one in reservations if "BatchWiseLoadBalanceLoss" in one]
     assert bool(of_loss) == (COLUMN == V04 and row.model in ("qwen3", "gpt_oss")), said
-    others = [one for one in reservations if one not in short + of_loss]
+    missing = [one for one in reservations if one.startswith(f"{summary['missing_contributions']} of ")]
+    assert bool(missing) == bool(summary["missing_contributions"]), said
+    others = [one for one in reservations if one not in short + of_loss + missing]
     assert others == (["steps were skipped", "batches were lost"] if row.not_finite else []), said
     spawns = [
         one["replica_id"] for one in lines(folder / "events" / "launcher.jsonl") if one["kind"] == "spawn"

@@ -14,6 +14,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
 from lighthouse.history.record import RunRecord
 from torchft_plus.config.chaos import Chaos
+from torchft_plus.launch.events.event_folder import read_history
 from torchft_plus.launch.faults.chaos import ChaosSchedule, Injection
 
 ROOT = Path(__file__).parents[3]
@@ -158,3 +159,7 @@ def test_a_failed_gloo_communicator_costs_a_quorum_but_no_restart_and_no_step(tm
     assert [one["wrong"] for one in json.loads((tmp_path / "trials.json").read_text())["trials"]] == [[]] * 3
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert not summary["failures"] and not summary["lost_steps"] and summary["digests"]["compared"]
+    assert summary["communicator_failure_count"] == 3
+    (tmp_path / "run" / "events" / "launcher.jsonl").unlink()
+    found = read_history(tmp_path / "run").record.communicator_failures.recent
+    assert [one.injected for one in found] == [False] * 3, "the ranks' own logs show them too"

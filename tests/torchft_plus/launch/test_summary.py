@@ -101,15 +101,15 @@ def test_the_summary_has_the_timeline_of_a_kill() -> None:
     assert summary.as_json()["failures"][0]["healed"] is True
 
 
-def test_a_run_with_windows_is_summarized_in_syncs() -> None:
+def test_a_run_with_windows_is_summarized_in_training_steps() -> None:
     end = End(True, "all groups have ended")
     events = [*KILLED, commit("replica_0.0", 9.0, 9, 3, contributed=False, contributors=1)]
     summary = summary_of(events, end, steps_wanted=9, digests_expected=False, steps_per_commit=20)
     assert summary.lost_steps == [("replica_0", 9, "its window did not count")]
     assert summary.exit_code == 4
     text = "\n".join(summary_lines(summary))
-    assert "9 of 9 syncs committed (180 inner steps)" in text
-    assert "replica_1 killed after sync 3" in text and "sync 4, all-reduce retried" in text
+    assert "180 of 180 steps committed in 9 syncs" in text
+    assert "replica_1 killed after step 60 (sync 3)" in text and "step 80, all-reduce retried" in text
     assert "longest gap between syncs: 1.400 s; a normal window takes 1.000 s" in text
     assert "Inner steps lost by survivors: 20." in text
     assert "step 4" not in text

@@ -118,7 +118,7 @@ def test_syncs_are_shown_as_the_steps_between_them() -> None:
         view.refresh(progress())
         view.show_event(Event("replica_1", 0, 1.0, "in_sync", fields={"step": 7}))
     assert "step 140/400, loss" in output.getvalue()
-    assert "replica_1 is in sync again at sync 7" in output.getvalue()
+    assert "replica_1 is in sync again at step 140 (sync 7)" in output.getvalue()
 
 
 def test_markup_in_a_message_is_shown_literally() -> None:

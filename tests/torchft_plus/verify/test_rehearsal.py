@@ -100,6 +100,14 @@ def test_a_healthy_job_passes_each_stage():
     assert script.report(equal=False)[0] == 1
 
 
+def test_a_window_is_compared_with_as_many_steps_of_the_stock_job():
+    script = Script()
+    script.log(A, "plan", steps_per_commit=4)
+    seconds = script.play().stages.measurements.seconds
+    assert (seconds[Span.STEP], seconds[Span.STALL]) == (0.25, 2.25)
+    assert re.search(r"usual step +0.250 s \(0.31 x\) +0.800 s", script.report()[1])
+
+
 def test_the_verdict_says_how_far_the_stock_job_was_compared():
     script = Script().play()
     status, report = script.report(steps=Agreement(differences=["step 3 differs"]))

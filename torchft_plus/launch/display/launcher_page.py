@@ -28,7 +28,8 @@ class LauncherPage:
 
     def __init__(self, bind: str, job_id: str, security: Security) -> None:
         self._job_id, self._due_s = job_id, 0.0
-        self._report = report_of(RunHistory(), job_id)
+        self._history = RunHistory()
+        self._report = report_of(self._history, job_id)
         self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()
         opened: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._thread = threading.Thread(
@@ -45,12 +46,14 @@ class LauncherPage:
 
     def refresh(self, history: RunHistory, now_s: float) -> None:
         """Build the next report if it is due. Reports take at most a twentieth of the supervisor's time."""
+        self._history = history
         if now_s >= self._due_s:
             self._report = report_of(history, self._job_id, time.time())
             self._due_s = now_s + max(_EVERY_S, _PAUSE * (time.monotonic() - now_s))
 
     def close(self) -> None:
-        """End the thread."""
+        """Send open pages a last report, and end the thread."""
+        self._report = report_of(self._history, self._job_id, time.time())
         self._stop.set_result(None)
         self._thread.join(deadlines.CLEAN_UP.s)
 

@@ -21,6 +21,7 @@ from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, Ru
 from lighthouse.history.run import RunHistory
 from lighthouse.history.slowdown import Slowdown
 from lighthouse.history.stack_text import REQUESTED, stacks_message
+from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import duration, percent, transfer
 from torchft_plus.launch.display.echo import Echo
@@ -29,6 +30,7 @@ from torchft_plus.launch.display.launcher_page import LauncherPage
 _REFRESH_EVERY_S = 0.5
 _PLAIN_LINE_EVERY_S = 5.0
 _MOST_NAMES = 4
+_SINGLE_STEPS = StepUnit()
 
 _STARTS = {
     "standby": "is taken over by its standby",
@@ -43,17 +45,18 @@ _STYLES = {
 }
 
 
-def message_of(event: Event, unit: str = "step") -> str | None:
+def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS) -> str | None:
     """Return the message for an event, or None if the event is not worth showing.
 
     Args:
         event: an event from any log.
-        unit: the name of a committed step, "step" or "sync".
+        unit: what a commit stands for.
     """
+    event = unit.reworded(event)
     who = event.replica_id
     match event.kind:
         case "chaos":
-            at = f" at {unit} {event.integer('step')}" if event.integer("step") else ""
+            at = f" at {unit.name(event.integer('step'))}" if event.integer("step") else ""
             return f"injected: {event.text('action')} {event.text('target')}{at}"
         case "exit":
             return _exit_message(event)
@@ -92,18 +95,18 @@ def message_of(event: Event, unit: str = "step") -> str | None:
             return f"quorum {quorum_number(event.integer('quorum_id'))}: {members}{_because(event)}"
         case "fetched":
             size = transfer(event.number("size_bytes"), event.number("seconds"))
-            return f"{who}.{event.group_rank} fetched the state of {unit} {event.integer('step')}: {size}"
+            return f"{who}.{event.group_rank} fetched the state of {unit.name(event.integer('step'))}: {size}"
         case "in_sync":
-            return f"{who} is in sync again at {unit} {event.integer('step')}"
+            return f"{who} is in sync again at {unit.name(event.integer('step'))}"
         case "refused":
-            return f"{who} did not commit {unit} {event.integer('step')}: {event.text('reason')}"
+            return f"{who} did not commit {unit.name(event.integer('step'))}: {event.text('reason')}"
         case "announce" if who == "lighthouse":
             return event.text("text")
         case "away":
             return f"{who} is {event.text('activity')}: the other groups continue without it if they can"
         case "nonfinite":
             step, times = event.integer("step"), event.integer("in_a_row")
-            return f"{who}: gradients of {unit} {step} are not finite, so its batch is dropped ({times} in a row)"
+            return f"{who}: gradients of {unit.name(step)} are not finite, so its batch is dropped ({times} in a row)"
         case "warning" | "not_saved" | "spike":
             return f"{who}: {event.text('text')}"
         case "fatal":
@@ -186,7 +189,7 @@ class View:
     """
 
     def __init__(self, console: Console, steps: int | None, steps_per_commit: int = 1) -> None:
-        self._steps_per_commit = steps_per_commit
+        self._unit = StepUnit(steps_per_commit)
         self.page: LauncherPage | None = None
         self._echo: Echo | None = None
         self._console = console
@@ -232,7 +235,8 @@ class View:
         """Print an event's message, if it has one."""
         if self._echo is not None:
             self._echo.feed(event)
-        text = message_of(event, "sync" if self._steps_per_commit > 1 else "step")
+        self._unit = self._unit.after(event)
+        text = message_of(event, self._unit)
         text = self._slowdown.add(event) or self._programs.add(event) or text
         if event.kind == "batches_skipped":
             if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
@@ -268,9 +272,10 @@ class View:
         """Return one line for the run, and one for each state in which groups differ from it."""
         progress = history.progress
         training = [group for group in progress.replicas.values() if not self._difference(group, progress)]
-        parts = [
-            f"step {progress.step * self._steps_per_commit}" + (f"/{self._steps}" if self._steps else "")
-        ]
+        steps = self._steps
+        if self._unit.is_sync and history.steps_wanted:
+            steps = self._unit.steps(history.steps_wanted)
+        parts = [f"step {self._unit.steps(progress.step)}" + (f"/{steps}" if steps else "")]
         if losses := [group.loss for group in training if group.loss is not None]:
             parts.append(f"loss {sum(losses) / len(losses):.4f}")
         parts.append(f"{len(training)} of {len(progress.included)} groups training")
@@ -293,7 +298,7 @@ class View:
         if replica.state is Activity.TRAINING:
             return "waiting for other groups" if replica.pulse.waits else ""
         if replica.state is Activity.LEFT:
-            return f"{'finished' if replica.done else 'left'} at step {replica.step * self._steps_per_commit}"
+            return f"{'finished' if replica.done else 'left'} at step {self._unit.steps(replica.step)}"
         return replica.state.value
 
     def _print(self, moment: float, text: str) -> None:

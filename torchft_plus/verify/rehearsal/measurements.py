@@ -9,6 +9,7 @@ from enum import Enum
 from typing import Any, cast
 
 from lighthouse.history.event import Event
+from lighthouse.history.step_unit import StepUnit
 
 WARM_UP_STEPS = 2
 """So many first steps do not count for the usual step time."""
@@ -62,7 +63,8 @@ class Measurements:
 
     seconds: dict[Span, float] = field(default_factory=dict[Span, float])
     steps_s: list[float] = field(default_factory=list[float])
-    """The times of one group's steps before the first fault."""
+    """The times of one group's steps before the first fault. With DiLoCo or LocalSGD, each is the mean of a window."""
+    unit: StepUnit = field(default_factory=StepUnit)
     state_bytes: int = 0
     """The most that a rank has downloaded."""
     memory: Memory = field(default_factory=Memory)
@@ -82,6 +84,7 @@ class Measurements:
 
     def add(self, event: Event) -> None:
         """Process one event."""
+        self.unit = self.unit.after(event)
         save = event.replica_id, event.integer("step"), event.text("name")
         match event.kind:
             case "spawn" if self._began_s is None:
@@ -120,20 +123,24 @@ class Measurements:
 
     def _on_commit(self, event: Event) -> None:
         group, fault = event.replica_id, self._fault
-        step_s = event.time - self._committed_s[group] if group in self._committed_s else None
+        commit_s = event.time - self._committed_s[group] if group in self._committed_s else None
         self._committed_s[group] = event.time
         if fault is None:
             self._timed_group = self._timed_group or group
             if self._began_s is not None:
                 self.seconds.setdefault(Span.START, event.time - self._began_s)
-            if step_s is not None:
+            if commit_s is not None:
+                step_s = self.unit.step_s(commit_s)
                 self._note(Span.STEP, step_s)
                 self.steps_s += [step_s] if group == self._timed_group else []
         elif self._is_after("terminate"):
             if group in self._restarted:
                 self.seconds.setdefault(Span.RESUME, event.time - self._left_s)
         elif group != fault.subject:
-            self._note(Span.STALL, step_s or 0.0)
+            # In a window, only the step that syncs waits for other groups.
+            other_steps_s = (self.unit.steps(1) - 1) * (usual_step_s(self.steps_s) or 0.0)
+            commit_s = commit_s or 0.0
+            self._note(Span.STALL, max(commit_s - other_steps_s, self.unit.step_s(commit_s)))
         elif group in self._restarted and event.did_its_part:
             self.seconds.setdefault(Span.RETURN, event.time - fault.time)
 

@@ -97,9 +97,10 @@ def _verdict(stages: Stages, summary: Summary | None) -> tuple[Outcome, str]:
     if stages.passed == stages.planned:
         return Outcome.SAFE, "Passed: the job has survived each stage, and no time is near its limit."
     if summary.finished:
+        end = stages.measurements.unit.name(summary.steps)
         return (
             Outcome.INCONCLUSIVE,
-            f"Inconclusive: the job ended at step {summary.steps}, before the rehearsal did. Let it train for longer.",
+            f"Inconclusive: the job ended at {end}, before the rehearsal did. Let it train for longer.",
         )
     return Outcome.UNSAFE, f"Failed: {summary.reason.rstrip('.')}."
 

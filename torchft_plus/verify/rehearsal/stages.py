@@ -143,9 +143,10 @@ class Stages:
         if self._stage is Stage.STOP and is_new:
             self._advance(now_s)
             if step <= self._stopped_step:
+                unit = self.measurements.unit
                 self._fail(
-                    f"it stopped after step {self._stopped_step}, and continued with step {step}. Give it a"
-                    " checkpoint folder, or --autosave, that all hosts share"
+                    f"it stopped after step {unit.steps(self._stopped_step)}, and continued with step"
+                    f" {unit.steps(step - 1) + 1}. Give it a checkpoint folder, or --autosave, that all hosts share"
                 )
                 return
         if self._stage is not Stage.RESUME:
