@@ -10,22 +10,31 @@ _HEADS = 2
 _WORDS = 512
 
 
-def tiny_llama(tokens, layers=1):
-    """``tokens`` is the size of a micro-batch."""
+def narrow_layers(layers=1):
+    """Return a context in which the debug model gets narrow layers. It then needs ``narrow_rest``."""
     build_layers = flavors._build_llama3_layers
 
-    def narrow_layers(**sizes):
+    def build(**sizes):
         sizes["rope"].dim = _WIDTH // _HEADS
         return build_layers(
             **sizes | {"n_layers": layers, "dim": _WIDTH, "hidden_dim": _WIDTH, "n_heads": _HEADS}
         )
 
-    with mock.patch.object(flavors, "_build_llama3_layers", narrow_layers):
-        config = llama3_debugmodel(tokens)
-    model = config.model
+    return mock.patch.object(flavors, "_build_llama3_layers", build)
+
+
+def narrow_rest(model):
     model.dim = model.tok_embeddings.embedding_dim = model.lm_head.in_features = _WIDTH
     model.norm.normalized_shape = _WIDTH
     model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = _WORDS
+    return model
+
+
+def tiny_llama(tokens, layers=1):
+    """``tokens`` is the size of a micro-batch."""
+    with narrow_layers(layers):
+        config = llama3_debugmodel(tokens)
+    model = narrow_rest(config.model)
     model.local_compile_regions = []
     config.loss.loss_fn.global_vocab_size = _WORDS
     config.loss.num_chunks = 2

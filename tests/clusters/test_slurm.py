@@ -11,10 +11,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 from cluster_run import PROGRAM, ROOT, ClusterRun, kill, read_events
+from reference_experiment import Experiment
 from slurm_cluster import CONTROLLER, SlurmCluster, why_no_slurm
 
 from torchft_plus.config import RunFile
@@ -413,3 +415,34 @@ def test_workers_get_the_last_node_and_are_restarted_there(slurm: SlurmCluster, 
 def test_the_slurm_backend_is_refused_without_an_allocation(make_run: MakeRun) -> None:
     message = make_run(2).tool("run", "run.toml", "--launch.backend", "slurm", status=2)
     assert "there is no allocation" in message
+
+
+@dataclass
+class BatchJob:
+    """The reference experiment's ``Cluster``."""
+
+    slurm: SlurmCluster
+    directory: Path
+    job: str
+
+    def run_folder(self) -> Path | None:
+        return next(self.directory.glob("outputs/run/[0-9]*"), None)
+
+    def lose_host(self, host: str) -> None:
+        self.slurm.kill_node(host)
+
+    def exit_status(self) -> int | None:
+        shown = self.slurm.ask("scontrol", "show", "job", self.job)
+        ended = re.search(r"JobState=(?:COMPLETED|FAILED).*? ExitCode=(\d+):(\d+)", shown, re.DOTALL)
+        return int(ended[1]) or -int(ended[2]) if ended else None
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_the_reference_experiment(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    run = make_run(2)
+    experiment = Experiment(run.directory, launch={"spare_hosts": 1})
+    job = submit(slurm, run, starts=False)
+    experiment.run(BatchJob(slurm, run.directory, job))
+    assert [event["host"] for event in experiment.events("launcher", "moved")] == ["n3"]
+    assert not slurm.ask("squeue", "--noheader", "--states=RUNNING,PENDING"), "the nodes are released"

@@ -46,10 +46,15 @@ def test_the_file_has_the_reference_experiments_layout_and_faults(file, nodes):
     assert (run.launch.host_count, run.gpus_per_host, table.process_group) == (nodes, 8, "rccl")
     assert (table.windows.semi_sync_method, table.steps_per_commit, run.warnings) == ("diloco", 20, ())
     schedule = ChaosSchedule(run.chaos, 0.0)
-    faults = {now_s: one for now_s in range(1_801) for one in schedule.tick(now_s, run.replica_ids)}
-    assert list(faults) == list(range(180, 1_801, 180))
-    assert {one.action for one in faults.values()} == {"fail_communicator"}
-    assert len({one.replica_id for one in faults.values()}) > 1
+    victims = {"fail_communicator": {}, "kill": {}}
+    for now_s in range(3_601):
+        for fault in schedule.tick(now_s, run.replica_ids):
+            victims[fault.action].setdefault(now_s, set()).add(fault.replica_id)
+    assert list(victims["fail_communicator"]) == list(range(180, 3_601, 180))
+    assert len(set.union(*victims["fail_communicator"].values())) > 1
+    assert list(victims["kill"]) == list(range(300, 3_601, 300))
+    assert [len(groups) for groups in victims["kill"].values()] == [1, 3, 2, 4, 1, 6, 1, 4, 2, 3, 1, 8]
+    assert nodes - 8 >= table.min_replica_size, "the survivors train on"
 
 
 @pytest.mark.parametrize("file", [SLURM, KUBERNETES])
