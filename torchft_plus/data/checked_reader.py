@@ -381,6 +381,16 @@ class CheckedReader:
     # --- reading ---
 
     def _open(self, place: _Place) -> None:
+        """Begin a pass at ``place``, or at the beginning if its state is refused."""
+        try:
+            self._open_at(place)
+        except StateError as error:
+            if place.state is None:
+                raise
+            logger.warning("%s; %r is read from its beginning", error, self._name)
+            self._open_at(_BEGINNING)
+
+    def _open_at(self, place: _Place) -> None:
         self.close()
         self._places, self._checks = [], {}
         if self._is_used and self._renew is not None:

@@ -6,13 +6,16 @@ import importlib
 import itertools
 import signal
 import tarfile
+from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 from titan_runs import ROOT, Runs
 
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.data.checked_reader import CheckedReader
 from torchft_plus.data.reader_state import from_json, to_json
 from torchft_plus.titan import assets
 from torchft_plus.titan.adapters import complete, load_adapter
@@ -41,9 +44,7 @@ def runs(tmp_path):
     started.close()
 
 
-@pytest.mark.parametrize("shuffle", [False, True])
-def test_a_streamed_dataset_resumes_from_a_state_in_json(tmp_path, shuffle):
-    assets.make(tmp_path, count=60)
+def open_stream(tmp_path, shuffle):
     data, states = find("torchtitan.components.data"), find("torchft_plus.titan.v04.loader_state")
     states.write_cursors_as_json()
     dataset = find("torchtitan.components.data.text_datasets:DATASETS")["c4"]
@@ -55,7 +56,14 @@ def test_a_streamed_dataset_resumes_from_a_state_in_json(tmp_path, shuffle):
     config = data.GrainDataLoader.Config(dataset=packed, shuffle=shuffle, streaming_shuffle_buffer_size=4)
     named = {"dp_world_size": 2, "dp_rank": 1, "max_context_length": 64, "num_tokens_per_microbatch": 128}
     named["tokenizer"] = tokenizer.build(tokenizer_path=str(tmp_path / "tokenizer"))
-    first, second = config.build(**named), config.build(**named)
+    return config.build(**named)
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_a_streamed_dataset_resumes_from_a_state_in_json(tmp_path, shuffle):
+    states = find("torchft_plus.titan.v04.loader_state")
+    assets.make(tmp_path, count=60)
+    first, second = open_stream(tmp_path, shuffle), open_stream(tmp_path, shuffle)
     try:
         list(itertools.islice(first, 7))
         text = to_json(states.LoaderState(first).state_dict())
@@ -66,6 +74,31 @@ def test_a_streamed_dataset_resumes_from_a_state_in_json(tmp_path, shuffle):
     finally:
         first.close()
         second.close()
+
+
+@pytest.mark.parametrize("same_process", [False, True])
+def test_a_cursor_that_another_process_pickled_is_not_loaded_and_the_stream_is_read_again(
+    tmp_path, monkeypatch, same_process
+):
+    states = find("torchft_plus.titan.v04.loader_state")
+    loads = Mock(wraps=states.pickle.loads)
+    monkeypatch.setattr(states, "pickle", SimpleNamespace(dumps=states.pickle.dumps, loads=loads))
+    monkeypatch.setattr(states, "to_json", lambda cursor: None)
+    assets.make(tmp_path, count=60)
+    with closing(open_stream(tmp_path, shuffle=False)) as first:
+        list(itertools.islice(first, 7))
+        text = to_json({"position": 7, "epoch": 0, "state": states.LoaderState(first).state_dict()})
+        expected = next(iter(first))
+    if not same_process:
+        monkeypatch.setattr(states, "_KEY", b"another key")
+    with closing(open_stream(tmp_path, shuffle=False)) as second:
+        reader = CheckedReader(
+            second, "0", Mock(), saver=states.LoaderState(second), epochs=1, note_every=1, state_every=None
+        )
+        reader.adopt({"0": (7, text)})
+        reader.seek(7)
+        assert torch.equal(next(reader)[0].input, expected.input)
+    assert any(call.args[0].hex() in text for call in loads.call_args_list) == same_process
 
 
 def test_qk_clipping_is_refused_unless_groups_may_differ(tmp_path):

@@ -1,14 +1,16 @@
 """The state of torchtitan 0.4's Grain dataloader as plain values, which other groups can keep.
 
-torchtitan pickles the cursor of a Hugging Face stream, and pickles are never sent over the network (P9). It is
+torchtitan pickles the cursor of a Hugging Face stream, and a pickle from another group is never loaded (P9). It is
 therefore made to write the cursor as JSON.
 """
 
 from __future__ import annotations
 
 import functools
+import hmac
 import importlib
 import pickle
+import secrets
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -16,8 +18,11 @@ from typing import Any
 import numpy as np
 
 from torchft_plus.data.reader_state import from_json, to_json
+from torchft_plus.state.errors import StateError
 
 _CURSOR = "json_cursor"
+_KEY = secrets.token_bytes(32)
+"""Signs the cursors that this process pickles. It never leaves the process."""
 
 
 @functools.cache
@@ -29,31 +34,42 @@ def write_cursors_as_json() -> None:
 
 def from_stock(state: Any) -> Any:
     """Return a loader's state from a stock job's checkpoint as ``LoaderState`` gives it."""
-    return _plain(_with_cursors(state, _dumps))
+    return _plain(_with_cursors(state, lambda cursor: _dumps(pickle.loads(cursor))))
 
 
 def to_stock(state: Any) -> Any:
     """Return the result of a loader's own ``state_dict`` as the stock job would have saved it."""
-    return _with_cursors(state, pickle.dumps)
+    return _with_cursors(state, lambda cursor: pickle.dumps(_loads(cursor)))
 
 
 def _dumps(cursor: object) -> bytes:
-    """A cursor that JSON cannot hold is pickled as usual, and stays in this process."""
+    """A cursor that JSON cannot hold is pickled, and only this process can load it."""
     text = to_json(_plain(cursor))
-    return pickle.dumps(cursor) if text is None else text.encode()
+    return _signed(pickle.dumps(cursor)) if text is None else text.encode()
 
 
 def _loads(data: bytes) -> object:
-    return from_json(data.decode())[1] if data.startswith(b"{") else pickle.loads(data)
+    return from_json(data.decode())[1] if data.startswith(b"{") else pickle.loads(_own_pickle(data))
 
 
-def _with_cursors(state: Any, dumps: Callable[[object], bytes]) -> Any:
+def _signed(pickled: bytes) -> bytes:
+    return hmac.new(_KEY, pickled, "sha256").hexdigest().encode() + b":" + pickled
+
+
+def _own_pickle(signed: bytes) -> bytes:
+    pickled = signed.partition(b":")[2]
+    if not hmac.compare_digest(signed, _signed(pickled)):
+        raise StateError("the cursor of a Hugging Face stream is a pickle from another process")
+    return pickled
+
+
+def _with_cursors(state: Any, convert: Callable[[bytes], bytes]) -> Any:
     if isinstance(state, dict):
         if isinstance(cursor := state.get("hf"), bytes):
-            state = {**state, "hf": dumps(_loads(cursor))}
-        return {key: _with_cursors(value, dumps) for key, value in state.items()}
+            state = {**state, "hf": convert(cursor)}
+        return {key: _with_cursors(value, convert) for key, value in state.items()}
     if type(state) in (list, tuple):
-        return type(state)(_with_cursors(item, dumps) for item in state)
+        return type(state)(_with_cursors(item, convert) for item in state)
     return state
 
 
@@ -68,7 +84,11 @@ class LoaderState:
         return _plain(self._loader.state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Inverse of ``state_dict``."""
+        """Inverse of ``state_dict``.
+
+        Raises:
+            StateError: another process has pickled a cursor.
+        """
         self._loader.load_state_dict(_restored(state_dict))
 
 
@@ -84,7 +104,9 @@ def _plain(state: Any) -> Any:
 
 def _restored(state: Any) -> Any:
     if isinstance(state, dict):
-        if _CURSOR in state:  # The brace is added here, so text from another group is never read as a pickle.
+        if isinstance(cursor := state.get("hf"), bytes):
+            _own_pickle(cursor)  # Refuse it before the loader has changed.
+        if _CURSOR in state:
             return b"{" + state[_CURSOR].encode()
         return {key: _restored(value) for key, value in state.items()}
     return type(state)(map(_restored, state)) if type(state) in (list, tuple) else state
