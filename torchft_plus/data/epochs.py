@@ -217,7 +217,8 @@ class EpochLoop(ABC):
             self._announced = None
 
     def _committed(self) -> int:
-        return self._source.committed(self._manager.positions)
+        # A step asks many times, and ``Manager.positions`` makes a copy.
+        return self._source.committed(self._manager._data.positions)  # pyright: ignore[reportPrivateUsage]
 
     def _restore_held(self) -> None:
         self._held.restore(self._manager.state)

@@ -26,6 +26,8 @@ class Notes:
     def __init__(self) -> None:
         self._pending: dict[str, list[float | torch.Tensor]] = {}
         self._received: Mapping[str, float] = {}
+        self._offers: dict[str, list[tuple[int, Any]]] = {}
+        """The priority and value of each offer in ``_received``, by key, in the same order on all ranks."""
 
     def add(self, key: str, number: float | torch.Tensor = 1.0) -> None:
         """Add ``number`` to the ``total`` of ``key``."""
@@ -41,12 +43,12 @@ class Notes:
 
     def chosen(self, key: str, default: Any = None) -> Any:
         """Return the last step's offer with the highest priority, or ``default``. All ranks break a tie alike."""
-        offers = self._offers(key)
+        offers = self._offers.get(key)
         return max(offers, key=lambda offer: offer[0])[1] if offers else default
 
     def offered(self, key: str) -> list[Any]:
         """Return the distinct offers of the last step, in the same order on all ranks."""
-        return [value for _, value in self._offers(key)]
+        return [value for _, value in self._offers.get(key, ())]
 
     def average(self, name: str, number: float | torch.Tensor) -> None:
         """Include ``number`` in the script's average of this name. See ``averages``."""
@@ -68,16 +70,22 @@ class Notes:
         own = script_scalars(sums)
         self._pending = {}
         self._received = {name.removeprefix(NOTE_PREFIX): sums[name] for name in sums if name not in own}
+        self._offers = _offers_by_key(self._received)
         return own, self._received
-
-    def _offers(self, key: str) -> list[tuple[int, Any]]:
-        texts = sorted(name.removeprefix(OFFER) for name in self._received if name.startswith(OFFER))
-        return [(priority, value) for name, priority, value in map(json.loads, texts) if name == key]
 
     def _append(self, name: str, number: float | torch.Tensor) -> None:
         # A tensor is read only when the step ends, so that the host does not wait for the device here.
         kept = number.detach().clone() if isinstance(number, torch.Tensor) else float(number)
         self._pending.setdefault(name, []).append(kept)
+
+
+def _offers_by_key(notes: Mapping[str, float]) -> dict[str, list[tuple[int, Any]]]:
+    offers: dict[str, list[tuple[int, Any]]] = {}
+    for name in sorted(notes):
+        if name.startswith(OFFER):
+            key, priority, value = json.loads(name.removeprefix(OFFER))
+            offers.setdefault(key, []).append((priority, value))
+    return offers
 
 
 def offered_in(sums: Mapping[str, float], key: str) -> list[Any]:
