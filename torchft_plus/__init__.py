@@ -18,12 +18,15 @@ from torchft_plus.compat.old_names import MOVED
 MOVED.install()
 
 if TYPE_CHECKING:
+    from torchft_plus.commands.run_job import run_job as run_job
     from torchft_plus.communicators.errors import CommunicatorError as CommunicatorError
+    from torchft_plus.config import ConfigError as ConfigError
     from torchft_plus.data import CommittedDataLoader as CommittedDataLoader
     from torchft_plus.data import CommittedStream as CommittedStream
     from torchft_plus.data import EpochDataLoader as EpochDataLoader
     from torchft_plus.data.constant_batch import ConstantBatch as ConstantBatch
     from torchft_plus.data.epoch_loader import DataLoopError as DataLoopError
+    from torchft_plus.launch.verdict import Verdict as Verdict
     from torchft_plus.manager.settings import SettingsError as SettingsError
     from torchft_plus.manager.training.outcome import Left as Left
     from torchft_plus.manager.training.outcome import ManagerError as ManagerError

@@ -1,9 +1,8 @@
-"""Agents started manually as in SkyPilot's task, by a real sshd, and by the real Monarch."""
+"""Agents started manually as in SkyPilot's task, and by a real sshd."""
 
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import json
 import os
 import shutil
@@ -33,10 +32,6 @@ MakeRun = Callable[..., ClusterRun]
 
 def agent_of(run: ClusterRun, name: str) -> int:
     return run.events("launcher", "host", host=run.life(name)["hosts"][0], state="up")[-1]["pid"]
-
-
-def parent_of(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
 def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: MakeRun) -> None:
@@ -234,47 +229,6 @@ def test_the_ssh_backend_starts_hosts_and_reports_an_unreachable_one(
     assert "Could not resolve" in run.events("launcher", "host", host="nobody.invalid")[0]["reason"]
     run.finish()
     server.terminate()
-
-
-@pytest.mark.long
-@pytest.mark.skipif(importlib.util.find_spec("monarch") is None, reason="needs the extra monarch")
-def test_the_monarch_backend_survives_a_killed_process_a_killed_mesh_and_an_excluded_host(
-    make_run: MakeRun,
-) -> None:
-    run = make_run(2, 'backend = "monarch"\nspare_hosts = 1\nmax_host_failures = 1')
-    run.launch()
-    run.await_all()
-    run.until(lambda: len(run.events("launcher", "host", state="up")) == 3, "the spare")
-    for what, name in (
-        ("a process", "replica_1"),
-        ("a mesh", "replica_0"),
-        ("a second process", "replica_1"),
-    ):
-        run.until(
-            lambda: run.events("launcher", "host")[-1]["state"] == "up", "Monarch to bring the lost host back"
-        )
-        since = kill([parent_of(agent_of(run, name))] if what == "a mesh" else run.life(name)["pids"])
-        back_s, (other,) = run.await_life(name, since), set(run.names) - {name}
-        print(
-            f"{what} killed: the other's longest gap {run.longest_gap_s(other, since):.3f} s, all train after {back_s:.2f} s"
-        )
-    moves = [(event["replica_id"], event["reason"]) for event in run.events("launcher", "moved")]
-    assert moves == [("replica_0", "has lost its host"), ("replica_1", "failed 2 times within 3600 s")]
-    assert [failure["healed"] for failure in run.finish()["failures"]] == [True] * 3
-
-
-@pytest.mark.long
-@pytest.mark.skipif(importlib.util.find_spec("monarch") is None, reason="needs the extra monarch")
-def test_a_pause_of_a_monarch_process_ends_no_group(make_run: MakeRun) -> None:
-    run = make_run(2, 'backend = "monarch"')
-    run.launch()
-    run.await_all()
-    process = parent_of(agent_of(run, "replica_0"))
-    os.kill(process, signal.SIGSTOP)
-    time.sleep(4)
-    os.kill(process, signal.SIGCONT)
-    run.await_all(time.time() + 3)
-    assert not run.finish()["failures"]
 
 
 @pytest.mark.parametrize("trouble", ["run file", "directory", "interpreter"])

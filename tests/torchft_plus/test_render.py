@@ -42,7 +42,6 @@ OF_ONE = [
     ("check --launch.backend lsf", "launch.backend is"),
     ("check --launch.ranks_per_replica 2 --launch.hosts_per_replica 2", "hosts_per_replica needs hosts"),
     ("check --launch.adopt true --launch.folder f", "launch.adopt needs hosts"),
-    ("check --launch.backend monarch --launch.adopt true --launch.folder f", "not supported on Monarch"),
     ("check --launch.backend monarch --launch.monarch_hosts mesh", "launch.monarch_hosts is 'mesh'"),
     ("check --launch.backend agents --launch.slurm_job 7", "launch.slurm_job applies only"),
     (f"{SSH} '[\"a\"]'", "launch.hosts has 1 hosts"),

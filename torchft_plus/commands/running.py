@@ -8,17 +8,16 @@ import logging
 import os
 import sys
 import textwrap
-from collections.abc import Mapping
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-from rich.console import Console
 
 from lighthouse.common.command_line import FAILED, GOOD, STATUSES, Parser, hint, seconds, whole
 from lighthouse.history.summary import Summary
 from lighthouse.tools import Command
 from torchft_plus.commands.run_arguments import add_run_flags
+from torchft_plus.commands.run_job import run_job
 from torchft_plus.config import ConfigError, RunFile, check_lighthouse
 from torchft_plus.config.chaos import selected
 from torchft_plus.config.paths import Expander
@@ -30,7 +29,7 @@ from torchft_plus.launch.display.view import standard_console
 from torchft_plus.launch.faults.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
 from torchft_plus.launch.host.main import serve
 from torchft_plus.launch.recovery_needs import describe_recovery
-from torchft_plus.launch.run import launch, load_for_launch, supervise, train
+from torchft_plus.launch.run import launch, load_for_launch, supervise
 from torchft_plus.launch.run_paths import for_agent, for_launcher
 from torchft_plus.launch.watch.watchdog import hang_limits
 from torchft_plus.process import fault_orders
@@ -86,17 +85,7 @@ def file_parser(command: str, description: str, epilog: str = STATUSES) -> Parse
 
 def start(options: argparse.Namespace) -> int:
     """Train, or rehearse if the run says so. Return the exit status."""
-    return int(launch(options.file, options.overrides, os.environ, standard_console(), _conduct))
-
-
-def _conduct(run_file: RunFile, environment: Mapping[str, str], console: Console) -> int:
-    if not run_file.launch.rehearse:
-        return train(run_file, environment, console)
-    from torchft_plus.verify.rehearsal.session import (
-        rehearse,  # It imports torch, which a launcher does not need.
-    )
-
-    return rehearse(run_file, environment, console)
+    return launch(options.overrides, os.environ, partial(run_job, options.file))
 
 
 def _check_parser() -> Parser:

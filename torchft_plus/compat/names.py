@@ -30,6 +30,7 @@ HOMES = {
     "CommittedDataLoader": "data",
     "CommittedStream": "data",
     "CommunicatorError": "communicators.errors",
+    "ConfigError": "config",
     "ConstantBatch": "data.constant_batch",
     "DataLoopError": "data.epoch_loader",
     "EpochDataLoader": "data",
@@ -41,9 +42,11 @@ HOMES = {
     "StateError": "state.errors",
     "UnsupportedLoopError": "manager.training.outcome",
     "UnsupportedStateError": "state.errors",
+    "Verdict": "launch.verdict",
     "WeightMismatchError": "weights",
     "WeightReader": "weights",
     "prepare": "torchft_api.preparation",
+    "run_job": "commands.run_job",
 }
 """The module below ``torchft_plus`` that provides each name."""
 

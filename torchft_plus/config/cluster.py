@@ -55,10 +55,6 @@ def check_cluster(options: ClusterOptions, ranks_per_replica: int, hosts_wanted:
     if options.backend == "local" and (options.hosts_per_replica > 1 or options.adopt):
         key = "adopt" if options.adopt else "hosts_per_replica"
         raise ConfigError(f'launch.{key} needs hosts, and launch.backend is "local": name another backend.')
-    if options.adopt and options.backend == "monarch":
-        raise ConfigError(
-            "launch.adopt is not supported on Monarch, whose processes exit with their client: remove it."
-        )
     if options.adopt and not folder:
         raise ConfigError("launch.adopt needs launch.folder, where the next launcher finds the run: set it.")
     if not is_address(options.bind, least_port=0):

@@ -319,6 +319,8 @@ class RunFile:
     """The overrides as arguments for the trainer, which reads the same file."""
     warnings: tuple[str, ...] = ()
     """Warnings about deprecated keys and keys that have no effect. ``check`` and the trainer print them."""
+    host_mesh: object = field(default=None, compare=False)
+    """The Monarch ``HostMesh`` that was passed to ``run_job``. It replaces ``launch.monarch_hosts``."""
 
     @property
     def name(self) -> str:

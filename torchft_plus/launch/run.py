@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import secrets
@@ -31,13 +32,14 @@ from torchft_plus.launch import autosaves
 from torchft_plus.launch.backends.kubernetes import KubernetesRun
 from torchft_plus.launch.check import check
 from torchft_plus.launch.display.launcher_page import LauncherPage
-from torchft_plus.launch.display.view import View, standard_console
+from torchft_plus.launch.display.view import View
 from torchft_plus.launch.events.backlog import Backlog
 from torchft_plus.launch.faults.chaos import Schedule
 from torchft_plus.launch.handover import check_adoptable
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.supervisor import LighthouseFailed, RunResult, Supervisor
 from torchft_plus.launch.updates import versions
+from torchft_plus.launch.verdict import Verdict, verdict_of
 
 _FIRST_VERSION = f"{versions.FOLDER}/1"
 
@@ -52,8 +54,11 @@ class RunEnded(ConfigError):
 
 def folder_of(run: RunFile) -> Path:
     """Return ``launch.folder``, or else a new name."""
-    stamp = time.strftime("%Y%m%d-%H%M%S")
-    return Path(run.launch.folder or f"outputs/{run.name}-{stamp}-{os.getpid()}").resolve()
+    if run.launch.folder:
+        return Path(run.launch.folder).resolve()
+    first = f"outputs/{run.name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
+    return Path(next(name for name in names if not os.path.lexists(name))).resolve()
 
 
 def make_folder(run: RunFile) -> Path:
@@ -125,43 +130,17 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
     return security
 
 
-def run(
-    path: Path,
-    arguments: Sequence[str],
-    environment: Mapping[str, str] = os.environ,
-    console: Console | None = None,
-) -> int:
-    """Run a run file to completion, display its progress, and print the verdict.
-
-    Args:
-        path: the run file.
-        arguments: overrides ``--section.key value``.
-        environment: the environment of the child processes.
-        console: where to display the run. Defaults to standard output.
-
-    Returns:
-        Exit status: see ``ExitCode``.
-
-    Raises:
-        ConfigError: the run file or the machine is unfit. Nothing was started.
-    """
-    return launch(path, arguments, environment, console or standard_console(), train)
-
-
-def train(run_file: RunFile, environment: Mapping[str, str], console: Console) -> int:
-    """Like ``supervise``, but return the exit status."""
-    summary = supervise(run_file, environment, console)
-    return ExitCode.NOT_FINISHED if summary is None else summary.exit_code
+def train(run_file: RunFile, environment: Mapping[str, str], console: Console) -> Verdict:
+    """Like ``supervise``, but return the verdict."""
+    folder = folder_of(for_launcher(run_file, environment))
+    run_file = replace(run_file, launch=replace(run_file.launch, folder=escape(str(folder))))
+    return verdict_of(supervise(run_file, environment, console), folder)
 
 
 def launch(
-    path: Path,
-    arguments: Sequence[str],
-    environment: Mapping[str, str],
-    console: Console,
-    conduct: Callable[[RunFile, Mapping[str, str], Console], int],
+    arguments: Sequence[str], environment: Mapping[str, str], conduct: Callable[[Sequence[str]], Verdict]
 ) -> int:
-    """Like ``run``, with ``conduct`` in place of ``train``. On Kubernetes, a run that cannot start is removed."""
+    """Pass the overrides to ``conduct``, and return the exit status. On Kubernetes, a run that cannot start is removed."""
     name = environment.get(RUN_VARIABLE) if "--launch.backend=kubernetes" in arguments else None
     if name and arguments[-1].endswith(RUN_UID):
         # If this fails, nothing is deleted, because the groups may be training. The Job's next pod tries again.
@@ -169,7 +148,7 @@ def launch(
     folders = [word.partition("=")[2] for word in arguments if word.startswith("--launch.folder=")]
     adopts = bool(folders) and os.path.exists(Path(folders[-1], "events"))
     try:
-        return conduct(load_for_launch(path, arguments), environment, console)
+        return conduct(arguments).exit_code
     except ConfigError as error:
         if name and isinstance(error, RunEnded):
             job = KubernetesRun(name)
@@ -196,9 +175,12 @@ def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
 def supervise(
     run_file: RunFile, environment: Mapping[str, str], console: Console, chaos: Schedule | None = None
 ) -> Summary | None:
-    """Like ``run``, but return the summary, or None if the Lighthouse did not start.
+    """Run a run file to its end and display it. Return the summary, or None if the Lighthouse did not start.
 
     ``chaos`` replaces the file's faults, and leaves the verdict to the caller.
+
+    Raises:
+        ConfigError: The run file or the machine is unfit. Nothing was started.
     """
     run_file = for_launcher(run_file, environment)
     check(run_file, thorough=False)
@@ -224,6 +206,8 @@ def supervise(
             view.page = LauncherPage(bind, run_file.fault_tolerance.job_id, security)
         supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos)
     except ConfigError:
+        if view.page is not None:
+            view.page.close()
         if history.description is None:  # The same command must work once the error is fixed.
             for name in created:
                 with contextlib.suppress(OSError):

@@ -143,6 +143,7 @@ NOTICE_OVERTIME = Deadline(
 SLURM_COMMAND = Deadline(
     START_S, "A SLURM command", "The run does not start, or requests its nodes again.", Cost.CALL
 )
+MONARCH_CALL = Deadline(START_S, "Monarch to start an agent", "The launcher tries again.", Cost.NOTHING)
 HOST_POD = Deadline(
     START_S,
     "The unreachable node of a host's pod, unless the others train without its group",

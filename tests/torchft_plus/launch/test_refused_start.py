@@ -2,8 +2,7 @@
 
 import pytest
 
-from torchft_plus.config import ConfigError
-from torchft_plus.launch.run import run
+from torchft_plus import ConfigError, run_job
 
 
 @pytest.mark.parametrize("name", ["token", "versions/1/model.pt"])
@@ -15,6 +14,6 @@ def test_a_users_file_under_one_of_our_names_stays(tmp_path, monkeypatch, name):
     text = '[launch]\nreplicas = 1\ncommand = ["python", "train.py"]\nfolder = "out"\ncopy_code = true\n'
     (tmp_path / "run.toml").write_text(text)
     with pytest.raises(ConfigError, match="name another"):
-        run(tmp_path / "run.toml", [])
+        run_job(tmp_path / "run.toml")
     assert file.read_text() == "mine"
     assert not (tmp_path / "out/events").exists()

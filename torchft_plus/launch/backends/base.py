@@ -147,25 +147,7 @@ class CommandBackend(Backend, ABC):
 
     def _start(self, host: str, command: AgentCommand) -> subprocess.Popen[bytes]:
         words, environment, stdin = self.command(host, command)
-        log = command.log_of(host)
-        log.parent.mkdir(exist_ok=True)
-        with contextlib.ExitStack() as files:
-            output = subprocess.DEVNULL
-            with contextlib.suppress(OSError):  # Start the agent even if the disk is full.
-                output = files.enter_context(log.open("ab"))
-            # A separate session lets the command, the agent and its ranks outlive the launcher.
-            process = subprocess.Popen(
-                words,
-                env=dict(environment),
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-        assert process.stdin is not None
-        with contextlib.suppress(OSError), process.stdin:
-            process.stdin.write(stdin)
-        return process
+        return start_detached(words, environment, stdin, command.log_of(host))
 
     def poll(self) -> list[Loss]:
         for host, (started, log) in list(self._running.items()):
@@ -176,9 +158,7 @@ class CommandBackend(Backend, ABC):
 
     def _loss(self, host: str, process: subprocess.Popen[bytes], log: Path) -> Loss:
         program = os.path.basename(str(process.args[0]))  # pyright: ignore[reportIndexIssue]
-        reason = (
-            f"{program} exited with status {process.returncode}{''.join(map(_last_line, self.logs(log)))}"
-        )
+        reason = f"{program} exited with status {process.returncode}{''.join(map(last_line, self.logs(log)))}"
         return Loss(host, reason, self.proves_death(process.returncode))
 
     def close(self, keep_agents: bool) -> None:
@@ -196,7 +176,32 @@ class CommandBackend(Backend, ABC):
                 process.wait(deadlines.CLEAN_UP.s)
 
 
-def _last_line(log: Path) -> str:
+def start_detached(
+    words: list[str], environment: Mapping[str, str], stdin: bytes, log: Path
+) -> subprocess.Popen[bytes]:
+    """Start an agent, or the command that starts it, and append its output to ``log``. Raises OSError."""
+    log.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.ExitStack() as files:
+        output = subprocess.DEVNULL
+        with contextlib.suppress(OSError):  # Start the agent even if the disk is full.
+            output = files.enter_context(log.open("ab"))
+        # A separate session lets the command, the agent and its ranks outlive the launcher.
+        process = subprocess.Popen(
+            words,
+            env=dict(environment),
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+    assert process.stdin is not None
+    with contextlib.suppress(OSError), process.stdin:
+        process.stdin.write(stdin)
+    return process
+
+
+def last_line(log: Path) -> str:
+    """Return the last line of ``log`` as " (LINE)", or an empty string."""
     with contextlib.suppress(OSError, IndexError), log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - 300))
         return f" ({file.read().decode(errors='replace').strip().splitlines()[-1]})"

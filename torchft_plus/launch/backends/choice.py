@@ -44,12 +44,11 @@ def make_fleet(
     """Create a ``LocalFleet`` or a ``RemoteFleet``. Raises ConfigError."""
     if run.launch.is_local:
         return LocalFleet(run, folder, follower.environment, events, follower)
-    return RemoteFleet(
-        run, folder, environment, security, _backend(run, environment), follower, earlier_hosts
-    )
+    backend = _backend(run, environment, adopts=bool(earlier_hosts))
+    return RemoteFleet(run, folder, environment, security, backend, follower, earlier_hosts)
 
 
-def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:
+def _backend(run: RunFile, environment: Mapping[str, str], adopts: bool) -> Backend:
     options, for_workers = run.launch.cluster, run.worker_layout.host_names
     match options.backend:
         case "slurm":
@@ -68,7 +67,7 @@ def _backend(run: RunFile, environment: Mapping[str, str]) -> Backend:
                 bool(run.launch.max_replicas),
             )
         case "monarch":
-            return MonarchBackend(numbered_hosts(run) + for_workers, options.monarch_hosts)
+            return MonarchBackend(numbered_hosts(run) + for_workers, run, adopts)
         case _:
             hosts = numbered_hosts(run)
             return Backend(hosts + for_workers, numbered_hosts(run, run.launch.most_hosts)[len(hosts) :])

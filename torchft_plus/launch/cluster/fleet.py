@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -152,6 +153,7 @@ class LocalFleet:
         self._follower = follower
         self._host_of: dict[str, str] = {}
         self._is_up = False
+        self._restore = contextlib.ExitStack()
         self._notices = NoticeWatch(run, self.hosts, folder / "logs", environment, events)
 
     @property
@@ -161,7 +163,8 @@ class LocalFleet:
     def open(self, now_s: float) -> None:
         self._agent.open(now_s)
         if threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGUSR2, self._notices.on_signal)
+            previous = signal.signal(signal.SIGUSR2, self._notices.on_signal)
+            self._restore.callback(signal.signal, signal.SIGUSR2, previous)
 
     def address_of(self, host: str) -> str:
         return "127.0.0.1"
@@ -218,4 +221,7 @@ class LocalFleet:
         return []
 
     def close(self, now_s: float, keep_ranks: bool = False) -> bool:
-        return self._notices.close() & self._agent.close()
+        is_closed = self._notices.close() & self._agent.close()
+        if is_closed:
+            self._restore.close()
+        return is_closed

@@ -24,7 +24,7 @@ from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.checker import Checker
 from torchft_plus.launch.host.incarnation import HostIncarnation, Rank
 from torchft_plus.launch.host.ports import PortPicker
-from torchft_plus.launch.host.process import ChildProcess, reap_orphans
+from torchft_plus.launch.host.process import ChildProcess, reap_orphans, spare_children
 from torchft_plus.launch.host.programs import Program
 from torchft_plus.launch.host.rank_environment import (
     Place,
@@ -129,7 +129,8 @@ class HostAgent:
         ]
 
     def open(self, now_s: float) -> None:
-        """Start the zygote. Until ``close``, this process adopts orphans and reaps all children but ``ChildProcess`` objects."""
+        """Start the zygote. Until ``close``, this process adopts orphans and reaps them."""
+        spare_children()
         prctl.adopt_orphans(True)
         self._stacks.open()
         self.poll(now_s)

@@ -28,6 +28,10 @@ _RELAY = ["/usr/bin/env"] if os.access("/usr/bin/env", os.X_OK) and "=" not in s
 """``Popen`` waits for the first exec. Unlike the interpreter, this program is not on shared storage."""
 _owned: set[int] = set()
 """The pids whose exit status a ``ChildProcess`` has yet to take."""
+_spared: set[int] = set()
+"""The children that the caller of ``run_job`` had before the run."""
+_THIS_THREAD = 0x20000000
+"""``__WNOTHREAD`` of wait(2). Orphans go to the main thread, so the children of other threads are never among them."""
 
 
 def parse_exiting(stat: bytes) -> int | None:
@@ -45,13 +49,29 @@ def dying_with_parent(command: Sequence[str]) -> list[str]:
     return [*_RELAY, sys.executable, "-I", "-S", str(wrapper), str(os.getpid()), *command]
 
 
+def spare_children() -> None:
+    """Make ``reap_orphans`` leave the present children alone, so that their owner still gets their exit status."""
+    _spared.clear()
+    _spared.update(_children())
+
+
 def reap_orphans() -> None:
     """Reap the descendants that this process has adopted (``prctl.adopt_orphans``), such as a dead rank's data loaders."""
-    with contextlib.suppress(ChildProcessError):
-        while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
-            if ended.si_pid in _owned:
-                return  # The process's owner reaps it soon, and the next call sees the remaining ones.
-            os.waitpid(ended.si_pid, 0)
+    with contextlib.suppress(ChildProcessError, ProcessLookupError):
+        ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT | _THIS_THREAD)
+        if ended is None:
+            return
+        for pid in {ended.si_pid, *_children()} - _owned - _spared:
+            if os.getsid(pid) != os.getsid(0):  # No descendant of a ``ChildProcess`` is in this session.
+                os.waitpid(pid, os.WNOHANG)
+
+
+def _children() -> list[int]:
+    """Return the children of this thread, if the kernel lists them."""
+    try:
+        return [int(pid) for pid in Path("/proc/thread-self/children").read_bytes().split()]
+    except OSError:
+        return []
 
 
 class ChildProcess:

@@ -19,6 +19,7 @@ from torchft_plus.launch.check import check
 from torchft_plus.launch.host.rank_environment import rank_command
 from torchft_plus.launch.run import folder_of, supervise
 from torchft_plus.launch.run_paths import for_launcher
+from torchft_plus.launch.verdict import Verdict, verdict_of
 from torchft_plus.process.witness_notes import COMPARED_STEPS, NOTES, VARIABLE, Brief
 from torchft_plus.verify.rehearsal import one_job
 from torchft_plus.verify.rehearsal.measurements import Memory, usual_step_s
@@ -27,14 +28,13 @@ from torchft_plus.verify.rehearsal.stages import Stages, StockWatch
 from torchft_plus.verify.steps import Agreement, compare_steps
 from torchft_plus.verify.stock_job import NO_STOCK_JOB, has_stock_job, stock_groups, with_stock_command
 from torchft_plus.verify.testimony import Testimony, read_notes, testimony_of
-from torchft_plus.verify.verdict import Outcome
 
 REPORT_FILE = "rehearsal.txt"
 _STARTS_AGENTS = ("local", "slurm", "ssh")
 """With these backends, the hosts can serve a second launcher."""
 
 
-def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> Outcome:
+def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> Verdict:
     """Rehearse the job, and print the report. Raises ConfigError if it cannot start."""
     expanded = for_launcher(run, environment)
     check(expanded, thorough=False)
@@ -45,6 +45,9 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     if not stock.timing.obstacle:
         console.out("Running a few steps of the stock job.", highlight=False)
         stock.start(environment, limit_s)
+    if stock.signal_status:
+        message = "A signal has ended the rehearsal."
+        return Verdict(exit_code=stock.signal_status, message=message, folder=folder, summary={})
     stages = Stages(run.replica_ids, limit_s)
     summary = supervise(stock.our_run(), environment, console, stages)
     outcome, report = conclude(run, stages, summary, stock.timing, stock.compare())
@@ -54,7 +57,7 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     except OSError as error:
         heading = f"The rehearsal's report, which cannot be written to the run folder ({error.strerror}):"
     console.out(f"\n{heading}\n\n{report}", highlight=False)
-    return outcome
+    return replace(verdict_of(summary, folder), exit_code=int(outcome), message=report.splitlines()[-1])
 
 
 def _obstacle_to_stock(run: RunFile, folder: Path) -> str:
@@ -72,6 +75,8 @@ class _StockJob:
         self._run = run
         self._folder = folder / "stock"
         self.timing = StockTiming(obstacle=_obstacle_to_stock(run, folder))
+        self.signal_status = 0
+        """The exit status if a signal has ended the stock job. It was meant for the whole rehearsal."""
         self._store: Any = None
         self._brief = Brief(secrets.randbits(31), run.launch.replicas, int(run.launch.patch_trainers))
         self._testimony = Testimony()
@@ -91,7 +96,8 @@ class _StockJob:
             self.timing = StockTiming(obstacle=str(error).rstrip("."))
             return
         if summary is not None and summary.exit_code > 128:
-            raise SystemExit(summary.exit_code)  # The signal was meant for the whole rehearsal.
+            self.signal_status = summary.exit_code
+            return
         notes = self._take_notes()
         starts = [note for note in notes if "began_s" in note]
         self.timing = _timing_of(starts, log)

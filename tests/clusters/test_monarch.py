@@ -1,0 +1,164 @@
+"""The Monarch backend and ``run_job`` under the real Monarch. These tests need root, for network namespaces."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+from cluster_run import ClusterRun, kill
+from monarch_cluster import PYTHON, MonarchCluster
+from reference_experiment import Experiment
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
+MakeRun = Callable[..., ClusterRun]
+MakeCluster = Callable[[ClusterRun, int], MonarchCluster]
+CUT_S = 100
+"""Longer than Monarch's limits for a message, a reconnection and an orphaned process."""
+
+
+@pytest.fixture
+def make_cluster(make_run: MakeRun) -> Iterator[MakeCluster]:
+    with contextlib.ExitStack() as clusters:
+
+        def make(run: ClusterRun, count: int) -> MonarchCluster:
+            cluster = clusters.enter_context(contextlib.closing(MonarchCluster(run, count)))
+            cluster.start_workers()
+            return cluster
+
+        yield make
+
+
+def agent_of(run: ClusterRun, name: str) -> int:
+    return run.events("launcher", "host", host=run.life(name)["hosts"][0], state="up")[-1]["pid"]
+
+
+def await_hosts(run: ClusterRun, count: int, since: float = 0.0) -> None:
+    run.until(lambda: len(run.events("launcher", "host", since, state="up")) >= count, "the hosts", 400)
+
+
+def test_the_groups_outlive_the_controllers_link_and_two_controllers(
+    make_run: MakeRun, make_cluster: MakeCluster
+) -> None:
+    run = make_run(2, "adopt = true\nspare_hosts = 1")
+    cluster = make_cluster(run, 3)
+    cluster.start_controller()
+    await_hosts(run, 3)
+    run.await_all()
+    lives = [run.life(name) for name in run.names]
+
+    cluster.network.unplug("head")
+    time.sleep(CUT_S)
+    healed = time.time()
+    cluster.network.heal()
+    run.await_all(time.time())
+    assert run.await_all(healed - CUT_S / 5) < healed, "they trained until the end of the cut"
+
+    since = kill([run.launcher.pid])
+    cluster.start_controller()
+    await_hosts(run, 3, since)
+    run.await_all(time.time())
+    assert [run.life(name) for name in run.names] == lives
+
+    # The new controller can use Monarch: the group moves to the spare, and its old host gets a new agent.
+    since = kill([agent_of(run, "replica_1")])
+    run.await_life("replica_1", since)
+    await_hosts(run, 1, since)
+
+    # The third one cannot, because Monarch does not attach to a mesh with a dead worker.
+    since = kill([run.launcher.pid])
+    cluster.lose_host(run.life("replica_1")["hosts"][0])
+    cluster.start_controller()
+    run.await_life("replica_1", since)
+    summary = run.finish()
+    assert run.life("replica_0") == lives[0]
+    assert (summary["total_losses"], [failure["healed"] for failure in summary["failures"]]) == (
+        [],
+        [True] * 2,
+    )
+    assert {event["step"] for event in run.events("replica_0.0", "commit")} == set(
+        range(1, summary["steps"] + 1)
+    )
+    cluster.await_idle()
+
+
+def test_the_command_line_survives_a_paused_agent_a_killed_agent_and_an_excluded_host(
+    make_run: MakeRun,
+) -> None:
+    run = make_run(2, 'backend = "monarch"\nspare_hosts = 1\nmax_host_failures = 1\nbind = "127.0.0.1:0"')
+    run.launcher = run.start("launcher", [PYTHON, "-m", "torchft_plus", "run", "run.toml"])
+    await_hosts(run, 3)
+    run.await_all()
+
+    kill([agent_of(run, "replica_0")], signal.SIGSTOP)
+    log = run.folder / f"logs/agent-{run.life('replica_0')['hosts'][0]}.log"
+    run.until(lambda: "already has an agent" in log.read_text(), "a second agent to give way")
+    run.await_all(kill([agent_of(run, "replica_0")], signal.SIGCONT))
+
+    run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
+    since = kill([agent_of(run, "replica_0")])
+    run.await_life("replica_0", since)
+    await_hosts(run, 1, since)
+    run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
+    moves = [(event["replica_id"], event["reason"]) for event in run.events("launcher", "moved")]
+    assert moves == [("replica_0", "has lost its host"), ("replica_1", "failed 2 times within 3600 s")]
+    assert [failure["healed"] for failure in run.finish()["failures"]] == [True] * 3
+
+
+SEVERAL_RUNS = """
+import os, time, monarch.actor, pytest
+from torchft_plus import ConfigError
+
+for wrong, message in [(["a", "b"], "expected a Monarch HostMesh"), (hosts.slice(hosts=0), "allocate more")]:
+    with pytest.raises(ConfigError, match=message):
+        run_job("run.toml", [address], hosts=wrong)
+assert run_job("run.toml", [address, "--launch.host_python=./mute"], hosts=hosts).exit_code == 143
+while not os.path.exists("continue"):
+    time.sleep(0.1)
+
+hook = monarch.actor.unhandled_fault_hook
+words = [address, "--launch.folder=second", "--launch.replicas=1", '--launch.command=["sh", "-c", "exit 2"]']
+assert run_job("run.toml", words, hosts=hosts).exit_code == 2
+assert monarch.actor.unhandled_fault_hook is hook
+"""
+
+
+def test_a_script_keeps_its_mesh_after_refusals_a_stop_and_a_host_that_dies_while_it_starts(
+    make_run: MakeRun, make_cluster: MakeCluster
+) -> None:
+    run = make_run(3, "zygote = false")
+    mute = run.directory / "mute"  # In place of agents: two that never connect, and one that fails.
+    mute.write_text(
+        '#!/bin/sh\ncase "$*" in *host-2-0*) echo no such module; exit 1;; esac\ntouch started.$$\nexec sleep 2000\n'
+    )
+    mute.chmod(0o700)
+    cluster = make_cluster(run, 3)
+    cluster.start_controller(SEVERAL_RUNS)
+
+    def await_loss(host: str) -> str:
+        run.until(lambda: run.events("launcher", "host", host=host, state="lost"), f"the loss of {host}", 400)
+        return run.events("launcher", "host", host=host, state="lost")[0]["reason"]
+
+    assert await_loss("host-2-0") == "its agent exited with status 1 (no such module)"
+    run.until(lambda: len(list(run.directory.glob("started.*"))) == 2, "the agents")
+    cluster.lose_host("host-1-0")
+    assert "Monarch cannot start its agent" in await_loss("host-1-0")
+    run.launcher.terminate()
+    cluster.await_idle()
+    (run.directory / "continue").touch()
+    assert run.launcher.wait(300) == 0
+    run.launcher = None
+    cluster.await_idle()
+
+
+def test_the_reference_experiment(make_run: MakeRun, make_cluster: MakeCluster) -> None:
+    run = make_run(2)
+    experiment = Experiment(run.directory, launch={"spare_hosts": 1, "folder": "run"})
+    cluster = make_cluster(run, 3)
+    cluster.start_controller()
+    experiment.run(cluster)
+    assert [event["host"] for event in experiment.events("launcher", "moved")] == ["host-2-0"]
+    run.launcher = None
+    cluster.await_idle()
