@@ -38,6 +38,7 @@ from torchft_plus.manager.job.rendezvous import Rendezvous
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.job.steps import iterate_steps
+from torchft_plus.manager.job.window_exit import WindowExit
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.start import fixed_settings, identity, same_program
@@ -155,6 +156,7 @@ class Manager:
         self._evaluations = Evaluations(
             self._job, Rendezvous(self._runtime, "evaluation"), self._is_asked_to_leave, self._raise_if_told
         )
+        self._window_exit = WindowExit(self._runtime)
         self._generators = GlobalGenerators()
         self._publishing = Publishing(self._runtime, lambda: self.state.holds_state and not self._unapplied)
         self.state.register_values("torchft_plus", self._get_values, self._set_values)
@@ -309,6 +311,7 @@ class Manager:
             )
         self._publishing.refuse_windows(True)
         self._status.windowed = True
+        self._runtime.sentinel.digest_each_commit_by_default()
 
     def inner_step_done(self) -> None:
         """Report progress to hang detection, and let joining groups read the state of the last sync."""
@@ -364,6 +367,14 @@ class Manager:
         """
         try:
             self._raise_if_told()
+        except Left as left:
+            self._leave(left)
+            raise
+
+    def _between_inner_steps(self, rest_s: float) -> None:
+        """See ``WindowExit``."""
+        try:
+            self._window_exit.between_inner_steps(rest_s)
         except Left as left:
             self._leave(left)
             raise
@@ -796,8 +807,16 @@ class Manager:
                     torch.save({"model": model.state_dict(), "progress": save.progress}, "final.tmp")
                     os.replace("final.tmp", "final.pt")
         """
+        return self._saving(name, last)
+
+    @contextmanager
+    def _saving(self, name: str, last: bool) -> Generator[Save]:
         misuse = "Call saving() on every rank, not only where is_writer() is True"
-        return self._job.saving(name, last=last, misuse=misuse)
+        with self._job.saving(name, last=last, misuse=misuse) as save:
+            yield save
+        if save.is_writer and save.written:
+            for observer in self._observers:
+                observer.script_has_saved()
 
     def progress(self) -> dict[str, Any]:
         """Return the committed step, data positions and changed module attributes as JSON, for a checkpoint of your own."""
@@ -1220,6 +1239,8 @@ class Manager:
         self._leaving.has_left(left)
         if not self.in_step:
             self._generators.step_begins(self._loop.core.head.step)
+        for observer in self._observers:
+            observer.has_left()
         self._leaving.save(within_step=self.in_step and not self.windowed)
 
     def _note_end(self, ended: Ended) -> None:

@@ -16,12 +16,18 @@ from typing import Any
 
 from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
 from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.deadlines.launcher import STOP_GRACE
 from lighthouse.common.security import Security, SecurityError
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.compat.keys import warn_of_keywords
 from torchft_plus.config.autosave_location import expand_autosave
-from torchft_plus.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options, resolve_options
+from torchft_plus.config.options import (
+    DEFAULT_AUTOSAVE_VARIABLE,
+    STOP_GRACE_VARIABLE,
+    Options,
+    resolve_options,
+)
 from torchft_plus.config.paths import Expander
 from torchft_plus.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
 from torchft_plus.process import succession, version
@@ -73,6 +79,8 @@ class Settings(Options):
     """The running incarnation of this group that the launcher wants this one to replace, or empty."""
     default_autosave: str = ""
     """The launcher's folder for autosaves, which applies unless ``autosave`` is set."""
+    stop_grace_ms: int = round(1000 * STOP_GRACE.default_s)
+    """The launcher's ``stop_grace_s``, which decides whether a leaving group finishes its window."""
 
     @classmethod
     def resolve(
@@ -163,6 +171,7 @@ class Settings(Options):
             canary=bool(env.get(version.CANARY_VARIABLE)),
             predecessor=env.get(succession.VARIABLE, ""),
             default_autosave=env.get(DEFAULT_AUTOSAVE_VARIABLE, ""),
+            stop_grace_ms=_integer(env, STOP_GRACE_VARIABLE, cls.stop_grace_ms),
             **chosen.options(),
         )
 

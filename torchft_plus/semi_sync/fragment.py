@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from typing import cast
 
 import torch
@@ -47,6 +48,8 @@ class Fragment:
         self.shared = [Parameter(parameter.detach().clone()) for parameter in self.local]
         """The global copy."""
         self.outer_optimizer = outer_optimizer
+        self.is_global = True
+        """Whether the model's parameters equal the global copy. Clear it after an inner step."""
         self._alpha = alpha
         _redirect(outer_optimizer, named, self.shared, elsewhere)
 
@@ -86,12 +89,33 @@ class Fragment:
                 local_part(local.detach()).copy_(local_part(shared.detach()))
             elif self._alpha < 1:
                 local_part(local.detach()).lerp_(local_part(shared.detach()), 1 - self._alpha)
+        self.is_global = self._alpha == 0
 
     @torch.no_grad()
     def reset(self) -> None:
         """Overwrite the model's parameters with the global copy, dropping local progress."""
         for shared, local in zip(self.shared, self.local, strict=True):
             local_part(local.detach()).copy_(local_part(shared.detach()))
+        self.is_global = True
+
+    @contextmanager
+    def global_in_model(self) -> Generator[None]:
+        """Give the model the global parameters within the block. The local ones wait in host memory."""
+        if self.is_global:
+            yield
+            return
+        # Autograd does not see writes through ``data``, so the block may lie between a forward and its backward.
+        tensors = [local_part(local.detach()).data for local in self.local]
+        kept = [tensor.to("cpu", copy=True) for tensor in tensors]
+        try:
+            for tensor, shared in zip(tensors, self.shared, strict=True):
+                tensor.copy_(local_part(shared.detach()))
+            self.is_global = True
+            yield
+        finally:
+            for tensor, own in zip(tensors, kept, strict=True):
+                tensor.copy_(own)
+            self.is_global = False
 
     @torch.no_grad()
     def copy_from_model(self) -> None:

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol
 
 import torch
@@ -25,6 +26,7 @@ from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.fragment_reduction import FragmentReduction
+from torchft_plus.semi_sync.pace import WindowPace
 from torchft_plus.semi_sync.schedule import Forecast, Schedule, TimedWindow, forecast
 from torchft_plus.state.model.registry import StateRegistry
 
@@ -81,7 +83,7 @@ class OuterLoop:
         codec: compresses the pseudo-gradients.
         error_feedback: add the codec's rounding error to the fragment's next pseudo-gradient.
         after_backward: whether a delayed sync may run beside the script's own collectives. See ``LaunchGate``.
-        syncs: number of the run's last sync. A group that is still catching up then stops waiting for its state.
+        syncs: number of the run's last sync. No window follows it, and a group that is catching up stops waiting.
         on_commit: called with each committed sync before the next window begins, also while this group is catching up.
         before_step: like ``on_commit``, but called before the outer optimizer steps.
         before_leaving: called by ``exit_if_left`` with the exception that it is about to raise.
@@ -121,6 +123,7 @@ class OuterLoop:
         self._before_step = before_step
         self._before_leaving = before_leaving
         self._clock = clock
+        self._pace = WindowPace()
         self._opened = False
         self._left: Left | None = None
         """Set once this group has left after a sync. No window is open then, and none will begin."""
@@ -178,6 +181,31 @@ class OuterLoop:
         """
         return self._not_finite and self._inner_steps == 0
 
+    @property
+    def rest_s(self) -> float:
+        """The expected time until the running window is committed."""
+        if self._joined:
+            return 0.0  # It ends with the other groups' window, which only they can predict.
+        steps_s = (self._schedule.window - self._inner_steps) * self._pace.step_s
+        if self._timed is not None:
+            steps_s = min(steps_s, self._started_s + self._timed.seconds - self._clock())
+        if self._forecast is not None:
+            steps_s = min(steps_s, self._synced_s + self._forecast.seconds - self._clock())
+        return max(0.0, steps_s) + self._pace.sync_s
+
+    @property
+    def is_global(self) -> bool:
+        """Whether the model has the global parameters."""
+        return all(fragment.is_global for fragment in self._fragments)
+
+    @contextmanager
+    def global_in_model(self) -> Generator[None]:
+        """Give the model the global parameters within the block, and its own again afterwards."""
+        with ExitStack() as stack:
+            for fragment in self._fragments:
+                stack.enter_context(fragment.global_in_model())
+            yield
+
     def open(self) -> bool:
         """Join the run. Blocks for the first quorum and, if other groups are ahead, for their state. Idempotent.
 
@@ -221,6 +249,9 @@ class OuterLoop:
         """
         self.exit_if_left()
         self._manager.inner_step_done()
+        self._pace.step_done(self._clock())
+        for fragment in self._fragments:
+            fragment.is_global = False
         self._inner_steps += 1
         self._since_set = [steps + 1 for steps in self._since_set]
         self._tokens_since_set = [before + tokens for before in self._tokens_since_set]
@@ -305,6 +336,7 @@ class OuterLoop:
         turn = self._turn()
         self._not_finite = False
         outcome = self._manager.finish_step(None if scalars is None else scalars(), positions)
+        self._pace.sync_done(self._clock())
         self._note_speeds(outcome)
         if not outcome.refused:
             self._conclude(turn, outcome)
@@ -320,12 +352,14 @@ class OuterLoop:
                 self._fragments[turn].reset()
                 self._forget(turn)
         self._fragments[turn].clear_pseudo_gradient()
+        if outcome.head.step == self._syncs and not outcome.catching_up:
+            self._end_window()  # The run ends as it does without windows, also if this group was asked to leave.
+            return outcome
         try:
             self._next_window()
         except Left as left:
-            # A joiner has nothing to save, and the checkpoint of the run's last sync passes to another group.
-            if outcome.refused or not self._manager.is_participating() or outcome.head.step == self._syncs:
-                raise
+            if outcome.refused or not self._manager.is_participating():
+                raise  # A joiner has nothing to save.
             self._left = left
         return outcome
 
@@ -340,10 +374,13 @@ class OuterLoop:
         if self._on_commit is not None:
             self._on_commit(outcome)
 
-    def _next_window(self) -> None:
-        """Begin a window; while this group is catching up, take part in the others' syncs without contributing."""
+    def _end_window(self) -> None:
         self._joined = self._launched = False
         self._inner_steps = 0
+
+    def _next_window(self) -> None:
+        """Begin a window; while this group is catching up, take part in the others' syncs without contributing."""
+        self._end_window()
         plan = self._manager.start_step()
         while plan.catching_up:
             turn = self._turn()
@@ -357,6 +394,7 @@ class OuterLoop:
         if self._joined or plan.caught_up:
             self._take_over()
         self._started_s = self._clock()
+        self._pace.window_begins(self._started_s)
 
     def _take_over(self) -> None:
         """Resume from the global copy after catching up, and end this window when the other groups end theirs."""

@@ -85,6 +85,12 @@ class Sentinel:
         self._evidence: pb.RankEvidence | None = None
         """Cached evidence for ``_recent``, which rarely changes."""
 
+    def digest_each_commit_by_default(self) -> None:
+        """Call before the first step if commits are so rare that a short run would end before its first digest."""
+        if self._every is None:
+            self._every = 1
+            self._cadence = Cadence(1)
+
     # --- at the ends of a step -----------------------------------------------------------------------------------
 
     def step_begins(self, head: Head, slices: int) -> None:
@@ -175,9 +181,11 @@ class Sentinel:
     def whole(self, head: Head) -> None:
         """Write a digest of the whole state of ``head`` to the event log. Call when training ends or pauses."""
         unwinding = sys.exc_info()[0] is not None
-        if self._off or self._torn or unwinding or not head.step or self._whole == head:
+        if self._off or self._torn or unwinding or not head.step:
             return
         self.before_update()
+        if self._whole == head:
+            return
         try:
             pending = self._start(head, self._lay_out(), 0, 1)
         except Exception as error:  # noqa: BLE001 - as above

@@ -269,6 +269,9 @@ class Trainer:
         for inner in range(1, self._schedule.window):
             self.runtime.touch("compute")
             self.runtime.server.publish(self._core.head)
+            if isinstance(self.runtime.agent, LeaderAgent):
+                # Every other window is too long for a group that is asked to leave (rule M10).
+                self.runtime.agent.expect_sync(self._core.head.step % 2 * self.runtime.settings.stop_grace_ms)
             if caught_up and self._loop.poll(pb.RankPoll(count=inner), self.runtime.stall_limit_ms):
                 return 0.0
             self._forward()

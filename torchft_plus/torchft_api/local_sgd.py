@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import TracebackType
 from typing import Any
 
@@ -22,8 +22,10 @@ from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.parts import register_rest, trainable_parameters
 from torchft_plus.semi_sync.rate_schedule import OuterRateSchedule, RateCheck, RateSchedule, is_plain
 from torchft_plus.semi_sync.schedule import Schedule, timed_window
+from torchft_plus.semi_sync.script_saves import ScriptSaves
 from torchft_plus.state.formats import check_version, versioned
 from torchft_plus.state.model.probing import following
+from torchft_plus.state.model.saved_optimizer import SavedOptimizer
 from torchft_plus.state.model.sources import StateDictSource
 from torchft_plus.torchft_api.manager import Manager
 from torchft_plus.torchft_api.optim import Optimizer as FaultTolerantOptimizer
@@ -163,6 +165,10 @@ class DiLoCo:
         self.step_tokens = 1.0
         """Tokens per inner step. Must be equal on all ranks of the group, and may be set before each inner step."""
         self._loaded = self._opened = False
+        self._saved_optimizer = SavedOptimizer("torchft_plus_inner_optimizer", inner_optimizer)
+        manager.state._add(self._saved_optimizer)  # pyright: ignore[reportPrivateUsage]
+        self._script_saves = ScriptSaves(manager, self._loop)
+        manager._observe(self._script_saves)  # pyright: ignore[reportPrivateUsage]
         checkpoints_of(manager).windows = Windows(self._as_of_last_sync, self._resume)
 
     def __enter__(self) -> DiLoCo:
@@ -187,7 +193,7 @@ class DiLoCo:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Stop synchronising; the model keeps its local parameters."""
+        """Stop synchronising. The model keeps its local parameters, unless the group has left the run."""
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
@@ -256,6 +262,8 @@ class DiLoCo:
             self._continue_schedules(in_step=True)
         if self._loop.spoilt:
             self._inner_optimizer.state.clear()
+        if outcome is None:
+            self._manager._between_inner_steps(self._loop.rest_s)  # pyright: ignore[reportPrivateUsage]
 
     def _scalars(self) -> dict[str, float]:
         self._outer_schedule.step_done()
@@ -274,8 +282,15 @@ class DiLoCo:
             self._inner_schedule.for_checkpoint(between_windows),
             self._outer_schedule.for_checkpoint(between_windows),
             self._outer_schedule.shared_options(),
+            self._local_state_for_checkpoint(),
         ):
             yield
+
+    def _local_state_for_checkpoint(self) -> AbstractContextManager[None]:
+        """A script with torchft's callables saves the model and the inner optimizer through them."""
+        if self._manager.script_state.callables:
+            return self._loop.global_in_model()
+        return self._saved_optimizer.included()
 
     def _resume(self) -> None:
         self._loop.reset()
@@ -288,8 +303,21 @@ class DiLoCo:
         """Inner steps since the last sync."""
         return self._loop.inner_steps
 
+    def global_parameters(self) -> AbstractContextManager[None]:
+        """Give the model the global parameters within a block, to save it. The local ones wait in host memory.
+
+        Example::
+
+            with manager.saving() as save, diloco.global_parameters():
+                if save.is_writer:
+                    torch.save(model.state_dict(), "model.pt")
+        """
+        self._script_saves.needs_advice = False
+        return self._loop.global_in_model()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the global copy and the outer optimizers' state, for a checkpoint on disk."""
+        self._script_saves.needs_advice = False
         state = {
             "fragments": [
                 {

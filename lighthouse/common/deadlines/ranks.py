@@ -94,6 +94,13 @@ LEAVE = Configured(
 LEAVE_IN_A_WAIT = Deadline(
     0.4, "Other groups, in a group that was asked to leave", "It leaves anyway.", Cost.PROCESS
 )
+LAST_SYNC = Configured(
+    "`launch.stop_grace_s` x 3 / 4",
+    11.25,
+    "The next sync, in a DiLoCo group that was asked to leave",
+    "It leaves with the state of the sync before.",
+    Cost.PROCESS,
+)
 RESTART_ORDER = Deadline(
     2.0, "The order to restart a single rank, after an exception", "The rank exits.", Cost.PROCESS
 )

@@ -114,6 +114,12 @@ RANKS_IN_EVALUATION = Deadline(
     "The group completes the evaluation before it leaves.",
     Cost.NOTHING,
 )
+RANKS_IN_WINDOW = Deadline(
+    8.0,
+    "The other ranks to end their inner step when a DiLoCo group leaves, in the last of four attempts",
+    "The ranks leave at the end of the window.",
+    Cost.NOTHING,
+)
 LISTING = Deadline(
     10.0,
     "The list of checkpoints, in a restarted group whose peers hold the state",

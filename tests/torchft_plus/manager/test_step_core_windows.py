@@ -137,6 +137,58 @@ def test_a_minimum_quorum_waits_for_the_grace_before_ending_the_windows_of_other
     assert due(1_110)
 
 
+def asked_to_leave(sync_in_ms: int) -> StepCore:
+    """The grace time is 15 s."""
+    core = core_in_quorum()
+    core.rank_configured(0, pb.RankConfigured(quorum_id=7))
+    core.expect_sync(sync_in_ms, 0)
+    core.leave_wanted(idle=False)
+    return core
+
+
+def quorum_ends_ms(core: StepCore, start_ms: int = 0) -> int | None:
+    for now_ms in range(start_ms, 14_000, 50):
+        core.tick(now_ms)
+        if not core.in_force():
+            return now_ms
+    return None
+
+
+@pytest.mark.parametrize(("sync_in_ms", "at_ms"), [(7_501, 0), (7_500, 11_300)])
+def test_a_leaver_gives_its_window_up_at_once_or_only_when_the_time_runs_out(sync_in_ms, at_ms):
+    assert quorum_ends_ms(asked_to_leave(sync_in_ms)) == at_ms
+
+
+@pytest.mark.parametrize(("sync_in_ms", "at_ms"), [(10_000, 11_300), (11_000, 1_000)])
+def test_a_leaver_keeps_to_its_window_unless_the_sync_will_be_too_late(sync_in_ms, at_ms):
+    core = asked_to_leave(7_000)
+    core.tick(0)
+    core.expect_sync(sync_in_ms, 1_000)
+    assert quorum_ends_ms(core, 1_000) == at_ms
+
+
+def test_a_leaver_waits_at_the_sync_for_slower_groups_but_keeps_time_to_save():
+    core = asked_to_leave(60_000)
+    core.rank_posted(0, pb.RankPosted(attempt=pb.Attempt(quorum_id=7, step=4), finite=True, weight=1.0), 0)
+    assert quorum_ends_ms(core) == 11_700
+    assert core.ended
+
+
+def test_a_leaver_gives_its_window_up_when_another_group_does():
+    core = asked_to_leave(5_000)
+    core.peer_frame(7, 0, pb.PeerFrame(fenced=pb.PeerFenced(quorum_id=7)), 0)
+    for now_ms in range(0, 500, 100):
+        core.tick(now_ms)
+    assert core.ended
+
+
+def test_the_last_holder_stays_for_a_joiner_although_it_has_given_its_window_up():
+    core = asked_to_leave(60_000)
+    assert requests(core.tick(0)) == 1
+    core.form(Quorum(8, (Member(ME, "here:1", True), Member(Process("b", "2"), "there:1", False)), BASE), 0)
+    assert quorum_ends_ms(core) is None
+
+
 class SilentAgent:
     """Accepts reports. The other ranks of its group never respond."""
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import DiLoCo, LocalSGD, Manager, Optimizer, ProcessGroupGloo
+from torchft_plus import DiLoCo, GracefulExit, LocalSGD, Manager, Optimizer, ProcessGroupGloo
 
 MakeManager = Callable[[], Manager]
 
@@ -306,6 +309,55 @@ def test_invalid_arguments_are_refused(
         arguments[key] = named[value]() if isinstance(value, str) and value in named else value
     with pytest.raises(ValueError, match=sentence):
         DiLoCo(manager, **arguments)  # type: ignore[arg-type]
+
+
+def test_a_group_without_time_leaves_within_its_window_with_the_global_model(make_manager, monkeypatch):
+    monkeypatch.setenv("TORCHFT_PLUS_STOP_GRACE_MS", "0")
+    model = Scalar(10.0)
+    manager, inner = make_manager(), sgd(model, 1.0)
+    with DiLoCo(manager, [model], inner, sgd(model, 0.5), sync_every=10**9), pytest.raises(GracefulExit):
+        manager._on_sigterm(signal.SIGTERM, None)  # The handler may be that of an earlier test.
+        while True:
+            descend(inner, model.weight)
+    assert (model.weight.item(), manager.current_step()) == (10.0, 0)
+
+
+def test_a_save_within_a_window_has_the_global_model_and_keeps_the_local_one(make_manager, tmp_path):
+    model = Scalar(10.0)
+    manager, inner = make_manager(), sgd(model, 1.0)
+    manager.set_state_dict_fns(model.load_state_dict, model.state_dict)
+    with DiLoCo(manager, [model], inner, sgd(model, 0.5), sync_every=2):
+        for _ in range(3):
+            descend(inner, model.weight)
+        manager.save_checkpoint(tmp_path)
+    [file] = tmp_path.rglob("*.safetensors")
+    assert (safetensors.torch.load_file(file)["user/weight"].item(), model.weight.item()) == (9.0, 8.0)
+
+
+@pytest.mark.parametrize(("steps", "asks", "saved"), [(2, False, 9.0), (3, True, 9.0), (3, False, 8.0)])
+def test_a_scripts_own_save_has_the_global_model_or_a_warning(make_manager, caplog, steps, asks, saved):
+    model = Scalar(10.0)
+    manager, inner = make_manager(), sgd(model, 1.0)
+    with DiLoCo(manager, [model], inner, sgd(model, 0.5), sync_every=2) as diloco:
+        for _ in range(steps):
+            descend(inner, model.weight)
+        with manager.saving(), diloco.global_parameters() if asks else nullcontext():
+            assert model.weight.item() == saved
+    assert ("global_parameters()" in caplog.text) == (saved != 9.0)
+
+
+@pytest.mark.parametrize(("kind", "steps"), [(torch.optim.Adam, [2]), (torch.optim.RMSprop, [])])
+def test_a_job_resumes_with_the_saved_inner_optimizer_if_it_fits(make_manager, tmp_path, kind, steps):
+    model = Scalar(10.0)
+    manager, inner = make_manager(), torch.optim.Adam(model.parameters())
+    with LocalSGD(manager, model, inner, sync_every=2):
+        for _ in range(2):
+            descend(inner, model.weight)
+        manager.save_checkpoint(tmp_path)
+    manager, inner = make_manager(), kind(model.parameters())
+    LocalSGD(manager, model, inner, sync_every=2)
+    assert manager.load_checkpoint(tmp_path)
+    assert [state["step"] for state in inner.state.values()] == steps
 
 
 def test_a_short_run_logs_a_digest_of_the_global_state_at_its_end(make_manager, tmp_path, monkeypatch):

@@ -193,14 +193,43 @@ class Leaving(InSync):
         return True
 
 
-@pytest.mark.parametrize(("syncs", "returned"), [(None, [1]), (2, [1]), (1, [])])
-def test_a_leaving_group_returns_from_its_sync_unless_that_is_the_last_of_the_run(syncs, returned):
+def open_loop(manager, window, **options):
     model = nn.Linear(2, 1)
     fragment = Fragment(list(model.named_parameters()), torch.optim.SGD(model.parameters(), lr=1.0))
-    manager, steps = Leaving(), []
-    loop = OuterLoop(manager, [fragment], Schedule(1), syncs=syncs)
+    loop = OuterLoop(manager, [fragment], Schedule(window), **options)
     loop.open()
+    return loop
+
+
+def test_the_rest_of_a_window_includes_the_sync_and_ignores_one_slow_step():
+    class SlowSync(InSync):
+        now_s = 0.0
+
+        def finish_step(self, *given):
+            self.now_s += 7
+            return super().finish_step()
+
+    manager = SlowSync()
+    loop = open_loop(manager, 4, clock=lambda: manager.now_s)
+    rests_s = []
+    for step_s in (100, 2, 2, 2, 2):
+        manager.now_s += step_s
+        loop.inner_step_done()
+        rests_s.append(loop.rest_s)
+    assert rests_s == [300, 4, 2, 8 + 7, 6 + 7]
+
+
+def test_a_group_that_is_asked_to_leave_in_the_last_window_finishes_the_run():
+    loop = open_loop(Leaving(), 1, syncs=1)
+    assert loop.inner_step_done().head.step == 1
+    loop.exit_if_left()
+
+
+@pytest.mark.parametrize("syncs", [None, 2])
+def test_a_leaving_group_returns_from_its_sync(syncs):
+    manager, steps = Leaving(), []
+    loop = open_loop(manager, 1, syncs=syncs)
     with pytest.raises(Left) as left:
         for _ in range(2):
             steps.append(loop.inner_step_done().head.step)
-    assert (steps, manager.step, left.value.save) == (returned, 1, True)
+    assert (steps, manager.step, left.value.save) == ([1], 1, True)

@@ -156,7 +156,7 @@ def test_diloco_leaves_within_a_window_and_resumes_from_its_last_sync(runs: Runs
     )
     runs.text += "[checkpoint]\nenable = true\n"
     runs.start_lighthouse(expected=1)
-    first = runs.start("first", 20, TITAN_READ_S="0.5")
+    first = runs.start("first", 20, TITAN_READ_S="0.5", TORCHFT_PLUS_STOP_GRACE_MS="1")
     runs.until(lambda: len(batches(runs, "first")) >= 12, 200, "twelve inner steps")
     first.terminate()
     assert first.wait(100) == 0, runs.tails()

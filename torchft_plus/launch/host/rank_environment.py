@@ -11,7 +11,7 @@ from pathlib import Path
 from torchft_plus.communicators import backends
 from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
-from torchft_plus.config.options import FAULT_STEP_VARIABLE
+from torchft_plus.config.options import FAULT_STEP_VARIABLE, STOP_GRACE_VARIABLE
 from torchft_plus.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
 from torchft_plus.process import fault_orders, succession, version, witness_notes
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
@@ -94,6 +94,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         **run.launch.env,
         "PYTHONUNBUFFERED": "1",
         "TORCHFT_PLUS_LAUNCHED": "1",
+        STOP_GRACE_VARIABLE: str(round(1000 * run.launch.stop_grace_s)),
         **sizes,
         **(patching_path({**base, **run.launch.env}) if is_patched else {}),
         **run.fault_tolerance.variables(),

@@ -62,6 +62,7 @@ class Dispatcher:
             if command.left.succeeded:
                 self._on_handover(False)
             self._mailbox.is_relieved = command.left.relieved
+            self._mailbox.was_asked_and_left = command.left.asked
             self._mailbox.put(command)
         elif body == "rank_finished":
             if self._mailbox.finished_rank is None:

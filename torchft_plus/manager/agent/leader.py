@@ -151,6 +151,10 @@ class LeaderAgent(Agent):
         """Record that a checkpoint is complete on disk (any thread)."""
         self._call(self._with_core, lambda core: core.disk_saved(head))
 
+    def expect_sync(self, in_ms: int) -> None:
+        """Record how long the rest of the running window should take (any thread)."""
+        self._call(self._with_core, lambda core: core.expect_sync(in_ms, self._advance_clock()))
+
     def leave_idle(self) -> None:
         """Leave at once: no step is under way (any thread)."""
         self._call(self._with_core, lambda core: core.leave_wanted(idle=True))
@@ -294,6 +298,7 @@ class LeaderAgent(Agent):
             windowed=any(ready.windowed for ready in readies),
             busy_timeout_ms=settings.busy_timeout_ms,
             has_watchdog=settings.has_watchdog,
+            stop_grace_ms=settings.stop_grace_ms,
             build_timeout_ms=settings.build_timeout_ms,
             max_nonfinite_steps=settings.max_nonfinite_steps,
             on_spike=settings.on_spike,

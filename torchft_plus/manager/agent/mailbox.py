@@ -24,6 +24,8 @@ class Mailbox:
         """True if an operator is stopping the run. Set before the command to leave arrives."""
         self.is_relieved = False
         """True if the group has left, and the run's newest state does not depend on it."""
+        self.was_asked_and_left = False
+        """True if the group has left on request. Its ranks may still be computing."""
         self.finished_rank: int | None = None
         """A rank of this group that takes no more steps. Set after all commands that preceded its end are queued."""
         self.wait_edges = 0

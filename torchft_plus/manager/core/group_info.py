@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from lighthouse.common.deadlines.launcher import STOP_GRACE
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from torchft_plus.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
@@ -53,6 +54,8 @@ class GroupInfo:
     batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)
     state_addresses: tuple[str, ...] = ()
     """As in ``PeerHello``. Unless ``state_interfaces`` says otherwise, the last IP address is that of the rank's host."""
+    stop_grace_ms: int = round(1000 * STOP_GRACE.default_s)
+    """How long the group can count on after it was asked to leave."""
 
     def siblings_of(self, rank: int) -> list[str]:
         """Return the state servers of the ranks on the host of ``rank``, beginning with its own."""

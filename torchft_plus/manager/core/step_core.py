@@ -44,6 +44,7 @@ from torchft_plus.manager.core.build_limit import BuildLimit
 from torchft_plus.manager.core.control_blocks import same_head
 from torchft_plus.manager.core.effects import ConnectMesh, Effect, Exit, Outbox, SendUp, fatal
 from torchft_plus.manager.core.group_info import GroupInfo as GroupInfo
+from torchft_plus.manager.core.last_window import LastWindow
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
 from torchft_plus.manager.core.replica import Replica
@@ -75,6 +76,7 @@ class StepCore:
         self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
         self._stalls = StallWatch(self._member, self._replica, self._attendance, self._out)
         self._build_limit = BuildLimit(group)
+        self._last_window = LastWindow(group.stop_grace_ms)
         self._polls: dict[int, pb.RankPoll] = {}
         self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
         self._look_ms: int | None = None
@@ -502,6 +504,11 @@ class StepCore:
             self._member.fence("leaving")
         return self._out.take()
 
+    def expect_sync(self, in_ms: int, now_ms: int) -> list[Effect]:
+        """Record how long the rest of the running window should take, including its sync (rule M10)."""
+        self._last_window.expect(self._voting.attempt.step, now_ms + in_ms)
+        return []
+
     def drain(self) -> list[Effect]:
         """Leave on an operator's order, but not before another group has shown that it can train (rule M21)."""
         self._attendance.drained = self._attendance.change_wanted = True
@@ -554,10 +561,25 @@ class StepCore:
             member.fail(reason, late)
         if self.ended is None and _is_due(self._look_ms, now_ms):
             self._look_ms = now_ms + LOOK_MS
-            patience_ms = self.timeouts.shutdown_ms if self._is_donor() else LEAVE_PATIENCE_MS
-            if self._lingering.sample(self.head, self._only_waits(), now_ms, 2 * LOOK_MS) >= patience_ms:
-                member.leave("asked to leave while waiting for other groups")
+            self._leave_if_late(now_ms)
         return self._out.take()
+
+    def _leave_if_late(self, now_ms: int) -> None:
+        """Let a group that was asked to leave do so before its next boundary, if that is too far away (rule M10)."""
+        member = self._member
+        attempt = self._voting.attempt
+        self._last_window.asked(now_ms)
+        is_in_window = self.group.windowed and self._replica.computes and self._can_take_steps()
+        if is_in_window and not attempt.posted and self._last_window.give_up_if_late(attempt.step, now_ms):
+            member.fence("asked to leave, and the rest of the window would take too long (stop_grace_s)")
+        if is_in_window and self._last_window.may_wait(now_ms):
+            return
+        patience_ms = self.timeouts.shutdown_ms if self._is_donor() else LEAVE_PATIENCE_MS
+        if self._lingering.sample(self.head, self._only_waits(), now_ms, 2 * LOOK_MS) >= patience_ms:
+            member.leave("asked to leave while waiting for other groups")
+
+    def _can_take_steps(self) -> bool:
+        return self._member.standing in (Standing.CONFIGURING, Standing.READY)
 
     def was_paused(self, duration_ms: int) -> None:
         """Postpone the deadlines that blame other groups, because this process has not run for a while (rule M27)."""
@@ -701,7 +723,7 @@ class StepCore:
 
         A donor's wait within a step does not count, because the donor may be the last holder of the state (F35).
         """
-        if self._member.standing in (Standing.FENCED, Standing.TOO_FEW):
+        if not self._can_take_steps():
             return True
         return not self._is_donor() and (
             self._member.standing is Standing.CONFIGURING

@@ -13,8 +13,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
-
 from lighthouse.common.deadlines import storage as deadlines
 from torchft_plus.manager.job.rendezvous import Rendezvous
 from torchft_plus.manager.job.services import JobServices
@@ -73,7 +71,6 @@ class Evaluations:
         running = self._running
         if running is None or not running.attempts_left or not self._is_due(running):
             return
-        _finish_kernels()
         if not self._ranks.try_to_meet(deadlines.RANKS_IN_EVALUATION.s / 2 ** (running.attempts_left - 1)):
             running.attempts_left -= 1
             return
@@ -97,12 +94,6 @@ class Evaluations:
             return False
         running.looked_at_s = now_s
         return self._ranks.is_meeting_wanted()
-
-
-def _finish_kernels() -> None:
-    """A rank whose collective is still queued on its GPU has not ended its batch."""
-    if torch.cuda.is_initialized():
-        torch.cuda.current_stream().synchronize()
 
 
 def evaluations_of(manager: Any) -> Evaluations:

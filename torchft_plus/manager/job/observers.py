@@ -47,6 +47,12 @@ class StepObserver:
     def before_update(self) -> None:
         """Called just before an optimizer applies or records a step."""
 
+    def script_has_saved(self) -> None:
+        """Called on the writer, after the script's ``saving`` block has written."""
+
+    def has_left(self) -> None:
+        """Called before ``Left`` reaches the script, and before ``save_last_state``."""
+
     def save_last_state(self, within_step: bool) -> None:
         """Called when the group has left and no other stays. With ``within_step``, it has abandoned a step."""
 

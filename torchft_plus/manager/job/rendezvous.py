@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import torch
+
 from torchft_plus.manager.job.exchange import GroupExchange
 
 _POLL_S = 0.01
@@ -16,6 +18,7 @@ class Rendezvous(GroupExchange):
 
     def try_to_meet(self, seconds: float) -> bool:
         """Wait until all ranks are in this call at once, and return True on all. Otherwise return False after ``seconds``."""
+        _finish_kernels()
         ranks = self._runtime.settings.group_world_size
         if ranks == 1:
             return True
@@ -43,3 +46,9 @@ class Rendezvous(GroupExchange):
     @property
     def _meeting_key(self) -> str:
         return f"{self._name} meeting {self._meetings}"
+
+
+def _finish_kernels() -> None:
+    """A rank whose collective is still queued on its GPU has not ended its batch."""
+    if torch.cuda.is_initialized():
+        torch.cuda.current_stream().synchronize()

@@ -630,7 +630,7 @@ class StateRegistry:
         for name, source in self._sources.items():
             if isinstance(source, OptimizerSource | ValuesSource) and name not in manifest.values:
                 raise StateError(f"the donor has no plain values for {name!r}, which is registered here")
-            if source.has_tree and name not in manifest.trees:
+            if source.has_tree and not source.is_optional and name not in manifest.trees:
                 raise StateError(f"the donor has no state for {name!r}, which is registered here")
         for name in [*manifest.values, *manifest.trees]:
             if name not in self._sources:

@@ -102,6 +102,8 @@ class Source(ABC):
     """False if the groups agree on its plain values or options within each step, so that they may differ before that."""
     has_tree = False
     """If True, the donor's tree determines which tensors exist. Otherwise the bytes go into the joiner's own tensors."""
+    is_optional = False
+    """If True, a donor or a checkpoint may lack its tree."""
 
     def __init__(self, name: str, *, shared: bool = True) -> None:
         self.name = name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -140,10 +141,21 @@ class CommittedCheckpoints:
             self._port.set_entry(OUTER, outer)
 
     def save(self, step: int, last_step: bool) -> bool:
-        """Write a checkpoint if one is due. Return whether training can resume from it."""
+        """Write a checkpoint if one is due. Return whether training can resume from it.
+
+        With DiLoCo or LocalSGD, its model has the global parameters.
+        """
         self._noted = False
-        if self._port is not None:
+        if self._port is None:
+            return False
+        fragments = [] if self.outer is None else self.outer.fragments
+        moved = [fragment for fragment in fragments if not fragment.is_global]
+        with ExitStack() as stack:
+            for fragment in moved:
+                stack.enter_context(fragment.global_in_model())
             self._port.save(step, last_step)
+            if moved:
+                self._port.wait_for_staging()
         return self._noted
 
     def note_saved(self) -> None:

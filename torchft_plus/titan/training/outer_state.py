@@ -19,10 +19,10 @@ class OuterState:
     """
 
     def __init__(self, fragments: Sequence[Fragment]) -> None:
-        self._fragments = list(fragments)
+        self.fragments = list(fragments)
         self.loaded = False
         """Whether the state was loaded from a checkpoint."""
-        for fragment in self._fragments:
+        for fragment in self.fragments:
             _make_momentum(fragment)
 
     def state_dict(self) -> dict[str, Any]:
@@ -40,12 +40,12 @@ class OuterState:
         self.loaded = True
 
     def _global(self) -> dict[str, torch.Tensor]:
-        return {n: p.detach() for fragment in self._fragments for n, p in fragment.named_shared()}
+        return {n: p.detach() for fragment in self.fragments for n, p in fragment.named_shared()}
 
     def _momentum(self) -> dict[str, torch.Tensor]:
         return {
             name: fragment.outer_optimizer.state[parameter]["momentum_buffer"]
-            for fragment in self._fragments
+            for fragment in self.fragments
             for name, parameter in fragment.named_shared()
             if fragment.outer_optimizer.defaults["momentum"]
         }

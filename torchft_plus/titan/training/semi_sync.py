@@ -137,8 +137,7 @@ class Windows:
         self.loop.exit_if_left()
         if self._seek:
             self._enter()
-        if self._context.plugin.fault_tolerance.checkpoint_on_sigterm:
-            self._context.manager.leave_if_told()  # The rest of the window may take longer than a preemption allows.
+        self._context.manager._between_inner_steps(self.loop.rest_s)  # pyright: ignore[reportPrivateUsage]
         return self._step() + 1
 
     def _enter(self) -> None:
