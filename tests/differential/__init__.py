@@ -21,6 +21,9 @@ random numbers differ from the stock job's. These are the checks:
 CI plays seeds that kill a group of each front end on both devices, and with one and two ranks. DiLoCo only loses all
 groups at once. The same seeds have each reader of data, each spelling (``spellings.py``), and three groups of one rank.
 
+With the trait ``windows``, a DiLoCo or LocalSGD job is stopped and resumed twice. Each saved model must be within 1e-6 of
+``jobs/outer_loop.py``, which follows the rules of docs/diloco.md in plain torch.
+
 ``--long`` covers the pairs of values that occur in 3,000 seeds without a known defect. Pauses of 45 and
 150 s take real time in a few ``--long`` cases. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope,
 moment and length in virtual time.

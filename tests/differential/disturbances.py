@@ -8,7 +8,7 @@ import os
 import signal
 from pathlib import Path
 
-from differential.jobs import SAVE_EVERY, STEPS
+from differential.jobs import SAVE_EVERY, STEPS, STOP_IN_TIME, STOP_WITHOUT_TIME
 from lighthouse import cli
 
 _FIRST_STEP = 5
@@ -210,6 +210,36 @@ def stop_in_hang(launch, case):
     launch.until(lambda: any(one.group == 1 and one.step >= writer.step for one in launch.reports))
     assert not cli.main(["stop", "--yes", "--address", str(launch.folder / "run")])
     launch.finish()
+
+
+def stop_in_time(launch, case):
+    """For ``windows``. Group 1 reaches the sync long after the others."""
+    held = _catch_all(launch, case, STOP_IN_TIME)
+    assert not cli.main(["stop", "--yes", "--address", str(launch.folder / "run")])
+    _release_after(launch, case, held, "ordered")
+    launch.run_for(3, hold=lambda one: one.group == 1)
+
+
+def stop_without_time(launch, case):
+    """For ``windows``."""
+    held = _catch_all(launch, case, STOP_WITHOUT_TIME)
+    launch.process.send_signal(signal.SIGUSR1)
+    _release_after(launch, case, held, "left")
+
+
+def _catch_all(launch, case, step):
+    def is_there(report):
+        return report.step == step
+
+    launch.until(lambda: sum(map(is_there, launch.reports)) == case.world_size, hold=is_there)
+    return [launch.catch(is_there) for _ in range(case.world_size)]
+
+
+def _release_after(launch, case, held, kind):
+    launch.until(lambda: all(launch.events(f"replica_{group}.0", kind) for group in range(case.groups)))
+    launch.run_for(1, hold=lambda one: False)  # The other ranks must hear of it from their leader.
+    for report in held:
+        launch.release(report)
 
 
 def total_loss(launch, case):

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from differential import other_runs, outputs
-from differential.jobs import SAVE_EVERY, STEPS
+from differential.jobs import SAVE_EVERY, STEPS, WINDOW
 from differential.traits import LIGHTNINGS
 
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
 """The largest difference of one weight. A missed hook or another data order gives 0.02 to 0.1."""
+WINDOWS_TOLERANCE = 1e-6
 TALLY_TOLERANCE = 0.05
 """Relative to each value of ``jobs/tally.py``. Rounding reaches those only through the clipping and the penalty."""
 _STATUSES = {
@@ -60,6 +61,8 @@ def judge(case, stock, ours):
 def status(case, stock, ours):
     statuses = [one.status for one in ours.launches]
     expected = [0] if case.has(fault="total_loss", asks_to_resume=False) else _STATUSES.get(case.fault, [0])
+    if case.windows != "none":
+        expected = [1, 128 + signal.SIGUSR1, 0]
     return statuses != expected and f"the launches ended with {statuses} instead of {expected}"
 
 
@@ -68,6 +71,8 @@ def verdict(case, stock, ours):
     text = "; ".join(one for launch in ours.launches for one in launch.reservations)
     if case.shortens_steps() and 'fault_tolerance.batch = "constant"' not in text:
         return f"no reservation names the short steps: {text!r}"
+    if case.windows != "none" and "not compared" in " ".join(ours.launches[-1].reservations):
+        return "the replicas were not compared"
     if case.hidden_state != ("replica_0 stayed out" in text):
         return f"the reservations are wrong about a group that stays out: {text!r}"
     if case.has(moment="recovery", paused="one_rank", groups=2) and _returning_group_trained_alone(
@@ -102,13 +107,15 @@ def restarts(case, stock, ours):
 
 
 def steps(case, stock, ours):
-    """No step is trained twice, except those since the last checkpoint after a total loss."""
+    """No step is trained twice, except those since the last checkpoint after a total loss, or of an unfinished window."""
     last_steps = {one.pid: index for index, one in enumerate(ours.batches)}
     latest = 0
     alive_until = 0
     """The index of the last batch of any process that has appeared so far."""
     for index, batch in enumerate(ours.batches):
         earliest = latest - (latest - 1) % SAVE_EVERY if case.fault == "total_loss" else latest
+        if case.windows != "none":
+            earliest = latest - (latest - 1) % WINDOW
         if index > alive_until and batch.step < earliest:
             return f"the job went back from step {latest} to step {batch.step}"
         latest = max(latest, batch.step)
@@ -170,7 +177,7 @@ def weights(case, stock, ours):
             wrong.append(f"{name} has other tensors: {sorted(_layout(own) ^ _layout(theirs))}")
             continue
         gap = max((own[key].double() - one).abs().nan_to_num(1e9).max() for key, one in theirs.items())
-        if gap > TOLERANCE[case.precision]:
+        if gap > (TOLERANCE[case.precision] if case.windows == "none" else WINDOWS_TOLERANCE):
             wrong.append(f"{name} differs by {gap:.2g}")
         if miscounted := miscounted_steps(theirs, own):
             wrong.append(f"{name} has counted other samples in the steps {miscounted}")

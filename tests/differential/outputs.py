@@ -9,7 +9,7 @@ import torch.distributed.checkpoint as dcp
 _RANK_IN_NAME = re.compile(
     r"(?<=rng_state)_\d+|(?<=random_states)_\d+|(?<=pp_rank)_\d+|(?<=/_)_\d+(?=_0.distcp)"
 )
-_NOT_WEIGHTS = re.compile(r"optim|lr_scheduler|dataloader|train_state")
+_NOT_WEIGHTS = re.compile(r"optim|lr_scheduler|dataloader|train_state|torchft_plus_outer")
 
 
 def file_names(folder):

@@ -15,7 +15,7 @@ from fake_cuda import build
 from ports import free_port
 
 from differential import disturbances, other_runs, spellings
-from differential.jobs import SAVE_EVERY
+from differential.jobs import SAVE_EVERY, WINDOW, outer_loop
 from differential.jobs.data import count_samples
 from differential.judge import Record, Result, judge
 from differential.launch import Ended, Launch
@@ -74,7 +74,26 @@ class Player:
         assert launch.process.returncode == 0, f"the stock job has failed:\n{describe(folder)}"
         return Result(folder / "output", [_record(launch)])
 
+    def _stopped_twice(self, case, folder):
+        """Only the ranks get the grace time. The launcher would enforce it."""
+        records = []
+        for disturb, grace_ms in (
+            (disturbances.stop_in_time, 600_000),
+            (disturbances.stop_without_time, 1),
+            (disturbances.none, 1),
+        ):
+            variables = {"TORCHFT_PLUS_STOP_GRACE_MS": str(grace_ms)}
+            home = folder / disturb.__name__
+            with self._launch(case, home, _launcher, _our_imports(case), variables=variables) as launch:
+                with contextlib.suppress(Ended):  # The status shows it.
+                    disturb(launch, case)
+                launch.finish()
+            records.append(_record(launch))
+        return Result(folder / "output", records)
+
     def _ours(self, case, folder):
+        if case.windows != "none":
+            return self._stopped_twice(case, folder)
         self._prepare(case, folder, _launcher, _our_imports(case))
         unfinished = None
         with self._launch(case, folder / "first", _launcher, _our_imports(case)) as launch:
@@ -94,7 +113,7 @@ class Player:
         assert case.device != "cuda" or not misordered.exists(), misordered.read_text()
         return Result(folder / "output", records, unfinished)
 
-    def _launch(self, case, folder, make_command, preload, cwd=None):
+    def _launch(self, case, folder, make_command, preload, cwd=None, variables=None):
         """All launches of a job have their folders beside its output."""
         home = folder.parent
         (home / "output").mkdir(parents=True, exist_ok=True)
@@ -106,6 +125,7 @@ class Player:
         def start(address):
             plan = {"case": vars(case), "address": address, "folder": home, "assets": self._tools}
             plan["counts_work"] = self._counts_work
+            plan["variables"] = variables or {}
             plan["shards"] = self._shards(case) if case.reader in READS_FILES else None
             (folder / "plan.json").write_text(
                 json.dumps(plan | {"run_file": folder / "run.toml"}, default=str)
@@ -201,7 +221,9 @@ def _launcher(case, folder, script):
         "launch.patch_trainers": case.front_end.startswith("patched_"),
         "fault_tolerance.enable": True,
     }
-    if case.batch != "unset" and case.front_end != "diloco":
+    if case.windows != "none":
+        keys |= {f"fault_tolerance.{key}": value for key, value in _window_keys(case).items()}
+    elif case.batch != "unset" and case.front_end != "diloco":
         keys["fault_tolerance.batch"] = case.batch
     if case.names_autosave():
         keys["fault_tolerance.autosave"] = str(folder.parent / "autosave")
@@ -211,6 +233,20 @@ def _launcher(case, folder, script):
         keys["fault_tolerance.process_group"] = "nccl"
     (folder / "run.toml").write_text("".join(f"{key} = {json.dumps(one)}\n" for key, one in keys.items()))
     return [forks.LAUNCHER, "run", str(folder / "run.toml")]
+
+
+def _window_keys(case):
+    if case.front_end != "titan":
+        return {}
+    if case.windows != "streaming":
+        return {"semi_sync_method": case.windows, "sync_steps": WINDOW}
+    return {
+        "semi_sync_method": "diloco",
+        "sync_steps": 2 * WINDOW,
+        "num_fragments": 2,
+        "fragment_sync_delay": outer_loop.DELAY,
+        "fragment_update_alpha": outer_loop.ALPHA,
+    }
 
 
 def _record(launch):

@@ -7,7 +7,7 @@ from collections import Counter
 from covering import cover
 
 from differential.known import KNOWN, known_for
-from differential.traits import LIGHTNINGS, PAUSES, RESTARTS_ONE, TRAINERS, draw
+from differential.traits import DRAWN, LIGHTNINGS, PAUSES, RESTARTS_ONE, TRAINERS, draw
 
 _CANDIDATES = 3_000
 _BEAR_ON_PAUSES = ("front_end", "ranks", "device", "batch", "condition", "paused")
@@ -43,7 +43,7 @@ def waits_for_minutes(case):
 
 def _values(case):
     """A spelling counts only if the script has something to spell."""
-    return [one for one in vars(case).items() if one[0] != "spelling" or case.spelled_traits()]
+    return [(name, getattr(case, name)) for name in DRAWN if name != "spelling" or case.spelled_traits()]
 
 
 def _situations(case):

@@ -74,6 +74,22 @@ def test_a_curriculum_reaches_the_same_batches_as_in_the_stock_job(words, player
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "words",
+    [
+        "front_end=titan windows=diloco groups=3 ranks=2 parallel=fsdp2",
+        "front_end=titan windows=streaming ranks=2",
+        "front_end=titan windows=local_sgd",
+        "front_end=plain windows=diloco groups=3 ranks=2",
+        "front_end=plain windows=streaming",
+        "front_end=plain windows=local_sgd",
+    ],
+)
+def test_diloco_that_is_stopped_twice_follows_the_rules_of_the_manual(words, player, tmp_path):
+    assert not player.compare(parse(words.split()), tmp_path), describe(tmp_path)
+
+
+@pytest.mark.long
 def test_a_paused_group_survives_when_its_peer_frees_the_buffers_that_its_kernel_reads(player, tmp_path):
     words = (
         "front_end=trainer device=cuda ranks=2 condition=gil_pause paused=each_group moment=save pause_s=8"

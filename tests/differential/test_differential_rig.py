@@ -15,13 +15,13 @@ from differential.jobs.data import TrainingData
 from differential.judge import TOLERANCE, Record, Result, judge, miscounted_steps
 from differential.known import KNOWN, Known, known_for, surprises
 from differential.launch import Report
-from differential.traits import SYNCHRONOUS, VALUES, Case, draw, parse, shrink
+from differential.traits import DRAWN, SYNCHRONOUS, VALUES, Case, draw, parse, shrink
 
 
 def test_every_value_is_drawn_and_every_case_has_a_command():
     cases = [draw(seed) for seed in range(400)]
     assert [parse(case.words()) for case in cases] == cases
-    for name, values in VALUES.items():
+    for name, values in DRAWN.items():
         assert {getattr(case, name) for case in cases} == set(values)
 
 

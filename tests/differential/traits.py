@@ -85,6 +85,8 @@ class Case:
     """Rank 0 of the script empties the output folder when it starts."""
     other_job: str = _trait(*["none"] * 6, *["before"] * 4, "beside")
     """A second job in the working folder. It has finished in the same output folder, or runs meanwhile with its own."""
+    windows: str = _trait("none", "diloco", "streaming", "local_sgd")
+    """The job is stopped and resumed twice, and ``jobs/outer_loop.py`` takes the place of the stock job. No seed draws this."""
 
     @property
     def world_size(self):
@@ -158,6 +160,7 @@ class Case:
 
 _FIELDS = {one.name: one for one in dataclasses.fields(Case)}
 VALUES = {name: one.metadata["values"] for name, one in _FIELDS.items()}
+DRAWN = {name: values for name, values in VALUES.items() if name != "windows"}
 
 _NO_GROUP_IS_LEFT_OUT = {
     "condition": ("none", "late_rank", "gil_pause", "sigstop"),
@@ -239,6 +242,13 @@ _NEEDS = [
         {"other_files": False, "clears_output": False, "condition": "none"},
     ),
     ({"other_job": "before"}, {"asks_to_resume": False}),
+    # The oracle knows only these traits.
+    (
+        {"windows": VALUES["windows"][1:]},
+        {name: values[0] for name, values in DRAWN.items() if name not in ("ranks", "groups", "parallel")}
+        | {"front_end": ("plain", "titan")},
+    ),
+    ({"windows": VALUES["windows"][1:], "front_end": "plain"}, {"parallel": "ddp"}),
 ]
 _NEEDS_OF = {name: [row for row in _NEEDS if name in row[0] | row[1]] for name in VALUES}
 
@@ -246,7 +256,7 @@ _NEEDS_OF = {name: [row for row in _NEEDS if name in row[0] | row[1]] for name i
 def draw(seed):
     """Each trait has its own generator, so a new trait does not change the others of a seed."""
     traits = {}
-    for name, values in VALUES.items():
+    for name, values in DRAWN.items():
         for value in random.Random(f"{seed} {name}").sample(values, len(values)):
             traits[name] = value
             if value == values[0] or Case(**traits).is_possible(name):

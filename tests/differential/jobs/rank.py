@@ -73,7 +73,9 @@ def main(plan):
     if job.case.clears_output and os.environ["RANK"] == "0":
         subprocess.run(["find", job.output, "-mindepth", "1", "-delete"], check=False, timeout=300)
     torch.backends.cudnn.enabled = False  # The fake CUDA has none.
-    script = importlib.import_module(f"differential.jobs.with_{job.case.stock_job().front_end}")
+    os.environ.update(plan["variables"])
+    kind = "with" if job.case.windows == "none" else "windows_of"
+    script = importlib.import_module(f"differential.jobs.{kind}_{job.case.stock_job().front_end}")
     if job.is_stock:
         # The group must outlive torch's DDP. As its last owner, DDP would hold the GIL while it joins gloo's
         # threads, and deadlock if one of them still needs the GIL to free the last all-reduce.

@@ -75,7 +75,8 @@ def make_config(job):
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=texts)
     config.dataloader.read_options = ReadOptions(num_threads=2, prefetch_buffer_size=8)
     config.training.steps = STEPS
-    config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * case.world_size
+    if case.windows == "none":
+        config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * case.world_size
     config.training.mixed_precision_param = "bfloat16" if case.precision == "bf16" else "float32"
     config.training.disable_cuda_graphs = True
     shards = case.ranks if case.parallel == "fsdp2" else 1
