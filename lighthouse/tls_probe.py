@@ -13,8 +13,8 @@ from lighthouse.common.security import (
     VARIABLES,
     Security,
     Tls,
-    client_context,
     describe_tls_error,
+    fill_context,
     is_mismatch,
 )
 
@@ -80,8 +80,12 @@ def _wants_tls(host: str, port: int, timeout_s: float) -> str | None:
 
 
 def _answers_tls(host: str, port: int, tls: Tls, timeout_s: float) -> bool:
+    context = fill_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), tls)
+    context.set_alpn_protocols(
+        ["h2"]
+    )  # Without it, gRPC closes the connection as it does for a wrong certificate.
     with (
         socket.create_connection((host, port), timeout_s) as connection,
-        client_context(tls).wrap_socket(connection, server_hostname=tls.name) as wrapped,
+        context.wrap_socket(connection, server_hostname=tls.name) as wrapped,
     ):
         return _replies(wrapped)

@@ -178,6 +178,12 @@ def test_a_server_that_resets_each_connection_after_the_handshake_refuses_the_ce
     assert "does not accept this process's certificate" in str(reason)
 
 
+def test_a_lighthouse_that_has_come_up_since_a_failed_call_is_no_tls_mismatch(tmp_path: Path) -> None:
+    security = make_security(tmp_path)
+    with LighthouseServer(LOOPBACK, security=security) as server:
+        assert tls_mismatch(server.address(), security, timeout_s=30) is None
+
+
 def test_an_absent_lighthouse_is_reported_as_unreachable_not_as_a_tls_mismatch(tmp_path: Path) -> None:
     with pytest.raises(LighthouseUnreachable):
         fetch_status("127.0.0.1:1", timeout_s=0.3, security=make_security(tmp_path))
