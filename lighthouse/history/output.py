@@ -100,14 +100,18 @@ class Output:
             case "saved" if event.fields.get("last"):
                 self.is_saved = True
             case "announce" if event.text("cause") == "total_loss":
-                self._step = 0  # The steps that follow have been committed before.
-                self.claim = Claim.NONE
+                self.roll_back()
             case "end" if event.fields.get("done"):
                 self._ended(event)
             case "took_over":
                 self._took_over(event)
             case _:
                 pass
+
+    def roll_back(self) -> None:
+        """Note a total loss. The steps that follow have been committed before."""
+        self._step = 0
+        self.claim = Claim.NONE
 
     def reservations(self) -> list[str]:
         """Return the caveats for the verdict."""

@@ -291,6 +291,7 @@ class RunRecord:
             and quorum.integer("quorum_id") > last.integer("quorum_id")
         ):
             self._total_loss("", 0)
+            self.output.roll_back()
             self._resume(base_step)
 
     def _follow_leavers(self, event: Event) -> None:

@@ -191,6 +191,14 @@ def test_a_total_loss_counts_the_steps_that_it_undid(has_lighthouse_log):
     assert not any("survivors: 0" in line or "FORKED" in line for line in report["summary"])
 
 
+def test_a_total_loss_voids_the_final_writer_without_the_lighthouses_log():
+    ended = [event("a", 9.5, "end", step=9, done=True, writer="a")]
+    quorums = [event(name, 10, "quorum", quorum_id=2, members=AB, base_step=4, reload=True) for name in AB]
+    assert history_of(start(), steps(1, 9), ended).record.output.writer == "a"
+    again = steps(5, 6, late_s=6, quorum_id=2)
+    assert history_of(start(), steps(1, 9), ended, quorums, again).record.output.writer == ""
+
+
 def test_the_verdict_ignores_the_wording_of_messages():
     words = [
         event("lighthouse", 9.1, "announce", text="total loss: 5 steps are lost"),

@@ -175,6 +175,7 @@ def after_the_kill():
             {"replica_id": B, "cause": "failed_together", "text": "it is out"},
             "it is out",
         ),
+        (B, "catching_up", {}, "replica_1 was left behind; the Lighthouse's log says why"),
         (A, "replay_rejected", {}, "the state of replica_0 was rejected when it returned: why"),
     ],
 )
@@ -185,6 +186,15 @@ def test_an_eviction_or_a_rejection_fails_although_all_train_again(source, kind,
     status, report = script.report()
     assert status == 1 and report.endswith(f"Failed: {text}.")
     assert re.search(r"a killed group returns +FAILED", report)
+
+
+def test_a_restarted_or_busy_group_may_catch_up():
+    script = after_the_kill()
+    script.log(B, "away")
+    for group in GROUPS:
+        script.log(group, "catching_up")
+    script.train(3)
+    assert script.stages.passed == [Stage.TRAIN, Stage.RETURN]
 
 
 def test_the_late_eviction_of_the_killed_process_is_expected():

@@ -61,10 +61,10 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
 
 
 def _obstacle_to_stock(run: RunFile, folder: Path) -> str:
-    if not has_stock_job(run):
-        return NO_STOCK_JOB
     if run.launch.cluster.backend not in _STARTS_AGENTS:
         return f"the hosts of the backend {run.launch.cluster.backend} serve only one run"
+    if not has_stock_job(run):
+        return NO_STOCK_JOB
     return "an earlier launcher has used this run folder" if (folder / "events").exists() else ""
 
 

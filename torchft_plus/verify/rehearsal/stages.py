@@ -72,6 +72,8 @@ class Stages:
         """Each group's newest process."""
         self._evictions: dict[str, str] = {}
         """Why each group was evicted that may have exited. Its exit would be the better explanation."""
+        self._settled: set[str] = set()
+        """The groups that have contributed since they last started or stepped aside."""
         self._steps = Counter[str]()
         """The steps to which each group has contributed in this stage, since its last start."""
         self._stopped_step = 0
@@ -92,6 +94,7 @@ class Stages:
             self._fail(event.text("text"))
         elif event.kind == "start" and event.group_rank == 0:
             self._doomed.discard(group)
+            self._settled.discard(group)
             self._incarnations[group] = event.text("incarnation")
         elif event.kind == "commit" and event.group_rank == 0:
             self._on_commit(event, now_s)
@@ -105,6 +108,11 @@ class Stages:
                 self._evictions[group] = f"{group} was evicted: {event.text('reason')}"
         elif event.kind in ("resumed", "catching_up") and group in self._evictions:
             self._fail(self._evictions[group])
+        elif event.kind == "away":
+            self._settled.discard(group)
+        elif event.kind == "catching_up" and group in self._settled:
+            # The events of a separate Lighthouse, as on Kubernetes, do not reach the launcher.
+            self._fail(f"{group} was left behind; the Lighthouse's log says why")
         elif event.kind == "announce" and event.text("cause") == "failed_together":
             self._fail(event.text("text"))
         elif event.kind == "replay_rejected":
@@ -151,6 +159,8 @@ class Stages:
                 return
         if self._stage is not Stage.RESUME:
             self._stopped_step = max(self._stopped_step, step)
+        if is_new and event.fields.get("contributed"):
+            self._settled.add(group)
         if is_new and event.did_its_part and self._lacks_steps(group):
             self._steps[group] += 1
             self._progress_s = now_s
