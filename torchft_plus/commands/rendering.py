@@ -343,10 +343,28 @@ def _check_storage(run: RunFile, values: kubernetes.Values, thorough: bool) -> N
             if what == "checkpoints":
                 raise ConfigError(message)
             _warn(message)
+    _warn_about_own_files(run, values)
     if not (values.run_claim or values.data_claim):
         _warn(
             "the run folder gets a ReadWriteOnce claim, which stays attached to a dead node and then blocks the next"
             " launcher: pass a ReadWriteMany claim with --data-claim or --run-claim."
+        )
+
+
+def _warn_about_own_files(run: RunFile, values: kubernetes.Values) -> None:
+    """Warn about the files of an autosave and of a script, whose paths are not known here."""
+    kept = " and ".join(kubernetes.lasting_mounts(values))
+    fix = f"only {kept} will be kept" if kept else f"pass --data-claim, and write to {kubernetes.DATA}"
+    if not run.launch.runs_titan and kubernetes.storage_of(values, ".") == "pod":
+        _warn(f"the script's working directory is deleted with its pod, also when the run ends: {fix}.")
+    autosave = run.fault_tolerance.autosave
+    if (
+        run.fault_tolerance.names_autosave
+        and "$" not in autosave
+        and kubernetes.storage_of(values, autosave) == "pod"
+    ):
+        _warn(
+            f"the autosave would be written to {autosave} inside a container, and be lost with its pod: {fix}."
         )
 
 

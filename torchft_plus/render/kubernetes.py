@@ -345,6 +345,13 @@ def storage_of(values: Values, path: str) -> Literal["shared", "pod", "unknown"]
     return "shared" if _SHARED.intersection(volume) else "unknown"
 
 
+def lasting_mounts(values: Values) -> list[str]:
+    """Return the folders of a host whose files outlast its pod."""
+    container = host_pod(values, 0)["spec"]["containers"][0]
+    paths = (str(mount.get("mountPath")) for mount in container.get("volumeMounts", ()))
+    return [path for path in paths if storage_of(values, path) != "pod"]
+
+
 def _job_set(values: Values, group: int | None) -> Object:
     """Return the JobSet of one group, or of all groups if ``group`` is None."""
     suffix, jobs = ("groups", values.all_groups) if group is None else (f"g{group}", 1)
