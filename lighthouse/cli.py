@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from lighthouse import tools
@@ -173,6 +174,9 @@ def _serve(options: argparse.Namespace) -> int:
         restart_timeout_ms=options.restart_timeout_ms,
         timeouts=timeouts,
     )
+    if str(options.store).startswith("kubernetes://"):
+        # A Service may have sent a member's last attempt to the old pod, where it hangs for the heartbeat timeout.
+        config = replace(config, restart_grace_ms=config.restart_grace_ms + timeouts.heartbeat_timeout_ms)
     _, port = parse_address(options.bind)
     security = Security.resolve()
     if options.http_bind not in ("", OFF):

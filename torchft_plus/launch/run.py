@@ -244,7 +244,8 @@ def _log_file_bytes(run_file: RunFile) -> int:
 def _conclude(folder: Path, outcome: RunResult, console: Console, with_verdict: bool) -> None:
     summary = outcome.summary
     try:
-        write_summary(folder / "summary.json", summary)
+        if not outcome.is_handed_over:  # Readers take this file for the end of the run.
+            write_summary(folder / "summary.json", summary)
     except OSError as error:
         console.print(Text(f"summary.json cannot be written: {error.strerror}."))
     for log, lines in outcome.last_lines.items():

@@ -130,6 +130,8 @@ class RunResult:
     summary: Summary
     last_lines: dict[str, list[str]]
     """Last log lines of ranks that failed unexpectedly, keyed by log name, such as "logs/replica_1.0"."""
+    is_handed_over: bool
+    """Whether the run continues under another launcher."""
 
 
 class Supervisor:
@@ -291,7 +293,9 @@ class Supervisor:
             self._stacks.finish()
             number = self._signals.first  # A later signal only hurries the workers.
             self._end_workers(number)
-            return RunResult(self._judge(number), self._last_lines | self._workers.last_lines)
+            return RunResult(
+                self._judge(number), self._last_lines | self._workers.last_lines, self._leaves_ranks
+            )
         finally:
             self._probe.close()
             self._reporter.close()

@@ -150,6 +150,9 @@ HOST_POD = Deadline(
     "Kubernetes replaces the pod.",
     Cost.STATE,
 )
+UNACCEPTED_POD = Deadline(
+    60.0, "A Kubernetes node to take a host's new pod", "The launcher deletes the pod.", Cost.PROCESS
+)
 SERVICE_POD = Deadline(
     15.0, "The unreachable node of any other pod", "Kubernetes replaces the pod.", Cost.PROCESS
 )

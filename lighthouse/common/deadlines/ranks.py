@@ -57,7 +57,10 @@ RESTART = Configured(
 )
 RECONNECT = Deadline(0.1, "A group to reconnect to the Lighthouse", "It is evicted.", Cost.MEMBERSHIP)
 REUNION = Deadline(
-    3.0, "A group to return after the Lighthouse or all groups were away", "It is evicted.", Cost.MEMBERSHIP
+    3.0,
+    "A group to return after the Lighthouse or all groups were away",
+    "It is evicted. On Kubernetes it gets `timeout_ms` / 12 more.",
+    Cost.MEMBERSHIP,
 )
 BUSY_GRACE = Deadline(
     5.0, "A group that saves or validates", "The others continue without it.", Cost.MEMBERSHIP

@@ -18,16 +18,13 @@ from lighthouse.common.kubernetes import RUN_VARIABLE as RUN_VARIABLE
 from lighthouse.common.web_api import ApiError
 from torchft_plus.config import ConfigError
 from torchft_plus.launch.backends.base import Backend
+from torchft_plus.launch.backends.kubernetes_pods import HostPods
 from torchft_plus.launch.cluster.fleet import Loss
 
 logger = logging.getLogger(__name__)
 
 RUN_LABEL = "torchft-plus/run"
-GROUP_LABEL = "torchft-plus/group"
-"""With one JobSet for all groups, JobSet's Job index is used instead."""
 _COMPONENT = "app.kubernetes.io/component"
-_JOB_INDEX = "jobset.sigs.k8s.io/job-index"
-_POD_INDEX = "batch.kubernetes.io/job-completion-index"
 _POLL_S = 2.0
 
 
@@ -159,10 +156,8 @@ class KubernetesBackend(Backend):
         self._api = self._run.api
         self._pods_path = f"/api/v1/namespaces/{self._api.namespace}/pods"
         self._selector = f"{RUN_LABEL}={name},{_COMPONENT}+in+(host,worker)"
-        self._running: dict[str, Any] = {}
-        """Maps each host to its pod that was last seen running."""
-        self._seen_ended: set[str] | None = None
-        """The uids of the pods that had exited at the last poll."""
+        self._pods = HostPods()
+        self._connected: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._losses: queue.SimpleQueue[Loss] = queue.SimpleQueue()
         self._to_replace: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._closing = threading.Event()
@@ -181,7 +176,8 @@ class KubernetesBackend(Backend):
             )
 
     def admit(self, host: str) -> None:
-        """Do nothing: an agent of the reserve is in a pod that is being deleted."""
+        """Note the connection, but add no host: an agent of the reserve is in a pod that is being deleted."""
+        self._connected.put(host)
 
     def release(self, spares: Sequence[str], most: int) -> list[str]:
         """Suspend JobSets whose hosts are all among ``spares``."""
@@ -198,7 +194,7 @@ class KubernetesBackend(Backend):
         return released
 
     def replace(self, host: str) -> None:
-        """Delete the host's pod. Its Job creates another, which may be scheduled on any node."""
+        """Delete the pod of the host's last agent, unless its Job has already replaced that pod."""
         self._to_replace.put(host)
 
     def close(self, keep_agents: bool) -> None:
@@ -211,11 +207,8 @@ class KubernetesBackend(Backend):
         has_warned = False
         while not self._closing.is_set():
             try:
-                self._read_pods()
+                self._review_pods()
                 self._scale()
-                while not self._to_replace.empty():
-                    if pod := self._running.get(self._to_replace.get()):
-                        self._delete(pod)
                 has_warned = False
             except ApiError as error:  # A silent agent still reveals a loss, though not with certainty.
                 if not has_warned:
@@ -224,6 +217,19 @@ class KubernetesBackend(Backend):
                     )
                 has_warned = True
             self._closing.wait(_POLL_S)
+
+    def _review_pods(self) -> None:
+        # Only the agents that have connected before the call are sure to have their pod in its result.
+        connections = self._connected.qsize()
+        pods = self._api.call("GET", f"{self._pods_path}?labelSelector={self._selector}")[1]["items"]
+        for loss in self._pods.update(pods, time.monotonic()):
+            self._losses.put(loss)
+        for _ in range(connections):
+            self._pods.note_connection(self._connected.get())
+        while not self._to_replace.empty():
+            self._pods.give_up(self._to_replace.get())
+        for pod in self._pods.to_delete(time.monotonic()):
+            self._delete(pod)
 
     def _scale(self) -> None:
         hosts = [host for host in self.hosts if _group_of(host) in self._is_running]
@@ -241,46 +247,6 @@ class KubernetesBackend(Backend):
         self._api.call("DELETE", f"{self._pods_path}/{name}", body, allowed=(404, 409))
         logger.warning("Deleted the pod %s. If its node is faulty, run: kubectl cordon %s", name, node)
 
-    def _read_pods(self) -> None:
-        pods = self._api.call("GET", f"{self._pods_path}?labelSelector={self._selector}")[1]["items"]
-        # An evicted pod on a dead node looks running for ever. Its replacement sorts after it, and so takes its place.
-        pods.sort(key=lambda pod: "deletionTimestamp" not in pod["metadata"])
-        by_uid = {pod["metadata"]["uid"]: pod for pod in pods}
-        running = {_host_of(pod): pod for pod in pods if "running" in _container_state(pod)}
-        exits = {uid: end for uid, pod in by_uid.items() if (end := _container_state(pod).get("terminated"))}
-        unreported: set[str] = set() if self._seen_ended is None else exits.keys() - self._seen_ended
-        for host, pod in list(self._running.items()):
-            uid = pod["metadata"]["uid"]
-            if uid not in by_uid or uid in exits:
-                del self._running[host]
-                unreported.discard(uid)
-                # A pod may still run if it was only deleted, or if the kubelet did not see it exit.
-                is_seen = uid in exits and exits[uid].get("reason") != "ContainerStatusUnknown"
-                self._losses.put(Loss(host, _describe(pod, exits.get(uid)), is_seen and host not in running))
-        # These pods failed at startup, which does not prove that their predecessors have exited.
-        for uid in unreported:
-            self._losses.put(Loss(_host_of(by_uid[uid]), _describe(by_uid[uid], exits[uid]), False))
-        self._running |= running
-        self._seen_ended = set(exits)
-
-
-def _describe(pod: Any, end: Any) -> str:
-    subject = f"its pod {pod['metadata']['name']}"
-    if end is None:
-        return f"{subject} was deleted"
-    last_line = "".join(f": {line[-300:]}" for line in end.get("message", "").strip().splitlines()[-1:])
-    return f"{subject} exited ({end.get('reason')}, status {end.get('exitCode')}){last_line}"
-
 
 def _group_of(host: str) -> str:
     return host.removeprefix("host-").rpartition("-")[0]
-
-
-def _host_of(pod: dict[str, Any]) -> str:
-    tags = pod["metadata"].get("annotations", {}) | pod["metadata"].get("labels", {})
-    return f"host-{tags.get(GROUP_LABEL, tags.get(_JOB_INDEX))}-{tags.get(_POD_INDEX)}"
-
-
-def _container_state(pod: dict[str, Any]) -> dict[str, Any]:
-    statuses = pod.get("status", {}).get("containerStatuses", [])
-    return next((status.get("state", {}) for status in statuses if status.get("name") == "agent"), {})

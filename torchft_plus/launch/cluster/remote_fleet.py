@@ -119,6 +119,8 @@ class RemoteFleet:
         self._state = pb.LauncherState()
         self._known = backend.hosts
         self._adopts = bool(earlier_hosts)
+        self._agents_overlap = run.launch.cluster.backend == "kubernetes"
+        """A Job starts the next pod while an evicted one still uses its grace period to save."""
         self._id = uuid.uuid4().hex
         self._successors = Lookout("run owner", self._read_successor, _OWNER_POLL_S)
         self._leave_by_s: float | None = None
@@ -210,6 +212,8 @@ class RemoteFleet:
         )
         if is_leaving and now_s < self._leave_by_s:
             return False
+        for stream in self._host_of:  # gRPC prints a traceback for each stream that it has to cancel.
+            stream.end()
         self._server.close()
         self._backend.close(keep_ranks)
         return True
@@ -249,7 +253,7 @@ class RemoteFleet:
         self, stream: Stream, report: pb.HostReport | None, now_s: float, updates: Updates, runs: Runs
     ) -> None:
         if report is not None and report.HasField("hello"):
-            self._greet(stream, report.hello)
+            self._greet(stream, report.hello, now_s)
         if (host := self._host_of.get(stream)) is None:
             return
         agent = self._agents[host]
@@ -271,10 +275,13 @@ class RemoteFleet:
             agent.answered_s, self._state.lines_taken = now_s, agent.receipt.lines
             stream.send(pb.HostOrder(state=self._state))
 
-    def _greet(self, stream: Stream, hello: pb.HostHello) -> None:
+    def _greet(self, stream: Stream, hello: pb.HostHello, now_s: float) -> None:
         agent = self._agents.get(hello.host)
         if agent is None and hello.host in self._backend.reserve:
             stream.end()  # It is being released. An agent that is ordered to exit is never restarted.
+            return
+        if agent is not None and self._must_wait(hello, agent, now_s):
+            stream.end()
             return
         if agent is None or hello.session in agent.replaced_sessions or self._leave_by_s is not None:
             why = "the run is over" if self._leave_by_s is not None else REPLACED
@@ -293,6 +300,13 @@ class RemoteFleet:
             agent.certain &= agent.hello.machine == hello.machine
             agent.lines_taken, agent.receipt, agent.clock = 0, _Receipt(), ClockOffset()
         agent.stream, agent.hello, self._host_of[stream] = stream, hello, hello.host
+
+    def _must_wait(self, hello: pb.HostHello, agent: _Agent, now_s: float) -> bool:
+        """Return whether a new agent must connect again later, because replacing ``agent`` would end its ranks."""
+        if not self._agents_overlap or agent.stream is None or agent.hello is None:
+            return False
+        is_new = hello.session not in (agent.hello.session, *agent.replaced_sessions)
+        return is_new and now_s - agent.heard_s <= self._silence_s
 
     def _take_lines(self, agent: _Agent, report: pb.HostReport, counts: Callable[[str], bool]) -> list[Event]:
         events: list[Event] = []
