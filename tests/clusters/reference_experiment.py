@@ -67,6 +67,7 @@ class Experiment:
         self.directory = directory
         self.file = directory / "run.toml"
         self._rig = directory / "rig"
+        self._host_lost_at = 0.0
         self._folders: list[Path] = []
         """The run folder of each launch."""
         (self._rig / "windows").mkdir(parents=True)
@@ -102,9 +103,9 @@ class Experiment:
 
         [host] = self.events("launcher", "spawn", replica_id=GROUPS[-1])[-1]["hosts"]
         self.set_pace(_ABSENT_S)
-        since = time.time()
+        self._host_lost_at = time.time()
         cluster.lose_host(host)
-        return since
+        return self._host_lost_at
 
     def finish(self, cluster: Cluster) -> dict[str, Any]:
         """Let the job end, check its verdict and its files, and return the summary."""
@@ -150,6 +151,10 @@ class Experiment:
         if not starts:
             return _ABSENT_S
         if self.events("lighthouse", "lost", replica_id=group, incarnation=starts[-1]["incarnation"]):
+            return _ABSENT_S
+        # The run folder has no events of a separate Lighthouse, as on Kubernetes.
+        has_exited = self.events("launcher", "exit", incarnation=starts[-1]["incarnation"])
+        if has_exited or (group == GROUPS[-1] and starts[-1]["time"] < self._host_lost_at):
             return _ABSENT_S
         has_state = any(self.events(f"{group}.0", kind, starts[-1]["time"]) for kind in ("in_sync", "commit"))
         return _TOGETHER_S if has_state else _JOINING_S

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import json
-import os
 import shutil
 import subprocess
-import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import yaml
-from cluster_run import PROGRAM, ROOT, TOKEN, ClusterRun, kill, read_events
-from daemons import PORTS, ApiServer, Etcd, eventually
+from cluster_run import ROOT
+from daemons import eventually
+from kube.control_plane import PODS, ControlPlane
+from kube.job_sets import JOB_SETS, reconcile
 
 from lighthouse.cli import COMMANDS
 from torchft_plus.cli import main
@@ -27,8 +25,6 @@ from torchft_plus.launch.cluster.fleet import Loss
 
 FILE = str(ROOT / "configs/llama3_debug_cpu_fsdp.toml")
 PATCHES = ROOT / "configs/kubernetes"
-PODS = "/api/v1/namespaces/default/pods"
-JOB_SETS = "/apis/jobset.x-k8s.io/v1alpha2/namespaces/default/jobsets"
 PLAIN = "--name demo --image example.org/train:1"
 VARIANTS = {
     "plain": PLAIN,
@@ -205,7 +201,7 @@ def test_the_chart_renders_the_same_objects_as_the_command(
     assert by_name(yaml.safe_load_all(done.stdout)) == by_name(ours)
 
 
-def set_state(server: ApiServer, name: str, **state: object) -> None:
+def set_state(server: ControlPlane, name: str, **state: object) -> None:
     status = {
         "name": "agent",
         "state": state,
@@ -217,56 +213,16 @@ def set_state(server: ApiServer, name: str, **state: object) -> None:
     server.patch(f"{PODS}/{name}/status", {"status": {"containerStatuses": [status]}})
 
 
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[ApiServer]:
-    """An API server that stores JobSets. ``JOBSET_CRD`` may name their real definition, which also validates them."""
-    if not all(map(shutil.which, ("kube-apiserver", "kube-controller-manager", "kubectl", "etcd"))):
-        pytest.skip("needs conda-forge's kubernetes-server and kubernetes-client, and etcd")
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    definition = {
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {"name": "jobsets.jobset.x-k8s.io"},
-        "spec": {
-            "group": "jobset.x-k8s.io",
-            "scope": "Namespaced",
-            "names": {"plural": "jobsets", "kind": "JobSet"},
-            "versions": [{"name": "v1alpha2", "served": True, "storage": True, "schema": schema}],
-        },
-    }
-    if path := os.environ.get("JOBSET_CRD"):  # It is in config/components/crd/bases of JobSet's repository.
-        definition = yaml.safe_load(Path(path).read_text())
-    with (
-        contextlib.closing(Etcd(tmp_path, 1)) as etcd,
-        contextlib.closing(ApiServer(tmp_path, etcd)) as server,
-    ):
-        eventually(lambda: server.call("GET", "/api/v1/namespaces/default"))
-        server.create(definition)
-        eventually(lambda: server.call("GET", JOB_SETS))
-        yield server
-
-
-def apply(server: ApiServer, run: ClusterRun, *words: str) -> None:
-    """Give what the command prints to kubectl, and create each JobSet's Job as its controller would."""
-    rendered = subprocess.check_output([*PROGRAM, "kubernetes", *words], cwd=run.directory, timeout=120)
-    kubectl = ["kubectl", f"--kubeconfig={server.kubeconfig()}", f"--cache-dir={run.directory}/cache"]
-    subprocess.run([*kubectl, "apply", "-f", "-"], input=rendered, check=True, timeout=120)
-    name = words[words.index("--name") + 1]
-    for job_set in server.call("GET", f"{JOB_SETS}?labelSelector=torchft-plus/run={name}")["items"]:
-        owner = {key: (job_set | job_set["metadata"])[key] for key in ("apiVersion", "kind", "name", "uid")}
-        metadata = {"name": f"{owner['name']}-hosts-0", "ownerReferences": [owner]}
-        template = job_set["spec"]["replicatedJobs"][0]["template"]
-        server.create({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, **template})
-
-
 @pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
-    server: ApiServer, make_run: Callable[..., ClusterRun], monkeypatch: pytest.MonkeyPatch
+    server: ControlPlane, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run = make_run(0)
     for name, options in VARIANTS.items():
-        apply(server, run, FILE, "--no-check", *options.replace("demo", name).split())
+        assert main(["kubernetes", FILE, "--no-check", *options.replace("demo", name).split()]) == 0
+        server.client("kubectl", "apply", "-f", "-", text=capsys.readouterr().out)
+    for job_set in server.call("GET", JOB_SETS)["items"]:
+        reconcile(server, job_set)
     jobs = {
         job["metadata"]["name"]: job["spec"]["template"]
         for job in server.call("GET", "/apis/batch/v1/namespaces/default/jobs")["items"]
@@ -284,9 +240,9 @@ def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
         set_state(server, f"pod{index}", running={})
     for name, value in server.pod_variables("all-launcher").items():
         monkeypatch.setenv(name, value)
-    check_backend(server)
-    check_worker_pods(server, jobs["workers-w0-hosts-0"], monkeypatch)
-    check_leases(run, server.pod_variables("plain-lighthouse"))
+    with server.network.inside():
+        check_backend(server)
+        check_worker_pods(server, jobs["workers-w0-hosts-0"], monkeypatch)
 
     def is_admitted(template: dict[str, Any]) -> bool:
         pod = {"metadata": {"name": "trial"}, "spec": template["spec"]}
@@ -298,177 +254,7 @@ def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
     assert is_admitted(jobs["restricted-launcher"]) and is_admitted(jobs["restricted-g0-hosts-0"])
 
 
-class Nodes:
-    """Stands in for the scheduler and the kubelets: it sends heartbeats, and starts and ends pods without running them."""
-
-    def __init__(self, server: ApiServer) -> None:
-        self._server, self.alive, self._closing = server, ["a", "b", "c"], threading.Event()
-        for name in self.alive:
-            server.create({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
-
-    def pods(self, job: str) -> list[Any]:
-        return self._server.call("GET", f"{PODS}?labelSelector=job-name={job}")["items"]
-
-    def running(self, job: str) -> list[Any]:
-        pods = [pod for pod in self.pods(job) if "deletionTimestamp" not in pod["metadata"]]
-        return [
-            pod
-            for pod in pods
-            if pod["status"]["phase"] == "Running" and pod["spec"]["nodeName"] in self.alive
-        ]
-
-    def set_phase(self, pod: Any, phase: str, **state: object) -> None:
-        name = pod["spec"]["containers"][0]["name"]
-        status = {
-            "name": name,
-            "state": state,
-            "image": "x",
-            "imageID": "x",
-            "ready": False,
-            "restartCount": 0,
-        }
-        path = f"{PODS}/{pod['metadata']['name']}/status"
-        self._server.patch(path, {"status": {"phase": phase, "containerStatuses": [status]}})
-
-    def close(self) -> None:
-        self._closing.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        while not self._closing.wait(0.5):
-            ready = {
-                "type": "Ready",
-                "status": "True",
-                "lastHeartbeatTime": time.strftime("%FT%TZ", time.gmtime()),
-            }
-            for name in list(self.alive):
-                self._server.patch(f"/api/v1/nodes/{name}/status", {"status": {"conditions": [ready]}})
-            for pod in self._server.call("GET", PODS)["items"]:
-                name, node = pod["metadata"]["name"], pod["spec"].get("nodeName")
-                if node is None:
-                    target = "b" if "-g1-" in name else self.alive[0]
-                    binding = {"metadata": {"name": name}, "target": {"name": target}}
-                    self._server.call("POST", f"{PODS}/{name}/binding", binding, (404, 409))
-                    self.set_phase(pod, "Running", running={})
-                elif node in self.alive and "deletionTimestamp" in pod["metadata"]:
-                    self._server.call("DELETE", f"{PODS}/{name}?gracePeriodSeconds=0", allowed=(404,))
-
-
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_pods_on_a_dead_node_are_replaced_and_a_run_that_ends_frees_its_hosts(
-    server: ApiServer, make_run: Callable[..., ClusterRun]
-) -> None:
-    def launch(pod: Any, *overrides: str) -> subprocess.Popen[bytes]:
-        """Run the pod's command here, with this machine's addresses and paths."""
-        name = pod["metadata"]["labels"]["torchft-plus/run"]
-        _, _, *arguments, folder = pod["spec"]["containers"][0]["args"]
-        here = [f"--launch.bind=127.0.0.1:{PORTS.pick()}", "--launch.address=127.0.0.1"]
-        here += [f"--fault_tolerance.lighthouse={lighthouse}", *overrides, folder.replace("/data/", "")]
-        variables = server.pod_variables(f"{name}-launcher") | {"TORCHFT_PLUS_RUN": name}
-        return run.start(name, [*PROGRAM, "run", "run.toml", *arguments, *here], **variables)
-
-    def check_the_end(pod: Any, status: int) -> None:
-        name = pod["metadata"]["labels"]["torchft-plus/run"]
-        eventually(lambda: not nodes.pods(f"{name}-g1-hosts-0"))
-        assert nodes.running(f"{name}-launcher"), "its log is kept"
-        nodes.set_phase(pod, "Failed", terminated={"exitCode": status})
-        path = f"/apis/batch/v1/namespaces/default/jobs/{name}-launcher"
-        eventually(lambda: server.call("GET", path)["status"].get("conditions"))
-        assert server.call("GET", path)["status"]["conditions"][0]["reason"] == "BackoffLimitExceeded"
-        assert not nodes.running(f"{name}-launcher")
-
-    run, lighthouse = make_run(2), f"127.0.0.1:{PORTS.pick()}"
-    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
-    run.start(
-        "lighthouse", [*PROGRAM, "lighthouse", "--store=memory", "--http-bind=off", "--bind", lighthouse]
-    )
-    server.start_controllers()
-    with contextlib.closing(Nodes(server)) as nodes:
-        apply(server, run, "run.toml", "--name", "demo", "--image", "x", "--data-claim", "data")
-        jobs = ("demo-launcher", "demo-g0-hosts-0", "demo-g1-hosts-0")
-        eventually(lambda: all(map(nodes.running, jobs)))
-        (host,) = nodes.running("demo-g0-hosts-0")
-        nodes.alive.remove("a")
-        # As the launcher does once the others train without this host.
-        server.call("DELETE", f"/api/v1/namespaces/default/pods/{host['metadata']['name']}")
-        since = time.monotonic()
-        eventually(lambda: all(map(nodes.running, jobs)), 200)
-        print(f"both pods are replaced after {time.monotonic() - since:.0f} s")
-        assert [len(nodes.pods(job)) for job in jobs] == [2, 2, 1], "the old ones are still terminating"
-
-        (pod,) = nodes.running("demo-launcher")
-        assert launch(pod, '--launch.command=["python", "missing.py"]').wait(120) == 2
-        assert len(server.call("GET", JOB_SETS)["items"]) == 2, "a successor's refusal ends no run"
-        for name in ("demo-g0", "demo-g1"):
-            server.patch(f"{JOB_SETS}/{name}", {"spec": {"suspend": True}})
-        launcher = launch(pod, "--launch.host_wait_s=1")
-        run.until(lambda: "are suspended" in (run.directory / "demo.out").read_text(), "the queue")
-        uid = server.call("GET", "/api/v1/namespaces/default/configmaps/demo-run")["metadata"]["uid"]
-        assert (folder := run.directory / f"runs/demo-{uid}").exists()
-        assert not (folder / "launcher.address").exists(), "no clock runs yet"
-        server.patch(f"{JOB_SETS}/demo-g0", {"spec": {"suspend": False}})
-        assert launcher.wait(120) == 1, "no agent comes"
-        assert launch(pod).wait(120) == 1, "a successor repeats the verdict"
-        check_the_end(pod, 1)
-
-        apply(server, run, "run.toml", "--name", "refused", "--image", "x", "--data-claim", "data")
-        (pod,) = eventually(lambda: nodes.running("refused-g1-hosts-0") and nodes.running("refused-launcher"))
-        assert launch(pod, '--launch.command=["python", "missing.py"]').wait(120) == 2
-        check_the_end(pod, 2)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_scale_resumes_and_suspends_job_sets(server: ApiServer, make_run: Callable[..., ClusterRun]) -> None:
-    run, lighthouse, bind = make_run(1, "max_replicas = 3"), *(f"127.0.0.1:{PORTS.pick()}" for _ in range(2))
-    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
-    apply(server, run, "run.toml", "--name", "demo", "--image", "x")
-    own = ["lighthouse", "--store=memory", "--http-bind=off", "--expected-replicas=1", "--bind", lighthouse]
-    run.start("lighthouse", [*PROGRAM, *own], TORCHFT_PLUS_MARK="")
-    common = ["--launch.backend=kubernetes", f"--fault_tolerance.lighthouse={lighthouse}"]
-    agents: dict[str, subprocess.Popen[bytes]] = {}
-
-    def launch() -> None:
-        variables = server.pod_variables("demo-launcher") | {"TORCHFT_PLUS_RUN": "demo"}
-        run.launch(*common, f"--launch.bind={bind}", "--launch.adopt=true", **variables)
-
-    def settle(count: int) -> None:
-        """Wait for ``count`` running JobSets, and stand in for their controller and the kubelets."""
-
-        def running() -> set[str]:
-            items = server.call("GET", JOB_SETS)["items"]
-            return {f"host-{one['metadata']['name'][-1]}-0" for one in items if not one["spec"]["suspend"]}
-
-        run.until(lambda: len(running()) == count, f"{count} JobSets to run")
-        for host in agents.keys() - running():
-            assert agents[host].poll() is None, "an agent that exits with 0 would complete its Job for good"
-            agents.pop(host).terminate()
-        for host in running() - agents.keys():
-            words = ["agent", "run.toml", *common, f"--launcher={bind}", "--folder=pod", f"--host={host}"]
-            agents[host] = run.start(host, [*PROGRAM, *words])
-        run.names = [f"replica_{index}" for index in range(count)]
-        run.await_all(time.time())
-        budget = server.call("GET", "/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo-hosts")
-        assert budget["spec"]["minAvailable"] == count - 1
-
-    launch()
-    settle(1)
-    for count in (3, 2):
-        run.tool("scale", str(count), "--address", lighthouse)
-        settle(count)
-    since = kill([run.launcher.pid])
-    launch()
-    run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 2, "the agents")
-    settle(2)
-    run.tool("scale", "3", "--address", lighthouse)
-    settle(3)
-    assert run.finish()["failures"] == [] and not run.events("launcher", "host", state="lost")
-
-
-def check_backend(server: ApiServer) -> None:
+def check_backend(server: ControlPlane) -> None:
     backend, losses = KubernetesBackend([], "all"), []
     backend.replace("host-2-0")
     eventually(lambda: server.call("GET", "/api/v1/namespaces/default/pods/pod0", allowed=(404,)) is None)
@@ -483,7 +269,9 @@ def check_backend(server: ApiServer) -> None:
     ]
 
 
-def check_worker_pods(server: ApiServer, template: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def check_worker_pods(
+    server: ControlPlane, template: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     metadata = {"name": "worker", "annotations": {"batch.kubernetes.io/job-completion-index": "1"}}
     server.create(
         {"apiVersion": "v1", "kind": "Pod", **template, "metadata": template["metadata"] | metadata}
@@ -506,24 +294,3 @@ def check_worker_pods(server: ApiServer, template: dict[str, Any], monkeypatch: 
     eventually(lambda: losses.extend(backend.poll()) or losses)
     backend.close(keep_agents=True)
     assert losses == [Loss("host-roll_out-1", "its pod worker was deleted", certain=False)]
-
-
-def check_leases(run: ClusterRun, variables: dict[str, str]) -> None:
-    from lighthouse.calls import fetch_status, tell_events
-    from lighthouse.common.security import Security
-
-    log, security = run.directory / "own/lighthouse.jsonl", Security(TOKEN)
-    variables |= {"TORCHFT_PLUS_TOKEN": TOKEN, "TORCHFT_PLUS_EVENTS": str(log.parent)}
-    command = [*PROGRAM, "lighthouse", "--store=kubernetes://plain", "--bind"]
-    addresses = [f"127.0.0.1:{PORTS.pick()}" for _ in range(2)]
-    both, epochs = {one: run.start("lighthouse", [*command, one], **variables) for one in addresses}, []
-    run.until(lambda: "standing by" in (run.directory / "lighthouse.out").read_text(), "a standby")
-    since = 0.0
-    for _ in both:
-        run.until(lambda: read_events(log, "listening", since), "a Lighthouse")  # noqa: B023
-        (serving,) = read_events(log, "listening", since)
-        print(f"a Lease is taken over after {serving['time'] - since:.2f} s" * bool(since))
-        tell_events(",".join(addresses), "job", [b"{}"], timeout_s=10, security=security)
-        epochs.append(fetch_status(",".join(addresses), security=security).jobs[0].epoch)
-        since = kill([both[serving["address"]].pid])
-    assert epochs[0] < epochs[1]

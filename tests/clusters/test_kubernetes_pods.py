@@ -1,0 +1,237 @@
+"""Runs from the rendered manifests and the Helm chart. ``kube/__init__.py`` says which parts of the cluster are real."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import trustme
+import yaml
+from cluster_run import ROOT, ClusterRun
+from kube.cluster import Cluster
+from kube.control_plane import PODS
+from kube.job_sets import JOB_SETS
+from reference_experiment import KUBERNETES, Experiment
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+PATCHES = ROOT / "configs/kubernetes"
+LOOP = str(Path(__file__).with_name("constant_loop.py"))
+
+
+class PodRun(ClusterRun):
+    """A run of ``constant_loop.py``, whose directory is the data claim."""
+
+    def __init__(self, kubernetes: Cluster, groups: int = 2, keys: str = "") -> None:
+        super().__init__(kubernetes.data, groups, keys, timeout_ms=60_000)
+        self._cluster = kubernetes
+
+    def submit(self, how: Callable[..., None], *options: str) -> None:
+        how(
+            self.directory / "run.toml",
+            f"--launch.command={json.dumps(['python', LOOP, '/data'])}",
+            f"--pod-patch={PATCHES}/outputs.yaml",
+            *options,
+        )
+        self.folder = self._cluster.run_folder()
+
+    def until(self, condition: Callable[[], object], what: str, timeout_s: float = 400) -> None:
+        self._cluster.until(lambda: condition() or (self.folder / "summary.json").exists(), what, timeout_s)
+        assert condition(), f"the run ended before {what}"
+
+    def await_launcher(self, since: float) -> None:
+        """Wait until a new launcher sees all groups train."""
+        self.until(lambda: self.events("launcher", "run", since), "the next launcher")
+        self.await_all(time.time())
+
+    def await_unsaved_steps(self) -> None:
+        """Wait until the newest checkpoint is a few steps old, and the next is not near."""
+
+        def age() -> int:
+            step = self.events("replica_0.0", "commit")[-1]["step"]
+            return step % 50 if step > 50 else 0
+
+        self.until(lambda: 5 < age() < 25, "steps that no checkpoint has")
+
+    def finish_as_stock(self) -> dict[str, Any]:
+        """Let the run finish, compare its weights with the stock job's, and return its summary."""
+        self.order_end()
+        status = self._cluster.await_end()
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+        assert self.start("stock", [*torchrun, LOOP, "."]).wait(400) == 0
+        ours, stock = (torch.load(self.directory / f"{name}.pt") for name in ("outputs/ours", "stock"))
+        print("distance from stock:", max((ours[name] - stock[name]).abs().max().item() for name in stock))
+        torch.testing.assert_close(ours, stock, rtol=0, atol=1e-12)
+        summary = json.loads((self.folder / "summary.json").read_text())
+        assert summary["exit_code"] == status
+        assert summary["digests"]["compared"] > 20 and not summary["digests"]["unequal"]
+        return summary
+
+
+def test_the_weights_are_the_stock_jobs_after_each_pod_and_then_all_pods_were_lost(cluster: Cluster) -> None:
+    run = PodRun(cluster)
+    run.submit(cluster.apply)
+    run.await_all()
+
+    since = time.time()
+    first, second = map(cluster.ready, ("g0", "g1"))
+    run.until(lambda: cluster.evict(first), "the eviction")
+    assert not cluster.evict(second), "the disruption budget keeps one group"
+    run.await_life("replica_0", since)
+    assert first.process.returncode == 143, "it has left within its grace period"
+    assert len(cluster.pods("g0")) == 2, "the replacement was left alone"
+
+    since = time.time()
+    cluster.kill(cluster.ready("launcher"))
+    run.await_launcher(since)
+
+    cluster.kill(cluster.ready("lighthouse"))
+    run.until(lambda: "replica_1" in cluster.tool("status"), "the next Lighthouse")
+    run.await_all(time.time())
+    assert not run.events("launcher", "spawn", since), "no group was restarted"
+    assert not any(run.events(f"{name}.0", "catching_up", since) for name in run.names), "or evicted"
+
+    run.await_unsaved_steps()
+    since = time.time()
+    cluster.kill(*cluster.running())
+    run.await_launcher(since)
+    summary = run.finish_as_stock()
+    assert (summary["exit_code"], len(summary["total_losses"]), summary["lost_steps"]) == (4, 1, [])
+    assert 5 < summary["rolled_back_step_count"] < 50
+
+
+def create_tls_secret(cluster: Cluster) -> None:
+    authority = trustme.CA()
+    certificate = authority.issue_cert("torchft-plus")
+    files = {
+        "ca.crt": authority.cert_pem,
+        "tls.crt": certificate.cert_chain_pems[0],
+        "tls.key": certificate.private_key_pem,
+    }
+    texts = {name: blob.bytes().decode() for name, blob in files.items()}
+    cluster.server.create(
+        {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "tls"}, "stringData": texts}
+    )
+
+
+def test_a_restricted_helm_release_loses_no_step_when_all_its_pods_are_deleted(cluster: Cluster) -> None:
+    def epoch() -> int:
+        (job,) = cluster.until(lambda: json.loads(cluster.tool("status", "--json"))["jobs"], "the job")
+        return int(job["epoch"])
+
+    level = {"pod-security.kubernetes.io/enforce": "restricted"}
+    cluster.server.patch("/api/v1/namespaces/default", {"metadata": {"labels": level}})
+    create_tls_secret(cluster)
+    run = PodRun(cluster)
+    run.submit(
+        cluster.install,
+        f"--pod-patch={PATCHES}/restricted.yaml",
+        "--tls-secret=tls",
+        "--lighthouse-replicas=2",
+    )
+    run.await_all()
+
+    active = cluster.ready("lighthouse")
+    (standby,) = (pod for pod in cluster.running("lighthouse") if not pod.is_ready)
+    first_epoch = epoch()
+    since = time.time()
+    cluster.kill(active)
+    assert cluster.ready("lighthouse") is standby and epoch() > first_epoch
+    run.await_all(time.time())
+    assert not any(run.events(f"{name}.0", "catching_up", since) for name in run.names), "none was evicted"
+
+    def is_waiting() -> bool:
+        logs = (pod.log.read_text() for pod in cluster.running("g") if pod not in hosts)
+        return any("the launcher ended the stream" in log for log in logs)
+
+    hosts = cluster.running("g")
+    # When a release is removed, the Lighthouse may end first.
+    deployment = "/apis/apps/v1/namespaces/default/deployments/demo-lighthouse"
+    cluster.server.patch(deployment, {"spec": {"replicas": 0}})
+    run.until(lambda: not cluster.running("lighthouse"), "the Lighthouses to end")
+    run.await_unsaved_steps()
+    (run.directory / "slow storage").touch()
+    since = time.time()
+    cluster.server.call("DELETE", PODS)
+    run.until(is_waiting, "a new pod to wait for the save of its predecessor")
+    (run.directory / "slow storage").unlink()
+    run.until(lambda: run.events("replica_0.0", "saved", since), "the save")
+    assert not (run.folder / "summary.json").exists(), "the run has not ended with its first launcher"
+    assert "Traceback" not in cluster.pods("launcher")[0].log.read_text()
+    cluster.server.patch(deployment, {"spec": {"replicas": 1}})
+    run.await_launcher(since)
+    summary = run.finish_as_stock()
+    assert (summary["exit_code"], summary["total_losses"], summary["lost_steps"]) == (0, [], [])
+
+
+def test_scale_resumes_and_suspends_job_sets_also_after_the_launchers_node_has_died(cluster: Cluster) -> None:
+    def scale(count: int) -> None:
+        cluster.tool("scale", str(count))
+        run.until(lambda: len(cluster.running("g")) == count, f"{count} hosts")
+        run.names = [f"replica_{index}" for index in range(count)]
+        run.await_all(time.time())
+        assert (
+            sum(not one["spec"]["suspend"] for one in cluster.server.call("GET", JOB_SETS)["items"]) == count
+        )
+        budget = cluster.server.call(
+            "GET", "/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo-hosts"
+        )
+        assert budget["spec"]["minAvailable"] == count - 1
+
+    run = PodRun(cluster, 1, "max_replicas = 2")
+    run.submit(cluster.apply)
+    run.await_all()
+    scale(2)
+    scale(1)
+    since = time.time()
+    cluster.nodes.alive.remove(cluster.ready("launcher").node)
+    run.await_launcher(since)
+    scale(2)
+    summary = run.finish_as_stock()
+    assert (summary["exit_code"], summary["failures"]) == (0, [])
+    assert not run.events("launcher", "host", state="lost")
+
+
+def test_the_rehearsal_passes_with_groups_of_two_pods(cluster: Cluster) -> None:
+    run = PodRun(cluster, keys="ranks_per_replica = 2\nhosts_per_replica = 2")
+    run.submit(cluster.apply, "--rehearse", "--one-job-set")
+    assert cluster.await_end(1200) == 0
+    report = (run.folder / "rehearsal.txt").read_text()
+    assert report.count("  passed") == 4 and "Passed:" in report
+    assert report in cluster.pods("launcher")[0].log.read_text()
+
+
+def test_a_refused_run_and_one_that_gets_no_hosts_end_and_free_them(cluster: Cluster) -> None:
+    refused = cluster.render("configs/plain_pytorch.toml", '--launch.command=["python", "missing.py"]')
+    cluster.server.client("kubectl", "apply", "-f", "-", text=refused)
+    assert cluster.await_end() == 2
+    cluster.server.client("kubectl", "delete", "--ignore-not-found", "-f", "-", text=refused)
+    cluster.server.client("kubectl", "delete", "leases", "-l", "torchft-plus/store=demo")
+
+    objects = list(
+        yaml.safe_load_all(cluster.render("configs/plain_pytorch.toml", "--launch.host_wait_s=90"))
+    )
+    cluster.nodes.alive.remove("node5")
+    for job_set in (made["spec"] for made in objects if made["kind"] == "JobSet"):
+        job_set["suspend"] = True  # As Kueue does.
+        job_set["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]["nodeName"] = "node5"
+    cluster.server.patch("/api/v1/nodes/node5", {"spec": {"unschedulable": True}})
+    cluster.server.client("kubectl", "apply", "-f", "-", text=yaml.safe_dump_all(objects))
+    log = cluster.ready("launcher").log
+    cluster.until(lambda: "are suspended" in log.read_text(), "the launcher to wait in the queue")
+    assert not (cluster.run_folder() / "launcher.address").exists(), "no clock runs yet"
+    cluster.server.patch(f"{JOB_SETS}/demo-g0", {"spec": {"suspend": False}})
+    assert cluster.await_end() == 1
+    assert "kubectl cordon node5" in log.read_text(), "it has deleted the pod that the dead node never took"
+
+
+def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None:
+    experiment = Experiment(cluster.data, KUBERNETES, mounted_at="/data")
+    cluster.apply(experiment.file, f"--pod-patch={PATCHES}/rdma.yaml")
+    experiment.run(cluster)
+    assert len(cluster.pods("g1")) == 2
