@@ -130,6 +130,9 @@ class Charts:
         """The durations of the recent steps, without their phases and without what an absence has added."""
         self._micro_batches = 0
         """The size of a whole step of a constant batch."""
+        self._loss_sum = 0.0
+        self._loss_count = 0
+        """These two cover the ``loss`` events since the last commit."""
         self._has_begun = False
         self._steps_in_a_point = 1
         self._step = self._furthest_step = self._quorum_id = 0
@@ -172,6 +175,8 @@ class Charts:
             self._trouble = self._trouble or "changes of the quorum"
         elif event.kind == "loss":
             self.loss = event.number("value")
+            self._loss_sum += self.loss
+            self._loss_count += 1
         elif event.kind == "busy":
             self._trouble = "saving or validating"
         elif event.kind == "host" and event.text("state") == "lost":
@@ -277,7 +282,12 @@ class Charts:
         scalars = event.fields.get("scalars")
         tokens = scalars.get("data_tokens", scalars.get("tokens")) if isinstance(scalars, dict) else None
         tokens = float(tokens) if isinstance(tokens, int | float) else 0.0
-        useful_s, loss = self._attribute_time(event, seconds), loss_of(event)
+        useful_s = self._attribute_time(event, seconds)
+        loss = loss_of(event)
+        if loss is None and self._loss_count:
+            loss = self._loss_sum / self._loss_count
+        self._loss_sum = 0.0
+        self._loss_count = 0
         self.loss = self.loss if loss is None else loss
         point = Point(
             event.time, step, 1, seconds, useful_s, tokens, self.loss, event.integer("contributors")

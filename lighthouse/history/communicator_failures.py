@@ -46,7 +46,7 @@ class CommunicatorFailures:
             return
         elif event.kind == "fault":
             self._fault = self._fault or event
-        elif event.kind in ("revoke", "revoked") and event.fields.get("now") and self._fault is None:
+        elif event.kind == "revoked" and event.fields.get("now") and self._fault is None:
             self._has_other_cause = True
         elif event.kind == "commit":
             while self._open and self._open[0].after("new quorum") is not None:

@@ -21,8 +21,7 @@ class _Stretch(NamedTuple):
 def with_baseline(report: dict[str, Any], baseline: dict[str, Any], name: str) -> dict[str, Any]:
     """Return ``report`` with the curves of ``baseline``, and a sentence that compares the losses."""
     comparison = _compare(_stretches(report), _stretches(baseline))
-    curves = {"name": name, "began": baseline["began"], "points": baseline["points"]}
-    return report | {"baseline": curves | {"comparison": comparison}}
+    return report | {"baseline": {"name": name, "points": baseline["points"], "comparison": comparison}}
 
 
 def _stretches(report: dict[str, Any]) -> list[_Stretch]:

@@ -90,7 +90,7 @@ def test_a_writer_is_joining_only_if_it_has_left_the_quorum(meanwhile, state):
         ),
         ([], AB, []),
         ([event("c", 21, "start")], ABC, []),
-        ([event("lighthouse", 21, "revoke", quorum_id=1, now=True)], ABC, []),
+        ([event("c", 21, "revoked", quorum_id=1, now=True)], ABC, []),
     ],
 )
 def test_a_communicator_failure_is_listed_once_unless_it_has_another_cause(cause, members, found):
@@ -103,6 +103,12 @@ def test_a_communicator_failure_is_listed_once_unless_it_has_another_cause(cause
         (what, 40) for what in found
     ]
     jsonschema.validate(json.loads(json.dumps(with_baseline(report, report, "itself"))), SCHEMA)
+
+
+def test_a_point_has_the_mean_of_the_losses_that_a_script_has_logged_in_its_window():
+    losses = [event(name, 3, "loss", value=value) for name, value in zip(ABC, (1, 2, 6), strict=True)]
+    later = [event("a", 4, "commit", step=1), event("a", 5, "loss", value=1), event("a", 6, "commit", step=2)]
+    assert [point["loss"] for point in report_of(history_of(START, losses, later))["points"]] == [3, 1]
 
 
 def curve(losses, window=1):

@@ -85,7 +85,11 @@ def check_looks(page: Any, name: str = "") -> None:
     if name and (folder := os.environ.get("SCREENSHOTS")):
         bands = page.locator("section", has=page.locator("#bands")).bounding_box()
         first_screen = {"x": 0, "y": 0, "width": 1280, "height": bands["y"] + bands["height"] + 8}
-        page.screenshot(path=f"{folder}/{name}.png", clip=first_screen if name == "wide" else None)
+        page.screenshot(
+            path=f"{folder}/{name}.png",
+            clip=first_screen if name == "wide" else None,
+            full_page=name == "wide",
+        )
 
 
 def ask(link: str, path: str, token: str = "", body: bytes | None = None, **headers: str) -> int:

@@ -180,7 +180,7 @@ def _screen(report: Report, rows: int) -> Group:
         "state",
         "hosts",
         "step",
-        "step time",
+        "window time" if report["steps_per_commit"] > 1 else "step time",
         "others waited",
         "restarts",
         "last failure or fetch",

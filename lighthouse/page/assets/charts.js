@@ -24,10 +24,12 @@ function tickText(value) {
 // A horizontal axis places a point or a failure of a run. After a rollback steps repeat, and a curve by step doubles back.
 const BY_STEP = { title: "training step", leastGap: 1, place: (entry) => entry.training_step };
 
-function byTime(runs) {
-  const longest = Math.max(...runs.map((run) => (run.points.at(-1)?.time ?? run.began) - run.began));
+// Time counts from each run's first commit, so that a slow start does not shift one run against the other.
+function byTime(runs, commit) {
+  const since = (entry, run) => entry.time - (run.points[0] ?? entry).time;
+  const longest = Math.max(0, ...runs.flatMap((run) => run.points.map((point) => since(point, run))));
   const [unit, size] = TIME_UNITS.find(([, seconds]) => longest >= 5 * seconds) ?? TIME_UNITS.at(-1);
-  return { title: `${unit} since the start`, leastGap: 0, origin: 0, place: (entry, run) => (entry.time - run.began) / size };
+  return { title: `${unit} since the first ${commit}`, leastGap: 0, place: (entry, run) => since(entry, run) / size };
 }
 
 function failuresOf(report) {
@@ -53,7 +55,7 @@ function chart(report, { key, title, axis }, width, height) {
   ));
   const failures = failuresOf(report).map(({ style, entries }) => ({ style, places: entries.map((entry) => axis.place(entry, report)) }));
   const pairs = series.flatMap((one) => one.pairs);
-  const places = [axis.origin ?? pairs[0][0], ...pairs.map(([place]) => place), ...failures.flatMap((one) => one.places)];
+  const places = [...pairs.map(([place]) => place), ...failures.flatMap((one) => one.places)];
   const values = pairs.map(([, value]) => value);
   const yTicks = ticksOf(key === "loss" ? values : [0, ...values], height / 36, isCount ? 1 : 0);
   const enclosing = ticksOf(places, width / 65, axis.leastGap);
@@ -85,15 +87,18 @@ function chart(report, { key, title, axis }, width, height) {
 function drawCurves(report) {
   const runs = [report, report.baseline].filter(Boolean);
   const hasValues = ({ key }) => runs.some((run) => run.points.some((point) => point[key] !== null));
+  const commit = report.steps_per_commit > 1 ? "sync" : "step";
   const main = [
-    { key: "members", title: `Active groups: contributors to each ${report.steps_per_commit > 1 ? "sync" : "step"}`, axis: byTime(runs) },
+    { key: "members", title: `Active groups: contributors to each ${commit}`, axis: byTime(runs, commit) },
     { key: "loss", title: "Training loss", axis: BY_STEP },
   ].filter(hasValues);
-  const [key, what] = report.tokens ? ["tokens_per_s", "tokens"] : ["training_steps_per_s", "steps"];
+  const haveTokens = runs.every((run) => run.points.some((point) => point.tokens_per_s));
+  const [key, what] = haveTokens ? ["tokens_per_s", "tokens"] : ["training_steps_per_s", "steps"];
   const speed = [{ key, title: `Committed ${what} per second`, axis: BY_STEP }].filter(hasValues);
   const width = byId("curves").clientWidth;
   const isWide = getComputedStyle(byId("curves")).display === "flex";
   update(byId("curves"), ...main.map((one) => chart(report, one, isWide ? width / main.length : width, isWide ? 280 : 220)));
+  byId("speed-part").hidden = !speed.length;
   update(byId("speed"), ...speed.map((one) => chart(report, one, width, 150)));
   const keys = [
     ...(report.baseline ? [["run", "this run"], ["baseline", `baseline: ${report.baseline.name}`]] : []),

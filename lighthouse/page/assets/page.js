@@ -62,7 +62,8 @@ function drawGroups(report) {
   const isCut = groups.length > view.rows;
   const isWell = (group) => Number(group.state === "training" && !group.slow_share);
   if (isCut) groups = groups.sort((one, other) => isWell(one) - isWell(other)).slice(0, view.rows);
-  const heads = ["Group", "State", "Hosts", "Step", "Compute time", "Delay caused", "Restarts", "Last failure", "State download"];
+  const compute = report.steps_per_commit > 1 ? "Compute time of a window" : "Compute time";
+  const heads = ["Group", "State", "Hosts", "Step", compute, "Delay caused", "Restarts", "Last failure", "State download"];
   update(byId("groups"), ...tableParts(view.mayWrite ? [...heads, "Action"] : heads, groups.map(groupRow)));
   update(byId("shown"), `${count(groups.length)} of ${count(report.groups.length)}${isCut ? ", unhealthy groups first" : ""}`);
   byId("more").hidden = !isCut;

@@ -6,7 +6,7 @@ const TONES = {
   "training": "good", "catching up": "joining", "joining": "joining", "starting": "busy", "busy": "busy",
   "restarting": "bad", "lost": "bad", "silent": "bad", "stuck": "bad", "frozen": "bad", "left": "away",
 };
-const MARKS = { version: "◆", migration: "▶", spike: "▲", communicator: "×" };
+const MARKS = { version: "◆", migration: "▶", spike: "▲", communicator: "■" };
 
 function element(name, attributes = {}, ...children) {
   const isDrawn = ["svg", "g", "circle", "line", "polyline", "text"].includes(name);
