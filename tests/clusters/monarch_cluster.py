@@ -22,7 +22,8 @@ from monarch.actor import attach_to_workers, enable_transport
 from torchft_plus import run_job
 
 enable_transport("tcp://{head}:0")
-hosts = attach_to_workers(ca="trust_all_connections", workers={workers})
+workers = {workers}
+hosts = attach_to_workers(ca="trust_all_connections", workers=workers)
 address = "--launch.address={head}"
 """
 RUN_ONCE = 'sys.exit(run_job("run.toml", [address], hosts=hosts).exit_code)'

@@ -122,6 +122,10 @@ hook = monarch.actor.unhandled_fault_hook
 words = [address, "--launch.folder=second", "--launch.replicas=1", '--launch.command=["sh", "-c", "exit 2"]']
 assert run_job("run.toml", words, hosts=hosts).exit_code == 2
 assert monarch.actor.unhandled_fault_hook is hook
+
+hosts = attach_to_workers(ca="trust_all_connections", workers=workers)
+with pytest.raises(ConfigError, match="attach to workers that are running"):
+    run_job("run.toml", [address, "--launch.folder=third"], hosts=hosts)
 """
 
 
