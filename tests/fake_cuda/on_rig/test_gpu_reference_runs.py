@@ -1,4 +1,4 @@
-"""Dry runs of the two reference experiments: a tiny model on two groups of fake GPUs, with the file's own fault."""
+"""Dry runs of the two reference experiments: a tiny model on two groups of fake GPUs, with the file's communicator failure."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 )
 def test_a_reference_run_survives_its_communicator_failure(name: str, library: str, tmp_path: Path) -> None:
     text = (ROOT / f"configs/reference_{name}.toml").read_text()
-    assert "every_s = 180" in text
+    assert "every_s = 180," in text
+    text = "".join(line for line in text.splitlines(keepends=True) if "kill =" not in line)
     # The fault is due at once, and so is injected after the first sync.
-    (tmp_path / "run.toml").write_text(text.replace("every_s = 180", "every_s = 0.1\ntimes = 1"))
+    (tmp_path / "run.toml").write_text(text.replace("every_s = 180,", "every_s = 0.1, times = 1,"))
     settings = TINY | {
         "launch.backend": "local",
         "launch.ranks_per_replica": 2,
