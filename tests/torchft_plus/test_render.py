@@ -156,6 +156,20 @@ def test_all_three_ask_for_the_gpus_of_a_host(call: Call, words: str, gpus: int)
     assert task["resources"] == ({"accelerators": f"H100:{gpus}"} if gpus else {"cpus": "8+"})
 
 
+@pytest.mark.parametrize(("folder", "warns"), [("outputs/run", True), ("/bucket/run", False)])
+def test_skypilot_warns_about_checkpoints_that_go_with_the_cluster(
+    folder: str,
+    warns: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text(f'{TITAN}[checkpoint]\nenable = true\n[job]\ndump_folder = "{folder}"')
+    assert main(["skypilot", "run.toml", "--no-check"]) == 0
+    assert ("SkyPilot deletes with the cluster" in capsys.readouterr().err) == warns
+
+
 def test_skypilot_asks_for_the_fast_network_on_request(call: Call) -> None:
     task = yaml.safe_load(call("skypilot --accelerator H100 --launch.gpus_per_rank 1 --network-tier best"))
     assert task["resources"] == {"accelerators": "H100:1", "network_tier": "best"}

@@ -439,6 +439,12 @@ def _skypilot(options: argparse.Namespace) -> int:
             f"--accelerator is {options.accelerator!r}: give only the type, such as H100, because the count comes"
             " from the run file."
         )
+    folders = output_folders(run, run.launch.env, not options.no_check) if run.launch.runs_titan else {}
+    if (folder := folders.get("checkpoints")) and "://" not in folder and not os.path.isabs(folder):
+        _warn(
+            f"checkpoints would be written to {folder} in the working directory, which SkyPilot deletes with the"
+            " cluster: put job.dump_folder on a bucket or a file system that all nodes mount."
+        )
     setup = skypilot.default_setup(run, options.accelerator) if options.setup is None else options.setup
     return _print_yaml(
         skypilot.task(run, name, setup, options.accelerator, options.port, options.network_tier)

@@ -1,4 +1,4 @@
-"""``torchft-plus skypilot``: the task of a run (docs/clusters/README.md)."""
+"""``torchft-plus skypilot``: the task of a run (docs/clusters/hosts.md)."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ _ENVIRONMENT = "~/.torchft-plus-venv"
 # The images' own Python may be older than 3.11.
 _VENV = f"""\
 set -e
+exec 9>{_ENVIRONMENT}.lock; flock 9 || true  # Under SLURM, the nodes share their home.
 command -v uv || pip install uv
 uv venv --allow-existing --python 3.11 {_ENVIRONMENT}
 source {_ENVIRONMENT}/bin/activate
@@ -29,13 +30,19 @@ python -c 'import sys, torch; torch.version.hip or sys.exit("torch is not built 
 _RUN = """\
 if [ -e {environment} ]; then source {environment}/bin/activate; fi
 first=$(echo "$SKYPILOT_NODE_IPS" | head -n 1)
-folder={folder}/$SKYPILOT_TASK_ID
 run_file=({run_file} --launch.backend agents)
 hosts=({hosts})
+host=${{hosts[$SKYPILOT_NODE_RANK]}}
+# A managed job keeps its task ID when it recovers, so each further attempt gets a numbered run folder.
+folder={folder}/$SKYPILOT_TASK_ID attempt=1
+while [ -e "$folder/hosts/$host" ] || {{ [ "$SKYPILOT_NODE_RANK" -eq 0 ] && [ -e "$folder/events" ]; }}; do
+  folder={folder}/$SKYPILOT_TASK_ID.$((attempt += 1))
+done
 agent() {{  # Restart the agent until it exits by itself. Never fail: SkyPilot would cancel all other nodes.
+  trap 'kill $! 2>/dev/null; wait; exit 0' TERM
   while :; do
-    python -m torchft_plus agent "${{run_file[@]}}" --launcher "$first:{port}" --folder "$folder" \\
-      --host "${{hosts[$SKYPILOT_NODE_RANK]}}" && status=0 || status=$?
+    python -m torchft_plus agent "${{run_file[@]}}" --launcher "$first:{port}" --folder "$folder" --host "$host" &
+    wait $! && status=0 || status=$?
     if [ $status -le 3 ]; then echo "The agent exited with status $status."; return 0; fi
     sleep 1
   done
@@ -43,7 +50,7 @@ agent() {{  # Restart the agent until it exits by itself. Never fail: SkyPilot w
 if [ "$SKYPILOT_NODE_RANK" -gt 0 ]; then agent; exit; fi
 agent &
 trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
-python -m torchft_plus run "${{run_file[@]}}" --launch.bind "0.0.0.0:{port}" --launch.folder "$folder"
+python -m torchft_plus run "${{run_file[@]}}" --launch.bind "0.0.0.0:{port}" --launch.address {address} --launch.folder "$folder"
 """
 
 
@@ -94,6 +101,7 @@ def task(
             run_file=shlex.join([str(run.path), *run.trainer_arguments]),
             environment=_ENVIRONMENT,
             port=port,
+            address=shlex.quote(launch.cluster.address) if launch.cluster.address else '"$first"',
             hosts=" ".join(hosts),
         ),
     }
