@@ -120,6 +120,7 @@ class Experiment:
         for key in ("lost_steps", "forked_steps", "missed_faults", "divergences"):
             assert summary[key] == [], summary
         assert summary["digests"]["unequal"] == 0, summary
+        assert summary["digests"]["compared"] or summary["digests"]["checked_commits"], summary
         assert summary["loss"] < math.log(512) - 1, "far better than a guess among the tokens"
         self._check_files()
         return summary

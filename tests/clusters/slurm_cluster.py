@@ -62,6 +62,18 @@ def _start_order(pid: int) -> tuple[int, int]:
         return 0, pid
 
 
+def kill_host(host: str) -> float:
+    """Kill all processes of a ``Network``'s host at once, and return the time.
+
+    None may notice another's end: a child of srun would cancel its step. So parents stop first, and die last.
+    """
+    listed = subprocess.run(["ip", "netns", "pids", Network.namespace(host).name], capture_output=True)
+    oldest_first = sorted(map(int, listed.stdout.split()), key=_start_order)
+    since = kill(oldest_first, signal.SIGSTOP)
+    kill(oldest_first[::-1])
+    return since
+
+
 class SlurmCluster:
     """Commands of users run on the controller's host. ``timeout_s`` is SLURM's ``SlurmdTimeout``."""
 
@@ -113,24 +125,12 @@ class SlurmCluster:
         command = [*self.network.enter(CONTROLLER), *words]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, **options).stdout.strip()
 
-    def processes_on(self, host: str) -> list[int]:
-        name = self.network.namespace(host).name
-        return list(
-            map(
-                int,
-                subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True).stdout.split(),
-            )
-        )
+    def enter(self, host: str) -> list[str]:
+        """Return the command prefix with which the host's daemons start."""
+        return self.network.enter(host)
 
     def kill_node(self, node: str) -> float:
-        """Kill all processes of the node at once, and return the time.
-
-        None may notice another's end: a child of srun would cancel its step. So parents stop first, and die last.
-        """
-        oldest_first = sorted(self.processes_on(node), key=_start_order)
-        since = kill(oldest_first, signal.SIGSTOP)
-        kill(oldest_first[::-1])
-        return since
+        return kill_host(node)
 
     def close(self) -> None:
         for host in (CONTROLLER, *NODES):
@@ -143,12 +143,10 @@ class SlurmCluster:
         if name in self.daemons:
             self.daemons[name].wait(30)
         with (self.folder / f"{name}.out").open("ab") as output:
-            self.daemons[name] = subprocess.Popen(
-                [*self.network.enter(host), *command], stdout=output, stderr=output
-            )
+            self.daemons[name] = subprocess.Popen([*self.enter(host), *command], stdout=output, stderr=output)
 
-    def _until(self, condition: object) -> None:
-        end_s = time.monotonic() + 60
+    def _until(self, condition: object, timeout_s: float = 60) -> None:
+        end_s = time.monotonic() + timeout_s
         while not condition():
             assert time.monotonic() < end_s, "".join(
                 path.read_text()[-1500:] for path in self.folder.glob("*.out")

@@ -1,4 +1,4 @@
-"""Agents started manually as in SkyPilot's task, and by a real sshd."""
+"""Agents started manually, and by a real sshd."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
 
 from lighthouse.common.security import Security
@@ -154,35 +153,6 @@ def test_the_hosts_inherit_a_bind_interface_but_not_the_launchers_address(
 
 
 @pytest.mark.long
-def test_the_skypilot_task_trains_and_recovers_when_run_as_its_nodes_would(make_run: MakeRun) -> None:
-    run = make_run(2)
-    text = run.tool("skypilot", "run.toml", "--port", str(PortPicker().pick()))
-    if python := os.environ.get("SKYPILOT_PYTHON"):  # It takes 570 MB, so it has an environment of its own.
-        (run.directory / "task.yaml").write_text(text)
-        subprocess.run(
-            [python, "-c", "import sky; sky.Task.from_yaml('task.yaml')"], cwd=run.directory, check=True
-        )
-    task, run.folder = yaml.safe_load(text), run.folder / "sky-1"
-    given = {
-        "TORCHFT_PLUS_TOKEN": TOKEN,
-        "SKYPILOT_NODE_IPS": "127.0.0.1\n127.0.0.1",
-        "SKYPILOT_TASK_ID": "sky-1",
-    }
-    given["PATH"] = f"{Path(PROGRAM[0]).parent}:{os.environ['PATH']}"
-    nodes = [
-        run.start(f"node{rank}", ["bash", "-c", task["run"]], SKYPILOT_NODE_RANK=str(rank), **given)
-        for rank in range(task["num_nodes"])
-    ]
-    run.await_all()
-    run.await_life("replica_1", kill([agent_of(run, "replica_1")]))
-    run.finish()
-    assert [node.wait(30) for node in nodes] == [0, 0]
-
-
-@pytest.mark.long
-@pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("sshd"), reason="needs root, and Debian's openssh-server"
-)
 def test_the_ssh_backend_starts_hosts_and_reports_an_unreachable_one(
     make_run: MakeRun, tmp_path: Path
 ) -> None:

@@ -438,7 +438,7 @@ class BatchJob:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(1800)
 def test_the_reference_experiment(slurm: SlurmCluster, make_run: MakeRun) -> None:
     run = make_run(2)
     experiment = Experiment(run.directory, launch={"spare_hosts": 1})

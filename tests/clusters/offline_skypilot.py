@@ -1,0 +1,120 @@
+"""The real SkyPilot, with the test SLURM as its only infrastructure, on hosts that have no route out.
+
+Its usage reporting is off, and it checks no cloud. What it would download is put in place: its version notice, its list of
+accelerators, uv, and the dependencies of its runtime.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from cluster_run import ROOT, TOKEN
+from slurm_cluster import CONTROLLER, NODES, SlurmCluster
+from ssh_server import Ssh
+
+ENVIRONMENT = ROOT / ".venv-skypilot"
+CLUSTER = "demo"
+_USER = "0123abcd"
+
+
+def _write(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def make_home(home: Path) -> dict[str, str]:
+    """Configure SkyPilot in ``home``, and return the whole environment for its commands."""
+    assert (ENVIRONMENT / "bin/sky").exists(), "scripts/test --long installs SkyPilot"
+    _write(home / ".sky/config.yaml", "allowed_clouds: [slurm]\n")
+    _write(home / ".sky/version_cache.json", json.dumps({"cached_at": time.time()}))
+    _write(home / ".sky/catalogs/v8/common/accelerators.csv", "AcceleratorName,Clouds\nMI300X,['Slurm']\n")
+    _write(home / "uv.toml", "offline = true\n[pip]\nno-deps = true\n")
+    return {
+        "HOME": str(home),
+        "PATH": f"{ENVIRONMENT}/bin:/usr/bin:/bin:/usr/sbin:/sbin",
+        "SKYPILOT_DISABLE_USAGE_COLLECTION": "1",
+        "SKYPILOT_USER_ID": _USER,
+        "SKYPILOT_POD_CPU_CORE_LIMIT": "1",  # Its server starts fewer workers.
+        "SKYPILOT_POD_MEMORY_GB_LIMIT": "2",
+        "UV_CONFIG_FILE": str(home / "uv.toml"),
+        "PIP_NO_INDEX": "1",
+        "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this one inverted.
+        "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+    }
+
+
+class SkyPilotOnSlurm(SlurmCluster):
+    """Each host also has its own name and /tmp, of which it shares ``shared``.
+
+    Root's home is within ``folder``, because SkyPilot edits the .bashrc and authorized_keys there.
+    """
+
+    def __init__(self, folder: Path, shared: Sequence[Path]) -> None:
+        self._home = folder / "home"
+        self._variables = make_home(self._home)
+        self._nodes_home = self._home / f".sky_clusters/{CLUSTER}-{_USER}"
+        self.workdir = self._nodes_home / "sky_workdir"
+        self._shared = [path for path in (folder, ROOT, *shared) if path.is_relative_to("/tmp")]
+        super().__init__(folder)
+
+    def open(self) -> None:
+        users = Path("/etc/passwd").read_text()
+        assert ":/root:" in users
+        _write(self.folder / "etc/passwd", users.replace(":/root:", f":{self._home}:"))
+        names = "".join(f"{self.network.address(node)} {node}\n" for node in NODES)
+        _write(self.folder / "etc/hosts", f"127.0.0.1 localhost {os.uname().nodename}\n{names}")
+        _write(self.folder / "etc/resolv.conf", "")
+        self._install_runtime()
+        super().open()
+        ssh = Ssh(self.folder)
+        login = self.network.address(CONTROLLER)
+        _write(
+            self._home / ".slurm/config", f"Host tests\nHostName {login}\nUser root\nIdentityFile {ssh.key}\n"
+        )
+        self._start("sshd", CONTROLLER, *ssh.server(login, self._variables | self.environment))
+        self._until(lambda: "listening" in (self.folder / "sshd.out").read_text())
+        # A client would start the server too, but gives it only 60 s.
+        settings = (f"{name}={value}" for name, value in self._variables.items())
+        self._start("api", CONTROLLER, "env", "-i", *settings, "sky", "api", "start", "--foreground")
+        self._until(lambda: "Uvicorn running" in (self.folder / "api.out").read_text(), 600)
+
+    def enter(self, host: str) -> list[str]:
+        own = self.folder / f"tmp-{host}"
+        own.mkdir(exist_ok=True)
+        steps = [["mount", "--bind", file, f"/etc/{file.name}"] for file in (self.folder / "etc").iterdir()]
+        for path in self._shared:
+            inside = own / path.relative_to("/tmp")
+            inside.mkdir(parents=True, exist_ok=True)
+            steps.append(["mount", "--bind", path, inside])
+        steps.append(["mount", "--rbind", own, "/tmp"])
+        if host != CONTROLLER:
+            steps.append(["hostname", host])
+        script = "".join(f"{shlex.join(map(str, step))} && " for step in steps) + 'exec "$@"'
+        return [*super().enter(host), "unshare", "--mount", "--uts", "sh", "-c", script, "sh"]
+
+    def sky(self, *words: str, directory: Path) -> None:
+        """Run a ``sky`` command on the login host. It must succeed."""
+        subprocess.run(
+            [*self.enter(CONTROLLER), "sky", *words],
+            cwd=directory,
+            env=self._variables | {"TORCHFT_PLUS_TOKEN": TOKEN},
+            stdin=subprocess.DEVNULL,
+            check=True,
+            timeout=1200,
+        )
+
+    def _install_runtime(self) -> None:
+        (self._nodes_home / ".local/bin").mkdir(parents=True)
+        (self._nodes_home / ".local/bin/uv").symlink_to(ENVIRONMENT / "bin/uv")
+        packages = next(ENVIRONMENT.glob("lib/*/site-packages"))
+        for node in NODES:
+            runtime = self.folder / f"tmp-{node}/{CLUSTER}-{_USER}/skypilot-runtime"
+            command = [ENVIRONMENT / "bin/python", "-m", "venv", "--without-pip", runtime]
+            subprocess.run(command, check=True, timeout=120)
+            _write(runtime / packages.relative_to(ENVIRONMENT) / "dependencies.pth", f"{packages}\n")
