@@ -58,9 +58,8 @@ class AgentServer:
     def __init__(self, bind: str, security: Security) -> None:
         self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         """Readable when ``take`` has reports to return."""
-        weakref.finalize(
-            self, os.close, self.descriptor
-        ).atexit = False  # It is still polled after ``close``.
+        # The launcher still polls the descriptor after ``close``.
+        weakref.finalize(self, os.close, self.descriptor).atexit = False
         self._received: queue.SimpleQueue[tuple[Stream, pb.HostReport | None]] = queue.SimpleQueue()
         self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()
         port: concurrent.futures.Future[int] = concurrent.futures.Future()
