@@ -190,7 +190,9 @@ def _digest_line(digests: DigestVerdict, unit: StepUnit) -> str:
             f"REPLICAS DIFFER: {digests.unequal} of {digests.compared} digests are unequal,"
             f" first at {unit.name(digests.first_unequal_step or 0)}."
         )
-    if digests.checked_commits and not digests.expected:
+    # DiLoCo and LocalSGD log a digest of every sync by default, but only some of their checks.
+    has_more_digests = unit.is_sync and digests.compared > digests.checked_commits
+    if digests.checked_commits and not (digests.expected or has_more_digests):
         return (
             f"Digests: {digests.checked_commits} commits checked, all equal;"
             f" the last full check was at {unit.name(digests.last_full_check or 0)}."
