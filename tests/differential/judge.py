@@ -9,6 +9,7 @@ from pathlib import Path
 
 from differential import other_runs, outputs
 from differential.jobs import SAVE_EVERY, STEPS, WINDOW
+from differential.jobs.outer_loop import DELAY
 from differential.traits import LIGHTNINGS
 
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
@@ -164,9 +165,10 @@ def weights(case, stock, ours):
     ]
     expected = {one: outputs.weights(one) for one in saved}
     assert any(expected.values()), "the stock job has saved no weights"
-    assert any(one.any(dim=1).all() for saved in expected.values() for one in _tallies(saved).values()), (
-        "the stock job has saved no tally of all steps"
-    )
+    sent = STEPS - DELAY if case.windows == "streaming" else STEPS  # A delayed sync lacks the last steps.
+    assert any(
+        one[:sent].any(dim=1).all() for saved in expected.values() for one in _tallies(saved).values()
+    ), "the stock job has saved no tally of all steps"
     wrong = []
     for file, theirs in expected.items():
         name = file.relative_to(stock.output)

@@ -6,10 +6,12 @@ import logging
 from collections.abc import Generator
 from contextlib import contextmanager
 
+import torch
 from torch.optim import Optimizer
 
 from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.sources import Captured, OptimizerSource, Source
+from torchft_plus.state.model.manifest import TensorSpec
+from torchft_plus.state.model.sources import Captured, CapturedTensor, OptimizerSource, Source
 from torchft_plus.state.model.values import DecodeTensor, Json
 
 logger = logging.getLogger(__name__)
@@ -50,6 +52,9 @@ class SavedOptimizer(Source):
 
     def capture_boundary(self) -> Captured:
         return Captured()
+
+    def target(self, spec: TensorSpec, own: CapturedTensor | None) -> torch.Tensor:
+        return self._source.target(spec, own)
 
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
         match tree:
