@@ -1239,6 +1239,8 @@ class Manager:
         self._leaving.has_left(left)
         if not self.in_step:
             self._generators.step_begins(self._loop.core.head.step)
+        elif self.windowed:
+            self._window_exit.has_left()
         for observer in self._observers:
             observer.has_left()
         self._leaving.save(within_step=self.in_step and not self.windowed)

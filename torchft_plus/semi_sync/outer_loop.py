@@ -183,9 +183,7 @@ class OuterLoop:
 
     @property
     def rest_s(self) -> float:
-        """The expected time until the running window is committed."""
-        if self._joined:
-            return 0.0  # It ends with the other groups' window, which only they can predict.
+        """The expected time until the running window is committed. A window that this group has joined may end sooner."""
         steps_s = (self._schedule.window - self._inner_steps) * self._pace.step_s
         if self._timed is not None:
             steps_s = min(steps_s, self._started_s + self._timed.seconds - self._clock())

@@ -53,3 +53,7 @@ def test_ranks_meet_only_if_all_wait_at_once():
     with ThreadPoolExecutor(3) as pool:
         assert list(pool.map(lambda rank: rank.try_to_meet(60), ranks)) == [True] * 3
     assert not ranks[2].is_meeting_wanted()
+    ranks[1].excuse()
+    assert not ranks[0].try_to_meet(0.02)
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(lambda rank: rank.try_to_meet(60), ranks[::2])) == [True] * 2

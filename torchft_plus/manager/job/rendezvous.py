@@ -16,6 +16,11 @@ class Rendezvous(GroupExchange):
 
     _meetings = 0
 
+    def connect(self) -> None:
+        """Connect while the store is certainly there. A client that comes after its end would wait for it. Idempotent."""
+        if self._runtime.settings.group_world_size > 1:
+            self._connect()
+
     def try_to_meet(self, seconds: float) -> bool:
         """Wait until all ranks are in this call at once, and return True on all. Otherwise return False after ``seconds``."""
         _finish_kernels()
@@ -38,6 +43,15 @@ class Rendezvous(GroupExchange):
             waiting = int(store.compare_set(key, str(waiting), str(wanted)))
         self._meetings += 1
         return True
+
+    def excuse(self) -> None:
+        """Let the other ranks hold the next meeting without this one. It has no effect before ``connect``."""
+        if (store := self._store) is None:
+            return
+        own = 1 << self._runtime.settings.group_rank
+        waiting = int(store.compare_set(self._meeting_key, "", "0"))
+        while not waiting & own:
+            waiting = int(store.compare_set(self._meeting_key, str(waiting), str(waiting | own)))
 
     def is_meeting_wanted(self) -> bool:
         """Return whether any rank has called ``try_to_meet`` since the last meeting. Not a collective."""
