@@ -81,9 +81,8 @@ def _wants_tls(host: str, port: int, timeout_s: float) -> str | None:
 
 def _answers_tls(host: str, port: int, tls: Tls, timeout_s: float) -> bool:
     context = fill_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), tls)
-    context.set_alpn_protocols(
-        ["h2"]
-    )  # Without it, gRPC closes the connection as it does for a wrong certificate.
+    # Without this, gRPC closes the connection as it does for a wrong certificate.
+    context.set_alpn_protocols(["h2"])
     with (
         socket.create_connection((host, port), timeout_s) as connection,
         context.wrap_socket(connection, server_hostname=tls.name) as wrapped,

@@ -209,8 +209,11 @@ class DiLoCo:
         self._opened = True
         for schedule in self._schedules:
             self._follow_schedulers(schedule)
+        loaded_sync = self._manager.current_step()
         with self._outer_schedule.shared_options():
             joined = self._loop.open()
+        if self._manager.current_step() != loaded_sync:
+            self._saved_optimizer.unload()  # It belongs to an older model.
         if joined:
             self._continue_schedules(in_step=False)
         return joined

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import nullcontext
 from datetime import timedelta
 
@@ -24,13 +25,13 @@ def make_manager() -> Iterator[MakeManager]:
     managers: list[Manager] = []
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
 
-        def make() -> Manager:
+        def make(job_id=None) -> Manager:
             managers.append(
                 Manager(
                     ProcessGroupGloo(),
                     lighthouse_addr=lighthouse.address(),
                     replica_id=f"replica_{len(managers)}",
-                    job_id=f"job_{len(managers)}",
+                    job_id=job_id or f"job_{len(managers)}",
                     rank=0,
                     world_size=1,
                     timeout=timedelta(seconds=12),
@@ -358,6 +359,32 @@ def test_a_job_resumes_with_the_saved_inner_optimizer_if_it_fits(make_manager, t
     LocalSGD(manager, model, inner, sync_every=2)
     assert manager.load_checkpoint(tmp_path)
     assert [state["step"] for state in inner.state.values()] == steps
+
+
+@pytest.mark.parametrize(("kind", "steps"), [(torch.optim.Adam, []), (torch.optim.Adagrad, [0])])
+def test_a_restarted_group_drops_the_inner_optimizer_of_an_older_checkpoint(
+    make_manager, tmp_path, kind, steps
+):
+    def restart():
+        model = Scalar(10.0)
+        manager, inner = make_manager("one"), kind(model.parameters())
+        local_sgd = LocalSGD(manager, model, inner, sync_every=1)
+        assert manager.load_checkpoint(tmp_path)
+        with local_sgd:
+            found = [state["step"] for state in inner.state.values()]
+        manager.shutdown()
+        return found
+
+    model = Scalar(10.0)
+    manager, inner = make_manager("one"), kind(model.parameters())
+    with LocalSGD(manager, model, inner, sync_every=1), ThreadPoolExecutor(1) as pool:
+        descend(inner, model.weight)
+        manager.save_checkpoint(tmp_path)
+        descend(inner, model.weight)
+        restarted = pool.submit(restart)
+        while not wait([restarted], 0.05).done:
+            descend(inner, model.weight)
+    assert restarted.result() == steps
 
 
 def test_a_short_run_logs_a_digest_of_the_global_state_at_its_end(make_manager, tmp_path, monkeypatch):

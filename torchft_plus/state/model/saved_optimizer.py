@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Generator
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
@@ -28,6 +30,15 @@ class SavedOptimizer(Source):
         self._source = OptimizerSource(name, optimizer)
         self.scope = self._source.scope
         self._is_included = False
+        self._fresh: dict[torch.Tensor, Any] | None = None
+        """The optimizer's state before a checkpoint replaced it, or None if none has. Usually it is empty."""
+
+    def unload(self) -> None:
+        """Undo the load of a checkpoint, if there was one."""
+        if self._fresh is not None:
+            self._source.optimizer.state.clear()
+            self._source.optimizer.state.update(self._fresh)
+            self._fresh = None
 
     @contextmanager
     def included(self) -> Generator[None]:
@@ -59,6 +70,8 @@ class SavedOptimizer(Source):
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
         match tree:
             case [layout, state] if layout == self._layout():
+                if self._fresh is None:
+                    self._fresh = {key: copy.copy(own) for key, own in self._source.optimizer.state.items()}
                 self._source.apply_tree(state, tensor)
             case _:
                 logger.warning(
