@@ -189,8 +189,11 @@ def test_scale_resumes_and_suspends_job_sets_also_after_the_launchers_node_has_d
     scale(2)
     scale(1)
     since = time.time()
-    cluster.nodes.alive.remove(cluster.ready("launcher").node)
+    node = cluster.ready("launcher").node
+    cluster.nodes.alive.remove(node)
     run.await_launcher(since)
+    # A Job does not complete while one of its pods is terminating.
+    cluster.server.call("DELETE", f"/api/v1/nodes/{node}")
     scale(2)
     summary = run.finish_as_stock()
     assert (summary["exit_code"], summary["failures"]) == (0, [])
