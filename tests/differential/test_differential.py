@@ -65,6 +65,7 @@ def test_a_job_leaves_what_the_stock_job_leaves(seed, player, tmp_path):
         "front_end=plain data=stream reader=litdata fault=kill",
         "front_end=fabric ranks=2 accumulate=2 reader=torchdata batch=unset fault=stop_in_hang asks_to_resume=False",
         "front_end=plain ranks=2 batch=wait fault=kill asks_to_resume=False",
+        "front_end=fabric batch=unset fault=kill",
         "front_end=lightning batch=wait fault=kill asks_to_resume=False",
         "front_end=patched_trainer fault=stop_in_hang asks_to_resume=False",
     ],

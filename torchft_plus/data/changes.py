@@ -24,7 +24,17 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from torchft_plus.data.loader_parts import MISSING, SCALARS, Path, contents, find, is_long, summary, walk
+from torchft_plus.data.loader_parts import (
+    MISSING,
+    OF_SCRIPT,
+    SCALARS,
+    Path,
+    contents,
+    find,
+    is_long,
+    summary,
+    walk,
+)
 from torchft_plus.process import started_threads
 
 _MAX_CHANGES = 4096
@@ -34,7 +44,6 @@ _MAX_SHARED_CHANGES = 64
 _MAX_WATCHED_ITEMS = 512
 """A container that grows beyond this holds samples."""
 _SAMPLED_ITEMS = 256
-_PARTS_OF_SCRIPT = frozenset({"dataset", "sampler", "batch_sampler", "collate_fn"})
 _version = operator.attrgetter("_version")
 
 
@@ -169,7 +178,7 @@ class ScriptChanges:
                 change
                 for change in self.all
                 if change.number >= self._first_in_training and change.path[-1:] != ("set_epoch",)
-                if not _PARTS_OF_SCRIPT.isdisjoint(change.path)
+                if any(name in change.path for name in OF_SCRIPT)
             ]
         if any(self.has_threads or not change.is_small for change in made):
             return None

@@ -17,6 +17,8 @@ Path: TypeAlias = tuple[Any, ...]
 """Names of attributes, keys and indices."""
 MISSING: Any = object()
 SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
+OF_SCRIPT = ("dataset", "sampler", "batch_sampler", "collate_fn")
+"""The attributes in which a loader holds the script's objects. ``walk`` prefers them to other paths."""
 
 _MAX_PARTS = 256
 _MAX_DEPTH = 6
@@ -39,9 +41,10 @@ def walk(loader: object, left_out: Container[int]) -> dict[Path, Any]:
         seen.add(id(part))
         parts[path] = part
         if len(path) < _MAX_DEPTH and not (is_long(part) or issubclass(type(part), torch.nn.Module)):
-            queue += [
-                ((*path, key), item) for key, item in contents(part).copy().items() if key != "_iterator"
-            ]
+            items = contents(part).copy()
+            if "dataset" in items:  # Lightning also stores a loader's arguments under other names.
+                items = {name: items[name] for name in OF_SCRIPT if name in items} | items
+            queue += [((*path, key), item) for key, item in items.items() if key != "_iterator"]
     return parts
 
 
