@@ -53,6 +53,15 @@ class Threads(Enum):
     """It draws from the global generators, or has given other batches on another thread."""
 
 
+class _History(Enum):
+    """Whether a stream keeps state between epochs, so that ``set_epoch`` alone does not restore its order."""
+
+    UNTRIED = auto()
+    NEEDED = auto()
+    USELESS = auto()
+    """Its batches have differed even after the earlier epochs were read."""
+
+
 class Stream:
     """What the virtual ranks of a stream have in common.
 
@@ -81,8 +90,7 @@ class Stream:
         self.has_state = has_state(with_state(own.base_dataloader if isinstance(own, Dealt) else own))
         self.threads = Threads.UNKNOWN
         self.draws = Draws()
-        self.remembers_epochs = False
-        """True if the stream keeps state between epochs, so that ``set_epoch`` alone does not restore its order."""
+        self.history = _History.UNTRIED
         self.trained_since: int | None = None
         """The position of the first batch that this process has read for a step."""
         self.at_set_up = get_states()
@@ -101,7 +109,7 @@ class Stream:
     @property
     def needs_history(self) -> bool:
         """Whether a new loader must read the earlier epochs."""
-        return self.remembers_epochs or not self.is_told_epoch
+        return self.history is _History.NEEDED or not self.is_told_epoch
 
     @property
     def script_may_tell_epoch(self) -> bool:
@@ -332,10 +340,10 @@ class StreamRank:
         stream = self._stream
         match = self._reader(epoch, start).compared_seek(start)
         if match is not Match.ALL and epoch > stream.first_epoch() and self._may_remember_epochs():
-            stream.remembers_epochs = True
+            stream.history = _History.NEEDED
             self.close()
             match = self._reader(epoch, start).compared_seek(start)
-            stream.remembers_epochs = match is Match.ALL
+            stream.history = _History.NEEDED if match is Match.ALL else _History.USELESS
         if match is not Match.ALL:
             stream.loaders.reservations.differs(self._share)
 
@@ -355,10 +363,11 @@ class StreamRank:
         return self._stream.manager.reader_states.get(self._name + _CHANGES, (0, ""))[1]
 
     def _may_remember_epochs(self) -> bool:
-        loaders = self._stream.loaders
-        return (
-            not (self._stream.needs_history or loaders.is_older_run()) and loaders.reservations.is_repeatable
-        )
+        """A doubt about the data does not rule this out, because it may have another cause. So each process tries once."""
+        stream = self._stream
+        if stream.needs_history or stream.loaders.is_older_run():
+            return False
+        return stream.history is _History.UNTRIED or stream.loaders.reservations.is_repeatable
 
     def _must_end_last_epoch(self, epoch: int) -> bool:
         """Return whether to read the end of the epoch before, for its generators or to have batches to compare."""

@@ -25,6 +25,7 @@ from torchft_plus.data.epoch_source import Reading
 from torchft_plus.data.function_source import FunctionSource
 from torchft_plus.data.identity import Identity
 from torchft_plus.data.rank_loaders import EPOCH, Builder
+from torchft_plus.data.reservations import DataReservations
 from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators, seed_all, seed_of
 from torchft_plus.data.source import Cursors
 
@@ -400,12 +401,33 @@ def test_a_plain_loop_is_told_that_its_stream_was_read_ahead_of_a_change():
     assert "one batch late" in reservation
 
 
-def test_a_stream_that_is_told_the_epoch_may_still_remember_the_earlier_ones():
-    class Told(PrivateDraws):
-        class Data(PrivateDraws.Data):
-            def set_epoch(self, epoch): ...
+class Told(PrivateDraws):
+    class Data(PrivateDraws.Data):
+        def set_epoch(self, epoch): ...
 
+
+def test_a_stream_that_is_told_the_epoch_may_still_remember_the_earlier_ones():
     assert ours(Told, range(65, 97), Builder) == ([stock(Told, 0), stock(Told, 1)], set())
+
+
+def test_the_earlier_epochs_are_read_although_the_data_is_in_doubt_for_another_reason(monkeypatch):
+    monkeypatch.setattr(
+        DataReservations, "is_repeatable", mock.PropertyMock(return_value=False), raising=False
+    )
+    assert ours(Told, range(65, 97), Builder)[0] == [stock(Told, 0), stock(Told, 1)]
+
+
+def test_a_change_is_carried_although_the_loader_also_holds_its_dataset_under_another_name():
+    class WithAlias(DataLoader):
+        def __init__(self, dataset):
+            self.given = dataset
+            super().__init__(dataset)
+
+    donor, joiner = (ScriptChanges(WithAlias(Script.Data(0)), ()) for _ in range(2))
+    donor.training_begins()
+    donor.loader.dataset.offset = 7
+    assert joiner.restore(donor.during_training())
+    assert joiner.loader.dataset.offset == 7
 
 
 def test_a_peek_leaves_the_loop_with_the_stream_of_the_script(manager, monkeypatch):
