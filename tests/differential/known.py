@@ -45,6 +45,18 @@ KNOWN: list[Known] = [
         fails="samples",
         may_fail=("weights",),
     ),
+    Known(
+        "an autosave lacks a change that reaches a stream's collator through an enclosing variable, which is a reservation",
+        {
+            "front_end": "plain",
+            "reader": "litdata",
+            "curriculum": True,
+            "asks_to_resume": False,
+            "fault": ("stop", "sigterm", "stop_in_hang", "time_limit"),
+        },
+        fails="samples",
+        may_fail=("weights",),
+    ),
 ]
 
 
