@@ -44,7 +44,7 @@ multiprocessing.set_forkserver_preload(["tests.fork_server_imports"])
 def close_board_links():
     """A framework's finished job reports to the board until its process exits, and would keep dialling a closed port."""
     yield
-    if board := sys.modules.get("torchft_plus.manager.job.board"):
+    if board := sys.modules.get("torchft_plus.manager.job.peers.board"):
         for ending in list(board.process_end._living):
             if isinstance(ending, board.BoardLink):
                 ending.close()

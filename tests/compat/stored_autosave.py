@@ -18,7 +18,7 @@ from stored_state import lone_manager, pack
 from torch.utils.data import DataLoader
 
 from torchft_plus import prepare
-from torchft_plus.manager.job.autosave import autosave_of
+from torchft_plus.manager.job.autosaves.autosave import autosave_of
 
 STEPS = 9
 

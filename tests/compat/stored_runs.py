@@ -25,8 +25,8 @@ from lighthouse.core.interface import Record
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import SqliteStorage
 from torchft_plus.data import CommittedStream
-from torchft_plus.data.checked_reader import CheckedReader
-from torchft_plus.data.reader_state import to_stored
+from torchft_plus.data.streams.checked_reader import CheckedReader
+from torchft_plus.data.streams.reader_state import to_stored
 
 # --- run folders -------------------------------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ErrorSwallowingProcessGroupWrapper, Manager, ProcessGroupGloo
 from torchft_plus.compat import old_names
-from torchft_plus.manager.job.contents import live_contents
+from torchft_plus.manager.job.saves.contents import live_contents
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
 from torchft_plus.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.state import CatchUp, StateError, StateRegistry

@@ -27,7 +27,7 @@ from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.transformers import Trainer
-from torchft_plus.manager.job import loading
+from torchft_plus.manager.job.resuming import loading
 
 DATA = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.linspace(-1, 1, 256).view(64, 4)]
 

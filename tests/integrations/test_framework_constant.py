@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DataLoopError, Manager, SettingsError, UnsupportedLoopError
-from torchft_plus.data.epoch_source import Reading
-from torchft_plus.data.function_source import FunctionSource
+from torchft_plus.data.sources.epoch_source import Reading
+from torchft_plus.data.sources.function_source import FunctionSource
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.transformers import Trainer
 

@@ -34,7 +34,8 @@ from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.policy import interface as policy
 from torchft_plus.launch.policy.core import RestartPolicy
 from torchft_plus.manager.end import exit_report, process_end
-from torchft_plus.manager.job import checkpoints, meetings
+from torchft_plus.manager.job import checkpoints
+from torchft_plus.manager.job.peers import meetings
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.pb import peer_pb2
 from torchft_plus.state.model.registry import StateRegistry

@@ -23,7 +23,7 @@ from lighthouse.core.finishers import Finishers
 from lighthouse.history.output import Output
 from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.manager.job.meetings import Meetings
+from torchft_plus.manager.job.peers.meetings import Meetings
 
 JOBS = [
     Job(*values)

@@ -26,7 +26,7 @@ def _for_whole_job(within_group: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(within_group)
     @contextlib.contextmanager
     def block(*args: Any, **kwargs: Any) -> Generator[None]:
-        from torchft_plus.manager.job.prelude import (
+        from torchft_plus.manager.job.peers.prelude import (
             PRELUDE,  # Most processes that import the module never need it.
         )
 

@@ -37,6 +37,7 @@ _HOMES = {
     "toml_file": "config.toml_file",
     "unused_keys": "config.unused_keys",
     "window_options": "config.windows",
+    "manager.job.files": "manager.job.saves.files",
     "manager.optim": "torchft_api.optim",
     "manager.outcome": "manager.training.outcome",
     "manager.torchft_names": "torchft_api.manager",

@@ -16,11 +16,11 @@ from torch.distributed.fsdp import FSDPModule
 
 from torchft_plus.config.batch import ShardOptions
 from torchft_plus.config.strict_table import load_table
-from torchft_plus.data.opening import Openings
-from torchft_plus.data.policy import batch_policy
-from torchft_plus.data.run_seed import SHARDS_SEED, propose_seed
-from torchft_plus.data.seeding import generators_kept, host_states, seed_all, seed_of
-from torchft_plus.data.shard_opener import ShardOpener
+from torchft_plus.data.positions.policy import batch_policy
+from torchft_plus.data.randomness.run_seed import SHARDS_SEED, propose_seed
+from torchft_plus.data.randomness.seeding import generators_kept, host_states, seed_all, seed_of
+from torchft_plus.data.sources.opening import Openings
+from torchft_plus.data.sources.shard_opener import ShardOpener
 from torchft_plus.data.step import Role, Step, Turns
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of

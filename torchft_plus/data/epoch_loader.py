@@ -8,8 +8,8 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import ShardOptions
-from torchft_plus.data.epoch_source import Split, split_of
 from torchft_plus.data.epochs import DataLoopError as DataLoopError
+from torchft_plus.data.sources.epoch_source import Split, split_of
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
 

@@ -7,9 +7,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from torchft_plus.data.epoch_source import EpochSource
-from torchft_plus.data.run_seed import SEED_POSITION
-from torchft_plus.data.terms import JobTerms
+from torchft_plus.data.checks.terms import JobTerms
+from torchft_plus.data.randomness.run_seed import SEED_POSITION
+from torchft_plus.data.sources.epoch_source import EpochSource
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import RegistrationError

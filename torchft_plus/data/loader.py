@@ -7,13 +7,13 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, Protocol
 
-from torchft_plus.data.by_index import IndexLoader
-from torchft_plus.data.committed import CommittedData, FollowedManager
-from torchft_plus.data.place import declare_fixed_split, rank_in_group
-from torchft_plus.data.share_deal import Claim, ShareState, share_of
-from torchft_plus.data.shares import Share
-from torchft_plus.data.source import Read
-from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.data.indexed.by_index import IndexLoader
+from torchft_plus.data.positions.committed import CommittedData, FollowedManager
+from torchft_plus.data.positions.place import declare_fixed_split, rank_in_group
+from torchft_plus.data.positions.share_deal import Claim, ShareState, share_of
+from torchft_plus.data.positions.shares import Share
+from torchft_plus.data.sources.source import Read
+from torchft_plus.manager.job.peers.place import group_in_run
 from torchft_plus.manager.training.step_data import NOT_DATA
 from torchft_plus.process.scaling import starting_groups
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data.distributed import DistributedSampler as TorchSampler
 
-from torchft_plus.data.place import rank_in_group
+from torchft_plus.data.positions.place import rank_in_group
 from torchft_plus.process.scaling import note_untracked_split
 
 

@@ -17,10 +17,10 @@ from typing import Any, NoReturn
 
 import torch
 
-from torchft_plus.data.batch_digest import contents_of
-from torchft_plus.data.fingerprint import MAX_NORMS, fingerprint, turn_result
-from torchft_plus.data.resume_sample import ResumeSample
-from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.checks.batch_digest import contents_of
+from torchft_plus.data.checks.fingerprint import MAX_NORMS, fingerprint, turn_result
+from torchft_plus.data.checks.resume_sample import ResumeSample
+from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.proof import REPEATS
 from torchft_plus.manager.manager import Manager

@@ -14,29 +14,36 @@ import torch
 from torch.utils.data import DataLoader
 
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
-from torchft_plus.data.across_epochs import AcrossEpochs
-from torchft_plus.data.carried_changes import CarriedChanges
-from torchft_plus.data.closing import close_with
-from torchft_plus.data.comparisons import Comparisons
-from torchft_plus.data.entry import Entry
-from torchft_plus.data.epoch_source import ALL_GROUPS, EpochSource, Reading, Split, SplitSource, split_of
+from torchft_plus.data.checks.comparisons import Comparisons
+from torchft_plus.data.checks.resume_sample import ResumeSample
+from torchft_plus.data.checks.same_batches import SameBatches
+from torchft_plus.data.copies.carried_changes import CarriedChanges
 from torchft_plus.data.epochs import DataLoopError, Draw, EpochLoop
-from torchft_plus.data.function_source import FunctionSource, LoaderFunction
-from torchft_plus.data.layout import Layout, legacy_key
-from torchft_plus.data.opening import Openings
-from torchft_plus.data.place import declare_fixed_split, home_group, rank_in_group
-from torchft_plus.data.policy import batch_policy
-from torchft_plus.data.private_generators import private_generators_of
-from torchft_plus.data.resume_sample import ResumeSample
-from torchft_plus.data.run_seed import SEED_POSITION, propose_seed, script_seed
-from torchft_plus.data.same_batches import SameBatches
-from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
-from torchft_plus.data.source import Cursors, Read
+from torchft_plus.data.positions.across_epochs import AcrossEpochs
+from torchft_plus.data.positions.entry import Entry
+from torchft_plus.data.positions.layout import Layout, legacy_key
+from torchft_plus.data.positions.place import declare_fixed_split, home_group, rank_in_group
+from torchft_plus.data.positions.policy import batch_policy
+from torchft_plus.data.randomness.private_generators import private_generators_of
+from torchft_plus.data.randomness.run_seed import SEED_POSITION, propose_seed, script_seed
+from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.sources.closing import close_with
+from torchft_plus.data.sources.epoch_source import (
+    ALL_GROUPS,
+    EpochSource,
+    Reading,
+    Split,
+    SplitSource,
+    split_of,
+)
+from torchft_plus.data.sources.function_source import FunctionSource, LoaderFunction
+from torchft_plus.data.sources.opening import Openings
+from torchft_plus.data.sources.source import Cursors, Read
 from torchft_plus.data.step import Step, Turns
-from torchft_plus.manager.job.autosave import autosave_of
-from torchft_plus.manager.job.held_values import HeldValues
+from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.observers import StepObserver
-from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.manager.job.peers.place import group_in_run
+from torchft_plus.manager.job.resuming.held_values import HeldValues
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError

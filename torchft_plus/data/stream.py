@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torchft_plus.config import DEFAULT_READER_STATE_EVERY
-from torchft_plus.data.checked_reader import CheckedReader
-from torchft_plus.data.committed import CommittedData, FollowedManager
 from torchft_plus.data.loader import NamedManager
-from torchft_plus.data.place import declare_fixed_split
-from torchft_plus.data.source import Read
-from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.data.positions.committed import CommittedData, FollowedManager
+from torchft_plus.data.positions.place import declare_fixed_split
+from torchft_plus.data.sources.source import Read
+from torchft_plus.data.streams.checked_reader import CheckedReader
+from torchft_plus.manager.job.peers.place import group_in_run
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.process.scaling import declare_own_share
 

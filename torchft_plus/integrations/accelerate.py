@@ -35,8 +35,8 @@ from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.hf.snapshot import snapshot
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.named_start import named_start_of
-from torchft_plus.manager.job.storage_errors import is_failure
+from torchft_plus.manager.job.resuming.named_start import named_start_of
+from torchft_plus.manager.job.saves.storage_errors import is_failure
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.manager.training.step_data import OTHER_SCALE

@@ -30,7 +30,7 @@ from torchft_plus.integrations.pl.package import (
     refuse_ddp_settings,
 )
 from torchft_plus.manager.job.observers import StepObserver
-from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.manager.job.peers.place import group_in_run
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.manager.training.step_data import OTHER_SCALE

@@ -44,10 +44,10 @@ from torchft_plus.integrations.hf.trainer_schedule import SharedSchedule
 from torchft_plus.integrations.hf.trainer_totals import CountedOnce, JobTotals
 from torchft_plus.integrations.hf.trainer_turns import TrainerTurns
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
-from torchft_plus.manager.job.autosave_proof import seeding_now
+from torchft_plus.manager.job.autosaves.proof import seeding_now
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.loading import CheckpointMismatch
-from torchft_plus.manager.job.named_start import named_start_of
+from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
+from torchft_plus.manager.job.resuming.named_start import named_start_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.errors import StateError

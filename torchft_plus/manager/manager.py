@@ -26,19 +26,19 @@ from torchft_plus.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.manager.end import finish_report, process_end
 from torchft_plus.manager.injected import verify_observer
 from torchft_plus.manager.job import single_use
-from torchft_plus.manager.job.autosave import make_autosave
+from torchft_plus.manager.job.autosaves.autosave import make_autosave
 from torchft_plus.manager.job.checkpoints import Save
-from torchft_plus.manager.job.evaluation import Evaluations
-from torchft_plus.manager.job.leaving import Leaving
-from torchft_plus.manager.job.named_start import NamedStart
+from torchft_plus.manager.job.exits.evaluation import Evaluations
+from torchft_plus.manager.job.exits.leaving import Leaving
+from torchft_plus.manager.job.exits.window_exit import WindowExit
+from torchft_plus.manager.job.group.ranks import GroupRanks
+from torchft_plus.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.manager.job.observers import StepObserver
-from torchft_plus.manager.job.place import group_in_run, refuse_split_if_alone
-from torchft_plus.manager.job.ranks import GroupRanks
-from torchft_plus.manager.job.rendezvous import Rendezvous
+from torchft_plus.manager.job.peers.place import group_in_run, refuse_split_if_alone
+from torchft_plus.manager.job.resuming.named_start import NamedStart
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.job.steps import iterate_steps
-from torchft_plus.manager.job.window_exit import WindowExit
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.start import fixed_settings, identity, same_program

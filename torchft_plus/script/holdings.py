@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn import Parameter
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
-from torchft_plus.manager.job.ranks import Layout
+from torchft_plus.manager.job.group.ranks import Layout
 from torchft_plus.manager.manager import Manager
 from torchft_plus.process.heap import instances_of
 from torchft_plus.reduce.contribution import RankCombination

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from torchft_plus.manager.job.ranks import Layout
+from torchft_plus.manager.job.group.ranks import Layout
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import StepOutcome, UnsupportedLoopError
 from torchft_plus.script.exchange_watch import ExchangeWatch

@@ -74,7 +74,7 @@ def connect(config: TitanConfig) -> Manager:
 
 def peers_hold_state(config: TitanConfig) -> bool:
     """Return whether the Lighthouse knows another connected group that holds the state of a committed step."""
-    from torchft_plus.manager.job import loading
+    from torchft_plus.manager.job.resuming import loading
 
     return loading.peers_hold_state(
         config.lighthouse, config.fault_tolerance.job_id, config.replica_name, config.security

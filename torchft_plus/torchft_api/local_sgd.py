@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from torchft_plus.manager.job.script_checkpoints import Windows, checkpoints_of
+from torchft_plus.manager.job.saves.script_checkpoints import Windows, checkpoints_of
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.codec import codec as codec_of
 from torchft_plus.reduce.local_tensors import local_part

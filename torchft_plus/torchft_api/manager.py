@@ -16,9 +16,9 @@ from torch.distributed import ReduceOp
 from lighthouse.common.security import Security
 from torchft_plus.communicators.works import InnerWork, SwallowingWork
 from torchft_plus.compat.old_names import with_old_names
-from torchft_plus.manager.job.before_fault import SaveBeforeFault
+from torchft_plus.manager.job.autosaves.before_fault import SaveBeforeFault
 from torchft_plus.manager.job.own_timeout import OwnTimeout
-from torchft_plus.manager.job.script_checkpoints import ScriptCheckpoints
+from torchft_plus.manager.job.saves.script_checkpoints import ScriptCheckpoints
 from torchft_plus.manager.manager import Manager as NativeManager
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.manager.start.alone import with_own_lighthouse

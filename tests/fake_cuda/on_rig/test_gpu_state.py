@@ -14,8 +14,8 @@ from rank_processes import Rank, run_ranks
 
 from lighthouse.common.messages import Head
 from torchft_plus.device.threads import become_helper, note_training_thread
-from torchft_plus.manager.job.contents import copied_contents
-from torchft_plus.manager.job.files import write_file
+from torchft_plus.manager.job.saves.contents import copied_contents
+from torchft_plus.manager.job.saves.files import write_file
 from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state import CatchUp, StateRegistry, StateServer, fetch_state
 from torchft_plus.state.joiner import siblings

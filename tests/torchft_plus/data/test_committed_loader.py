@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.data import CommittedDataLoader
-from torchft_plus.data.shares import Share
+from torchft_plus.data.positions.shares import Share
 
 events = st.lists(
     st.one_of(

@@ -6,8 +6,8 @@ import pytest
 from data_world import FakeManager, Numbers
 
 from torchft_plus.data import CommittedDataLoader, DistributedSampler
-from torchft_plus.data.place import rank_in_group
-from torchft_plus.manager.job.place import group_in_run
+from torchft_plus.data.positions.place import rank_in_group
+from torchft_plus.manager.job.peers.place import group_in_run
 
 
 def test_the_sampler_needs_no_process_group(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ def train(monkeypatch, tmp_path):
     """``train(step)`` runs two groups whose streams differ in that step. It returns their errors, updates and reservations."""
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
-    monkeypatch.setattr("torchft_plus.data.run_seed.script_seed", lambda: 0)
+    monkeypatch.setattr("torchft_plus.data.randomness.run_seed.script_seed", lambda: 0)
 
     def run(manager, rows):
         net = nn.Linear(1, 1, bias=False)

@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from torchft_plus.data.fingerprint import fingerprint, turn_result
+from torchft_plus.data.checks.fingerprint import fingerprint, turn_result
 
 
 @pytest.mark.parametrize("error", [torch.ones(1_001), torch.eye(1_001)[7], torch.arange(1_001).cos()])

@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupGloo, prepare
-from torchft_plus.data import opening
-from torchft_plus.data.seeding import generators_kept
+from torchft_plus.data.randomness.seeding import generators_kept
+from torchft_plus.data.sources import opening
 from torchft_plus.manager.job.services import job_of
 
 

@@ -20,14 +20,20 @@ from data_world import FakeManager
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from torchft_plus import prepare
-from torchft_plus.data.changes import ScriptChanges
-from torchft_plus.data.epoch_source import Reading
-from torchft_plus.data.function_source import FunctionSource
-from torchft_plus.data.identity import Identity
-from torchft_plus.data.rank_loaders import EPOCH, Builder
-from torchft_plus.data.reservations import DataReservations
-from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators, seed_all, seed_of
-from torchft_plus.data.source import Cursors
+from torchft_plus.data.checks.reservations import DataReservations
+from torchft_plus.data.copies.changes import ScriptChanges
+from torchft_plus.data.copies.identity import Identity
+from torchft_plus.data.copies.rank_loaders import EPOCH, Builder
+from torchft_plus.data.randomness.seeding import (
+    generator_states,
+    generators_kept,
+    restore_generators,
+    seed_all,
+    seed_of,
+)
+from torchft_plus.data.sources.epoch_source import Reading
+from torchft_plus.data.sources.function_source import FunctionSource
+from torchft_plus.data.sources.source import Cursors
 
 RANKS, EPOCHS, BATCHES = 2, 3, 50
 ROWS = range(RANKS * BATCHES)

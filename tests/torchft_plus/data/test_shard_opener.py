@@ -12,7 +12,7 @@ import torch
 
 from lighthouse.common.messages import Head
 from torchft_plus.data.constant_batch import ConstantBatch
-from torchft_plus.data.shard_opener import ShardOpener
+from torchft_plus.data.sources.shard_opener import ShardOpener
 from torchft_plus.manager.training.outcome import StepOutcome
 
 

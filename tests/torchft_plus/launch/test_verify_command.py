@@ -11,7 +11,7 @@ import pytest
 from launching import eventually
 
 from torchft_plus.cli import main
-from torchft_plus.manager.job.storage import open_storage
+from torchft_plus.manager.job.saves.storage import open_storage
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.verify_orders import VARIABLE
 

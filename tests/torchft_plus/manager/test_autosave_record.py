@@ -8,8 +8,8 @@ import pytest
 
 from lighthouse.common.formats import FormatError
 from torchft_plus.commands import chain
-from torchft_plus.manager.job import autosave_record as records
-from torchft_plus.manager.job.autosave_evidence import (
+from torchft_plus.manager.job.autosaves import record as records
+from torchft_plus.manager.job.autosaves.evidence import (
     Answer,
     Finding,
     Result,
@@ -18,8 +18,8 @@ from torchft_plus.manager.job.autosave_evidence import (
     compare_results,
     compare_starts,
 )
-from torchft_plus.manager.job.autosave_identity import changes_between, identity_of
-from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.autosaves.identity import changes_between, identity_of
+from torchft_plus.manager.job.saves.folder import RankFolder
 
 COMMAND = ["/a/train.py", "--hub_token", "secret", "--epochs=3"]
 

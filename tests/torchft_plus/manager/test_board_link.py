@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from torchft_plus.manager.job.board import BoardLink
+from torchft_plus.manager.job.peers.board import BoardLink
 from torchft_plus.manager.settings import Settings
 
 SERVE = """

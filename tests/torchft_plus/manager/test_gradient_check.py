@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from torchft_plus.data.fingerprint import turn_result
+from torchft_plus.data.checks.fingerprint import turn_result
 from torchft_plus.manager.core.audit import judge
 from torchft_plus.manager.core.canary import Trial, try_canaries
 from torchft_plus.manager.core.gradient_check import Rules

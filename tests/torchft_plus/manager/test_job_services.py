@@ -15,9 +15,9 @@ from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
-from torchft_plus.manager.job.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.manager.job.saves.storage_errors import is_storage_error
 from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.job.storage_errors import is_storage_error
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 SECURITY = Security(token="0123456789abcdef" * 4)

@@ -20,9 +20,11 @@ from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
 from torchft_plus.config.options import Options
 from torchft_plus.launch.autosaves import clean_up
-from torchft_plus.manager.job import autosave, autosave_guards, folder_save
-from torchft_plus.manager.job.autosave import autosave_of
-from torchft_plus.manager.job.folder import RankFolder
+from torchft_plus.manager.job.autosaves import autosave
+from torchft_plus.manager.job.autosaves import guards as autosave_guards
+from torchft_plus.manager.job.autosaves.autosave import autosave_of
+from torchft_plus.manager.job.saves import folder_save
+from torchft_plus.manager.job.saves.folder import RankFolder
 from torchft_plus.manager.job.services import job_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from torchft_plus import GracefulExit, SettingsError, prepare
-from torchft_plus.manager.job.autosave import autosave_of
+from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.services import job_of
 
 STEPS = 12

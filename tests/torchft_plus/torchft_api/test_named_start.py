@@ -8,7 +8,7 @@ import torch
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Head, Manager, prepare
-from torchft_plus.manager.job.named_start import OwnSaves
+from torchft_plus.manager.job.resuming.named_start import OwnSaves
 from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
 
 

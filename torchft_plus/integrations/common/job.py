@@ -18,10 +18,10 @@ from torch.utils.data import DataLoader
 from torchft_plus.config.batch import BatchMode, LoaderOptions, resolve_batch
 from torchft_plus.config.options import variable_of
 from torchft_plus.config.stock_size import stock_groups
-from torchft_plus.data.entry import Entry
 from torchft_plus.data.epoch_loader import EpochDataLoader
-from torchft_plus.data.epoch_source import Split, split_of
-from torchft_plus.data.function_source import LoaderFunction
+from torchft_plus.data.positions.entry import Entry
+from torchft_plus.data.sources.epoch_source import Split, split_of
+from torchft_plus.data.sources.function_source import LoaderFunction
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common.plateau import Plateaus
 from torchft_plus.integrations.common.public_sizes import SIZES
@@ -30,11 +30,11 @@ from torchft_plus.integrations.common.shared_folders import SharedFolders
 from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep, LoaderHooks
-from torchft_plus.manager.job.autosave import autosave_of
-from torchft_plus.manager.job.autosave_evidence import Seeding
-from torchft_plus.manager.job.evaluation import evaluations_of
-from torchft_plus.manager.job.held_values import HeldValues
-from torchft_plus.manager.job.moment import Moment
+from torchft_plus.manager.job.autosaves.autosave import autosave_of
+from torchft_plus.manager.job.autosaves.evidence import Seeding
+from torchft_plus.manager.job.exits.evaluation import evaluations_of
+from torchft_plus.manager.job.resuming.held_values import HeldValues
+from torchft_plus.manager.job.saves.moment import Moment
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER

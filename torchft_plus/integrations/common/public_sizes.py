@@ -33,7 +33,7 @@ _FRAMEWORKS = frozenset(
 )
 _PROPERTIES = ("world_size", "num_processes", "num_nodes", "num_devices", "global_rank", "process_index")
 """The frameworks' functions with these names pass the number on to their caller."""
-_WRAPPERS = (__name__, "torchft_plus.data.identity", "torchft_plus.integrations.hf.world_size_factor")
+_WRAPPERS = (__name__, "torchft_plus.data.copies.identity", "torchft_plus.integrations.hf.world_size_factor")
 """So do all functions of these modules."""
 _TESTS = ("FORMAT_", "CONVERT_VALUE", "POP_JUMP", "TO_BOOL", "UNARY_NOT")
 _OTHER_SIZE = "the script may have used another number of ranks than the stock job"

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus.data.seeding import generator_states, generators_kept, restore_generators
+from torchft_plus.data.randomness.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.integrations.common.staging import UPDATE, Staging, complete_update, files_in, leftovers
-from torchft_plus.manager.job.autosave import autosave_of
-from torchft_plus.manager.job.backlog import ends_within, start_reading
+from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.loading import CheckpointMismatch, recognizing_mismatch
+from torchft_plus.manager.job.resuming.loading import CheckpointMismatch, recognizing_mismatch
+from torchft_plus.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.manager.job.saves.storage_errors import cause_of, is_failure, is_storage_error
 from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.job.storage_errors import cause_of, is_failure, is_storage_error
 from torchft_plus.state.errors import StateError
 from torchft_plus.torchft_api.manager import Manager
 

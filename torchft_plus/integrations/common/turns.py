@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from torchft_plus.data.epoch_source import Split
-from torchft_plus.data.function_source import FunctionSource, LoaderFunction
+from torchft_plus.data.sources.epoch_source import Split
+from torchft_plus.data.sources.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.step import Role, Step, Turns
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager

@@ -12,7 +12,7 @@ import safetensors
 
 from lighthouse.common.messages import Head
 from torchft_plus.integrations.common.staging import UPDATE, complete_update, files_in, is_preview
-from torchft_plus.manager.job.named_start import head_of
+from torchft_plus.manager.job.resuming.named_start import head_of
 from torchft_plus.state.errors import StateError
 
 PROGRESS_FILE = "torchft_plus.json"

@@ -25,8 +25,8 @@ from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.deepspeed_config import for_one_group
 from torchft_plus.integrations.hf.zero_partitions import partitions_of
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.loading import CheckpointMismatch
 from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import StepPlan
 from torchft_plus.process.patching import replaced

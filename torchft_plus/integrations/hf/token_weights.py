@@ -14,7 +14,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import torch
 
-from torchft_plus.data.identity import answers_in_place
+from torchft_plus.data.copies.identity import answers_in_place
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.hf.world_size_factor import WorldSizeFactor
 from torchft_plus.manager.settings import SettingsError

@@ -11,9 +11,9 @@ import transformers
 from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import has_length
 
-from torchft_plus.data.seeding import generators_kept
+from torchft_plus.data.randomness.seeding import generators_kept
 from torchft_plus.integrations.common.job import Job
-from torchft_plus.manager.job.evaluation import evaluations_of
+from torchft_plus.manager.job.exits.evaluation import evaluations_of
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.model.registry import attributes_of
 

@@ -9,9 +9,9 @@ from typing import Any
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from torchft_plus.config.batch import resolve_batch
-from torchft_plus.data.identity import Identity, attribute
-from torchft_plus.data.place import home_rank
-from torchft_plus.data.seeding import generator_states, restore_generators
+from torchft_plus.data.copies.identity import Identity, attribute
+from torchft_plus.data.positions.place import home_rank
+from torchft_plus.data.randomness.seeding import generator_states, restore_generators
 from torchft_plus.integrations.hf.virtual_loaders import VirtualLoaders, can_split
 from torchft_plus.process.code_origin import is_library_code
 from torchft_plus.process.patching import replaced

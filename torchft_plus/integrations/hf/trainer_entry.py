@@ -10,10 +10,10 @@ from accelerate.data_loader import prepare_data_loader, skip_first_batches
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers.trainer_utils import has_length
 
-from torchft_plus.data.entry import Entry
+from torchft_plus.data.positions.entry import Entry
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common.job import SAME_LAYOUT
-from torchft_plus.manager.job.loading import CheckpointMismatch
+from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
 
 
 def stock_entry(trainer: Any, loader: StepLoader, folder: Path, steps_per_epoch: int) -> Entry:

@@ -12,7 +12,7 @@ from typing import Any
 from torch.utils.data import DataLoader, Subset
 from transformers.trainer_utils import EvalLoopOutput
 
-from torchft_plus.data.by_index import options_of
+from torchft_plus.data.indexed.by_index import options_of
 from torchft_plus.integrations.common.known_code import is_library_model
 from torchft_plus.integrations.hf.evaluation_loss import reads_in_order
 from torchft_plus.manager.job.services import JobServices

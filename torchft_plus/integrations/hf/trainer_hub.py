@@ -12,7 +12,7 @@ from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS  # pyright: ignore[rep
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.staging import HIDDEN_FILES
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.storage_errors import cause_of
+from torchft_plus.manager.job.saves.storage_errors import cause_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 

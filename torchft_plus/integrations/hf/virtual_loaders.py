@@ -20,15 +20,15 @@ from torch.utils.data import (
     RandomSampler,
 )
 
-from torchft_plus.data.by_index import options_of
-from torchft_plus.data.dataset_state import has_state
-from torchft_plus.data.dealt import Dealt
-from torchft_plus.data.epoch_source import epoch_takers, split_of
-from torchft_plus.data.function_source import LoaderFunction
-from torchft_plus.data.identity import Answer, Identity, attribute
-from torchft_plus.data.loader_parts import walk
-from torchft_plus.data.rank_loaders import Builder
-from torchft_plus.data.unread import Unread
+from torchft_plus.data.copies.identity import Answer, Identity, attribute
+from torchft_plus.data.copies.loader_parts import walk
+from torchft_plus.data.copies.rank_loaders import Builder
+from torchft_plus.data.copies.unread import Unread
+from torchft_plus.data.indexed.by_index import options_of
+from torchft_plus.data.sources.dealt import Dealt
+from torchft_plus.data.sources.epoch_source import epoch_takers, split_of
+from torchft_plus.data.sources.function_source import LoaderFunction
+from torchft_plus.data.streams.dataset_state import has_state
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.manager.settings import SettingsError

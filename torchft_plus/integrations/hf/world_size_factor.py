@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from torchft_plus.config.stock_size import ONE_GROUP
-from torchft_plus.data.identity import current
+from torchft_plus.data.copies.identity import current
 from torchft_plus.integrations.common.public_sizes import SIZES, reader
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.patching import replaced

@@ -28,8 +28,8 @@ from torchft_plus.integrations.pl.log_versions import SHARED_VERSION, Continues
 from torchft_plus.integrations.pl.manual import COPY
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.loading import recognizing_mismatch
-from torchft_plus.manager.job.named_start import head_of, named_start_of
+from torchft_plus.manager.job.resuming.loading import recognizing_mismatch
+from torchft_plus.manager.job.resuming.named_start import head_of, named_start_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.process.verify_orders import is_verifying, remote_refusal
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from torchft_plus.data.entry import Entry
+from torchft_plus.data.positions.entry import Entry
 from torchft_plus.integrations.common.job import SAME_LAYOUT
-from torchft_plus.manager.job.loading import CheckpointMismatch
+from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
 
 
 def stock_entry(trainer: Any, length: int | None, has_workers: bool, is_stateful: bool) -> Entry:

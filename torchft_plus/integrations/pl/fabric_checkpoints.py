@@ -11,7 +11,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.integrations.common.staging import local_path
 from torchft_plus.integrations.pl.checkpoints import PROGRESS_KEY
 from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.named_start import head_of, named_start_of
+from torchft_plus.manager.job.resuming.named_start import head_of, named_start_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import ManagerError
 

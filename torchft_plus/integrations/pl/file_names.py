@@ -20,8 +20,8 @@ from fsspec.core import url_to_fs
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.manager.job.backlog import ends_within, start_reading
-from torchft_plus.manager.job.storage import RemoteStorage
+from torchft_plus.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.manager.job.saves.storage import RemoteStorage
 from torchft_plus.process.launch_id import launch_id
 
 STAMP_KEY = "launch_stamp"

@@ -10,8 +10,8 @@ import torch
 
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.pl.package import package_of
-from torchft_plus.manager.job.evaluation import evaluations_of
-from torchft_plus.manager.job.storage_errors import cause_of
+from torchft_plus.manager.job.exits.evaluation import evaluations_of
+from torchft_plus.manager.job.saves.storage_errors import cause_of
 from torchft_plus.process.patching import replaced
 
 _OF_SAVERS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")

@@ -11,14 +11,14 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus.config.batch import resolve_batch
-from torchft_plus.data.epoch_source import epoch_takers
-from torchft_plus.data.function_source import LoaderFunction
-from torchft_plus.data.identity import Identity, attribute, current
-from torchft_plus.data.place import home_rank
-from torchft_plus.data.rank_loaders import Builder
-from torchft_plus.data.references import References
-from torchft_plus.data.seeding import generator_states, restore_generators
-from torchft_plus.data.unread import Unread
+from torchft_plus.data.copies.identity import Identity, attribute, current
+from torchft_plus.data.copies.rank_loaders import Builder
+from torchft_plus.data.copies.references import References
+from torchft_plus.data.copies.unread import Unread
+from torchft_plus.data.positions.place import home_rank
+from torchft_plus.data.randomness.seeding import generator_states, restore_generators
+from torchft_plus.data.sources.epoch_source import epoch_takers
+from torchft_plus.data.sources.function_source import LoaderFunction
 from torchft_plus.integrations.common.job import Job, can_be_split
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.pl.package import package_of

@@ -20,9 +20,9 @@ from fsspec.core import url_to_fs
 from lighthouse.common.formats import check_format
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.integrations.common.job import Job
-from torchft_plus.manager.job.prelude import PRELUDE
-from torchft_plus.manager.job.storage import RemoteStorage
-from torchft_plus.manager.job.unrequested_saves import command_digest
+from torchft_plus.manager.job.autosaves.unrequested_saves import command_digest
+from torchft_plus.manager.job.peers.prelude import PRELUDE
+from torchft_plus.manager.job.saves.storage import RemoteStorage
 from torchft_plus.process.launch_id import launch_id
 
 FORMAT = 1

@@ -17,8 +17,8 @@ import torch
 from lightning_utilities import apply_to_collection
 
 from torchft_plus.data.epochs import Draw
-from torchft_plus.data.run_seed import SEED_POSITION
-from torchft_plus.data.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.data.randomness.run_seed import SEED_POSITION
+from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.state_copy import copy_state, restore_state
 from torchft_plus.integrations.common.support import refuse

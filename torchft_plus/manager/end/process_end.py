@@ -32,7 +32,7 @@ from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.deadlines.service import LOG_CLOSE
 from lighthouse.common.formats import FormatError
 from lighthouse.common.spool import flush_all
-from torchft_plus.manager.job.loading import CheckpointMismatch
+from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.process import last_words, worker_signals

@@ -26,7 +26,7 @@ from typing import Any, Protocol
 
 import torch
 
-from torchft_plus.manager.job.autosave import autosave_of
+from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan

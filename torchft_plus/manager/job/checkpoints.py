@@ -19,12 +19,12 @@ from typing import Any
 
 from lighthouse.common.messages import Head
 from lighthouse.core.board import Verdict
-from torchft_plus.manager.job.backlog import Backlog
-from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.member import Member
-from torchft_plus.manager.job.moment import Moment
-from torchft_plus.manager.job.saved_files import SavedFiles
-from torchft_plus.manager.job.storage_errors import SaveDeclined, cause_of, is_storage_error
+from torchft_plus.manager.job.peers.meetings import Meetings
+from torchft_plus.manager.job.saves.backlog import Backlog
+from torchft_plus.manager.job.saves.moment import Moment
+from torchft_plus.manager.job.saves.saved_files import SavedFiles
+from torchft_plus.manager.job.saves.storage_errors import SaveDeclined, cause_of, is_storage_error
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.state.errors import DisplacedError, StateError
 

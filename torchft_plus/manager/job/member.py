@@ -12,10 +12,10 @@ import torch
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.manager.end import exit_report
-from torchft_plus.manager.job.exchange import GroupExchange
-from torchft_plus.manager.job.held_values import HeldValues
-from torchft_plus.manager.job.moment import Moment
-from torchft_plus.manager.job.role import Role
+from torchft_plus.manager.job.group.exchange import GroupExchange
+from torchft_plus.manager.job.peers.role import Role
+from torchft_plus.manager.job.resuming.held_values import HeldValues
+from torchft_plus.manager.job.saves.moment import Moment
 from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError

@@ -11,16 +11,16 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from lighthouse.core.shared_work import Work
-from torchft_plus.manager.job import loading
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
-from torchft_plus.manager.job.meetings import Meetings
 from torchft_plus.manager.job.member import Member, Overridable
 from torchft_plus.manager.job.notes import Notes, offered_in
-from torchft_plus.manager.job.prelude import PRELUDE
-from torchft_plus.manager.job.saved_files import SavedFiles
-from torchft_plus.manager.job.shared_work import Parts
+from torchft_plus.manager.job.peers.meetings import Meetings
+from torchft_plus.manager.job.peers.prelude import PRELUDE
+from torchft_plus.manager.job.peers.shared_work import Parts
+from torchft_plus.manager.job.resuming import loading
+from torchft_plus.manager.job.saves.saved_files import SavedFiles
+from torchft_plus.manager.job.saves.storage_errors import is_failure
 from torchft_plus.manager.job.status import RankStatus
-from torchft_plus.manager.job.storage_errors import is_failure
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.training.outcome import StepOutcome

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from torchft_plus.manager.job.role import Role
+from torchft_plus.manager.job.peers.role import Role
 from torchft_plus.manager.settings import Settings, SettingsError
 
 SECOND_TRAINING = (

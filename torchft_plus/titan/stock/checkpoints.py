@@ -16,7 +16,7 @@ from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.ownership import remove_failed_save
-from torchft_plus.manager.job.storage import RemoteStorage
+from torchft_plus.manager.job.saves.storage import RemoteStorage
 from torchft_plus.process.patching import replaced
 
 _EXPORT_MARK = "model.safetensors.index.json"

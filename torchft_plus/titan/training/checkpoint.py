@@ -13,7 +13,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.formats import check_format
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.run_seed import SHARDS_SEED
+from torchft_plus.data.randomness.run_seed import SHARDS_SEED
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort
 

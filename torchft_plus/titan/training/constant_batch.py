@@ -23,13 +23,13 @@ import torch.distributed as dist
 
 from torchft_plus.config.batch import BatchOptions, ShardOptions
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.batch_digest import Contents, contents_of
+from torchft_plus.data.checks.batch_digest import Contents, contents_of
+from torchft_plus.data.checks.reservations import DataReservations
+from torchft_plus.data.checks.terms import JobTerms
 from torchft_plus.data.constant_batch import ConstantBatch
-from torchft_plus.data.held import held
-from torchft_plus.data.reservations import DataReservations
-from torchft_plus.data.run_seed import script_seed
-from torchft_plus.data.seeding import generators_kept
-from torchft_plus.data.terms import JobTerms
+from torchft_plus.data.randomness.run_seed import script_seed
+from torchft_plus.data.randomness.seeding import generators_kept
+from torchft_plus.data.sources.held import held
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.manager.training.readers import ReaderState

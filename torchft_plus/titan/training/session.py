@@ -22,11 +22,11 @@ from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
 from torchft_plus.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.reader_state import from_stored, stored_attributes, to_json, to_stored
+from torchft_plus.data.streams.reader_state import from_stored, stored_attributes, to_json, to_stored
 from torchft_plus.manager import survivor
-from torchft_plus.manager.job.evaluation import evaluations_of
+from torchft_plus.manager.job.exits.evaluation import evaluations_of
+from torchft_plus.manager.job.saves.storage_errors import cause_of
 from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.job.storage_errors import cause_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Ended, Left
 from torchft_plus.process import standby

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.manager.job.ranks import Layout
+from torchft_plus.manager.job.group.ranks import Layout
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.sentinel.ranks import Copy, replicas_of
 from torchft_plus.state.joiner.collective import CheckedContainer

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from torchft_plus.data.reader_state import from_json, to_json
+from torchft_plus.data.streams.reader_state import from_json, to_json
 from torchft_plus.state.errors import StateError
 
 _CURSOR = "json_cursor"

@@ -1,0 +1,1 @@
+"""Checks that the groups read and compute what the stock job would."""

@@ -1,0 +1,1 @@
+"""Reads map-style datasets from any batch on."""

@@ -1,0 +1,1 @@
+"""The seeds and random generators that the data sees."""

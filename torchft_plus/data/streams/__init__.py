@@ -1,0 +1,1 @@
+"""Reads iterable datasets from any batch on, and stores their state."""

@@ -1,0 +1,1 @@
+"""Coordinates the ranks of one group."""

@@ -1,0 +1,1 @@
+"""Coordinates the groups outside the steps, through the Lighthouse's board."""

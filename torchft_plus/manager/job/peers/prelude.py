@@ -1,0 +1,68 @@
+"""Lets the job's first group prepare files before the others, also in a process that has no Manager yet."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import weakref
+from collections.abc import Generator
+from functools import partial
+
+from torchft_plus.manager.end import exit_report
+from torchft_plus.manager.job.peers.meetings import Meetings
+from torchft_plus.manager.job.peers.role import Role
+from torchft_plus.manager.settings import Settings, SharedTimeouts
+
+
+class Prelude:
+    """The barriers of one process before its first step. The board counts them together with those of the Manager."""
+
+    def __init__(self) -> None:
+        self._pid = 0
+        """The process that has used this object. Its forks, such as a dataset's workers, take no part."""
+        self._own: Meetings | None = None
+        """Set from the first barrier until there is a Manager."""
+        self._of_manager: weakref.ref[Meetings] | None = None
+        self._depth = 0
+
+    @contextlib.contextmanager
+    def first_group_first(self) -> Generator[None]:
+        """Let the group of index 0 run the block before the others. Only rank 0 waits, and only before the first step."""
+        meetings = None if self._depth else self._meetings()
+        goes_first = meetings is not None and meetings.is_writer_group
+        if meetings is not None and not goes_first:
+            meetings.barrier(only_writer=False)
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+        # The block may have created the Manager.
+        if goes_first and (meetings := self._meetings()) is not None:
+            meetings.barrier(only_writer=False)
+
+    def hand_over(self, meetings: Meetings) -> None:
+        """Make a new Manager's ``meetings`` continue the barriers."""
+        if self._own is not None and self._pid == os.getpid():
+            meetings.continue_from(self._own)
+        self._pid = os.getpid()
+        self._own = None
+        self._of_manager = weakref.ref(meetings)
+
+    def _meetings(self) -> Meetings | None:
+        is_leader = os.environ.get("RANK") == "0" and "TORCHFT_LIGHTHOUSE" in os.environ
+        if not is_leader or self._pid not in (0, os.getpid()):
+            return None
+        if self._of_manager is not None:
+            meetings = self._of_manager()
+            return meetings if meetings is not None and meetings.is_before_first_step else None
+        if self._own is None:
+            settings = Settings.resolve(min_replica_size=1)
+            emit = partial(exit_report.emit_after_shutdown, settings)
+            timeouts, role = SharedTimeouts(settings.timeouts), Role(settings.replica_id)
+            self._own = Meetings(settings, timeouts, role, emit, contextlib.nullcontext)
+            self._pid = os.getpid()
+        return self._own
+
+
+PRELUDE = Prelude()

@@ -1,0 +1,1 @@
+"""Chooses and loads the checkpoint that a starting group resumes from."""

@@ -1,0 +1,1 @@
+"""Writes the registered state into a folder of checkpoints."""
