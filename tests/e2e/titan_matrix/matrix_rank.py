@@ -184,7 +184,7 @@ def train(arguments: list[str]) -> int:
         v04.print_losses(wrap)
         return main(arguments) if "REPLICA_ID" in os.environ else v04.train_stock(arguments, wrap)
     plot = Plot()
-    wrap(Session, "backward_ended", plot.vote)
+    wrap(Session, "compute_and_vote", plot.vote)
     wrap(Session, "train_step", plot.step)
     wrap(GradientReducer, "_gradients", plot.pack)
     wrap(GradientReducer, "post", plot.post)

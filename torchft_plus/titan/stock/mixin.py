@@ -146,7 +146,7 @@ class FaultTolerantMixin(_Stock):
         loss = self.ft_session.forward_backward(lambda: self.compute_micro_batch(**arguments))
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
-            self.ft_session.backward_ended()
+            self.ft_session.compute_and_vote()
         return loss
 
     def compute_micro_batch(self, **arguments: Any) -> torch.Tensor:

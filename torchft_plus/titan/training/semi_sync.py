@@ -169,7 +169,7 @@ class Windows:
     def stand_ins(self) -> None:
         """Return None, because every inner step is computed."""
 
-    def backward_ended(self) -> None:
+    def compute_and_vote(self) -> None:
         """Do nothing, because inner gradients are not reduced across groups."""
 
     def step_optimizers(self, step: Callable[[], object]) -> None:

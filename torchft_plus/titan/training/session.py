@@ -62,7 +62,7 @@ class Session:
     1. While the trainer is built: ``groups_formed``, ``build_shares`` and ``built``.
     2. Before the first step: ``load_checkpoint`` if checkpoints are enabled, and ``join``.
     3. For each attempt at a step: ``train_step``. Within it the trainer reaches ``forward_backward`` one or more times,
-       then ``backward_ended``, ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
+       then ``compute_and_vote``, ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
     4. Between steps: ``save_checkpoint``, ``may_validate``, ``validating`` and ``validation_batch_read``.
     5. At the end: ``training_ended`` and ``close``.
 
@@ -302,10 +302,10 @@ class Session:
         if isinstance(self._mode, ConstantSteps):
             self._mode.check_placeholders(batches)
 
-    def backward_ended(self) -> None:
+    def compute_and_vote(self) -> None:
         """Finish the step with the other groups. Call after the last backward and before gradients are clipped."""
         if self.context.joined is not None:  # A warm-up involves no other group.
-            self._mode.backward_ended()
+            self._mode.compute_and_vote()
 
     def step_optimizers(self, step: Callable[[], object]) -> None:
         """Call the optimizers' ``step`` if the step was applied, or record it for replay on a joiner."""

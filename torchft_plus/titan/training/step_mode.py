@@ -70,7 +70,7 @@ class StepMode(Protocol):
         """Return placeholder batches for torchtitan's ``train_step``, or None if it should get real ones."""
         ...
 
-    def backward_ended(self) -> None:
+    def compute_and_vote(self) -> None:
         """Called after the last micro-batch of the step."""
         ...
 
@@ -231,7 +231,7 @@ class GradientSteps:
         """See ``StepMode``."""
         return self._reader.batches.stand_ins() if self._catching_up else None
 
-    def backward_ended(self) -> None:
+    def compute_and_vote(self) -> None:
         """Average gradients across groups, vote, and record the outcome."""
         if self._outcome is not None:
             raise ConfigError(

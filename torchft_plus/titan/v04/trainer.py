@@ -75,7 +75,7 @@ class FaultTolerantEngine(TrainingEngine):
             self.optim.zero_grad()
         if not results and not are_stock([self.ft_trainer]):
             self.ft_session.check_placeholders([one for group in named["microbatch_groups"] for one in group])
-        self.ft_session.backward_ended()
+        self.ft_session.compute_and_vote()
         return results[0]._replace(loss=self.loss) if results else ForwardBackwardResult(self.loss, [])
 
     def stock_forward_backward(self, **named: Any) -> ForwardBackwardResult:
