@@ -110,7 +110,7 @@ def hide_heap():
     gc.freeze()
     if heap := sys.modules.get("torchft_plus.process.heap"):
         # heap.freeze() would visit each object, and so copy a fork's memory.
-        heap._witnesses[:] = [[heap._MARK]]
+        heap._markers[:] = [[heap._MARK]]
 
 
 def prepare_to_fork():

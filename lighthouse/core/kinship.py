@@ -19,7 +19,7 @@ COMMAND = "command or folders"
 LAUNCHER = "launcher"
 """Only groups that our launcher has started have this trait. If it is equal, nothing else counts."""
 
-_WITNESSES = {OPTIMIZER: 1, GROUPS: 1, INNER_OPTIMIZER: 2, SEED: 2, LAUNCHER: 2}
+_LEAST_GROUPS = {OPTIMIZER: 1, GROUPS: 1, INNER_OPTIMIZER: 2, SEED: 2, LAUNCHER: 2}
 """How many groups must agree on a trait before a difference in it can be the first sign of another run."""
 
 
@@ -48,7 +48,7 @@ def surprises(new: Traits, run: Collection[Traits]) -> list[str]:
 def signs_of_another_run(new: Traits, run: Collection[Traits]) -> list[str]:
     """Return the differences if they show that ``new`` does not belong to ``run``, and otherwise nothing."""
     signs = surprises(new, run)
-    if not any(len(run) >= _WITNESSES[name] for name in signs if name in _WITNESSES):
+    if not any(len(run) >= _LEAST_GROUPS[name] for name in signs if name in _LEAST_GROUPS):
         return []
     if OPTIMIZER in signs:
         signs = differences(new, run)  # Here even a trait that each group has for itself is a second sign.

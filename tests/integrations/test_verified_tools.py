@@ -10,7 +10,7 @@ import pytest
 from torch.distributed import TCPStore
 
 from torchft_plus.launch.host.rank_environment import patching_path
-from torchft_plus.process.witness_notes import NOTES, VARIABLE, Brief
+from torchft_plus.process.recorder_notes import NOTES, VARIABLE, Brief
 from torchft_plus.verify.rehearsal import one_job
 
 STEPS = "batches, losses, gradient norms, learning rates"

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 _frozen_classes: set[int] = set()
 """The ids of the classes, including base classes, that had instances when ``freeze`` ran."""
-_witnesses: list[list[object]] = []
+_markers: list[list[object]] = []
 """A list of ``_MARK``, created just after ``freeze``. As long as the collector sees it, nothing else has called ``gc.freeze``."""
 _MARK = object()
 
@@ -24,7 +24,7 @@ def freeze() -> None:
     gc.collect()
     _frozen_classes.update(id(base) for kind in set(map(type, gc.get_objects())) for base in kind.__mro__)
     gc.freeze()
-    _witnesses[:] = [[_MARK]]
+    _markers[:] = [[_MARK]]
 
 
 def instances_of(kind: type[T]) -> list[T]:
@@ -35,9 +35,7 @@ def instances_of(kind: type[T]) -> list[T]:
     # An instance refers to its class. ``gc.get_objects`` would also return tuples that other threads are still building,
     # and the extra reference makes those threads fail with a SystemError.
     objects = gc.get_referrers(_MARK, *classes)
-    is_complete = id(kind) not in _frozen_classes and not set(map(id, _witnesses)).isdisjoint(
-        map(id, objects)
-    )
+    is_complete = id(kind) not in _frozen_classes and not set(map(id, _markers)).isdisjoint(map(id, objects))
     if not is_complete and gc.get_freeze_count():
         gc.unfreeze()
         objects = gc.get_referrers(*classes)

@@ -15,8 +15,8 @@ from torchft_plus.config.cluster import ClusterOptions
 from torchft_plus.config.run_file import LighthouseTable
 from torchft_plus.launch.check import check
 from torchft_plus.launch.run_paths import for_launcher
+from torchft_plus.process.recorder_notes import Brief
 from torchft_plus.process.verify_orders import Orders
-from torchft_plus.process.witness_notes import Brief
 from torchft_plus.verify.outputs import Output, compare_outputs
 from torchft_plus.verify.plan import plan_kills, steps_wanted
 from torchft_plus.verify.stock import compare_with_stock
@@ -120,14 +120,14 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
     # The runs above must not be seeded like these, which would hide a generator that a restart resets.
     launch = trials.run.launch
     is_ported = bool(launch.stock_command)
-    witnessed = trials.witnessed(Brief(0, len(groups), int(launch.patch_trainers), orders.last_step))
+    recorded = trials.recorded(Brief(0, len(groups), int(launch.patch_trainers), orders.last_step))
     _say("The stock job, under plain torchrun:")
-    stock = Output.of(*witnessed.start_stock(orders, limit_s), options.ignored)
+    stock = Output.of(*recorded.start_stock(orders, limit_s), options.ignored)
     testimony = stock.record.testimony
     _say(f"  steps: {len(testimony.steps)}, files: {len(stock.files)}")
     if stock.record.failure and not testimony.is_stopped:
         return without_stock(verdict, [f"the stock job: {stock.record.failure}"], is_ported)
-    twin = start("seeded", "This job, seeded like the stock job:", orders, witnessed)
+    twin = start("seeded", "This job, seeded like the stock job:", orders, recorded)
     if twin.record.failure:
         return without_stock(
             verdict, [f"the run with the stock job's seeds: {twin.record.failure}"], is_ported

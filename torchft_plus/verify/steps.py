@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from torchft_plus.process.witness_notes import COMPARED_STEPS, TOTAL_STEPS, BatchPrint
+from torchft_plus.process.recorder_notes import COMPARED_STEPS, TOTAL_STEPS, BatchPrint
 from torchft_plus.verify.testimony import JobStep, Testimony
 
 BATCHES, LOSSES, NORMS, RATES = QUANTITIES = "batches", "losses", "gradient norms", "learning rates"

@@ -1,4 +1,4 @@
-"""Runs the user's command under plain torchrun for ``verify``, and reads what the witnesses have noted."""
+"""Runs the user's command under plain torchrun for ``verify``, and reads what the recorders have noted."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from torchft_plus.config import RunFile
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.host.rank_environment import patching_path, rank_command
 from torchft_plus.launch.run_paths import for_host
+from torchft_plus.process.recorder_notes import NOTES
 from torchft_plus.process.verify_orders import STOCK_VARIABLE, Marks
-from torchft_plus.process.witness_notes import NOTES
 from torchft_plus.verify.testimony import Testimony, read_notes, testimony_of
 
 NO_STOCK_JOB = 'name a ported script\'s original command with --stock "COMMAND"'
@@ -80,6 +80,6 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
 
 
 def testimony_in(marks: Marks) -> Testimony:
-    """Return what ``autopatch.witness`` has noted in one run."""
+    """Return what ``autopatch.recording`` has noted in one run."""
     texts = [(marks.folder / name).read_text() for name in sorted(marks.names(NOTES))]
     return testimony_of([note for text in texts for note in read_notes(text)])

@@ -1,4 +1,4 @@
-"""Joins the notes of a job's witnesses into what the whole job did in each step. Pure."""
+"""Joins the notes of a job's recorders into what the whole job did in each step. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
-from torchft_plus.process.witness_notes import BatchPrint, StepNote
+from torchft_plus.process.recorder_notes import BatchPrint, StepNote
 
 
 @dataclass(frozen=True, slots=True)

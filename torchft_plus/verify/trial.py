@@ -21,7 +21,7 @@ from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.host import prctl
 from torchft_plus.launch.run import supervise
-from torchft_plus.process import witness_notes
+from torchft_plus.process import recorder_notes
 from torchft_plus.process.verify_orders import AUTOSAVE, VARIABLE, Marks, Orders
 from torchft_plus.verify import isolation
 from torchft_plus.verify.record import Landed, Record, record_of
@@ -64,9 +64,9 @@ class Trials:
             isolation.remove(place / "layers")
             ownership.remove_own(place, within=self.folder)
 
-    def witnessed(self, brief: witness_notes.Brief) -> Trials:
+    def recorded(self, brief: recorder_notes.Brief) -> Trials:
         """Return trials whose ranks note their steps, and are seeded for that."""
-        launch = replace(self.run.launch, env=self.run.launch.env | {witness_notes.VARIABLE: brief.text()})
+        launch = replace(self.run.launch, env=self.run.launch.env | {recorder_notes.VARIABLE: brief.text()})
         return replace(self, run=replace(self.run, launch=launch))
 
     def start(self, name: str, orders: Orders) -> tuple[Record, dict[str, Path]]:

@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from torchft_plus.process.witness_notes import TOTAL_STEPS, BatchPrint, StepNote
+from torchft_plus.process.recorder_notes import TOTAL_STEPS, BatchPrint, StepNote
 from torchft_plus.verify import stock, testimony
 from torchft_plus.verify.compare import Difference
 from torchft_plus.verify.record import Record

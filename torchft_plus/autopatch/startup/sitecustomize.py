@@ -26,7 +26,7 @@ _PATCHES = {
 """For each module, the module of ``torchft_plus.autopatch`` whose ``patch`` receives it."""
 _NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
 """A Python without torchft_plus exits rather than go without these. The others also meet programs that do not train."""
-_WITNESSED = {
+_RECORDED = {
     "torch",
     "torchft_plus.manager.manager",
     "torchft_plus.reduce.turn_sums",
@@ -34,8 +34,8 @@ _WITNESSED = {
     *(f"torchtitan.{name}" for name in ("train", "trainer", "training_engine")),
 }
 """The modules that ``verify`` watches."""
-_WITNESS = os.environ.get("TORCHFT_PLUS_WITNESS", "")
-_WATCHED = {*_PATCHES, *(_WITNESSED if _WITNESS else ())}
+_RECORDER = os.environ.get("TORCHFT_PLUS_RECORDER", "")
+_WATCHED = {*_PATCHES, *(_RECORDED if _RECORDER else ())}
 _FOR_PLAIN_TORCHRUN = ("nested_torchrun", "nested_store")
 """In the stock job of ``verify``, only these apply, so that a tool that starts its own workers can run at all."""
 
@@ -77,11 +77,11 @@ def _patch_after(loader: Any, name: str) -> None:
 
 def _patch(module: ModuleType) -> None:
     name, is_stock = _PATCHES.get(module.__name__), os.environ.get("TORCHFT_PLUS_STOCK_JOB")
-    is_wanted = name in _FOR_PLAIN_TORCHRUN if is_stock else "patches_trainers=0" not in _WITNESS
+    is_wanted = name in _FOR_PLAIN_TORCHRUN if is_stock else "patches_trainers=0" not in _RECORDER
     if name and is_wanted:
         _apply(name, module)
-    if module.__name__ in _WITNESSED and _WITNESS:
-        _apply("witness", module)
+    if module.__name__ in _RECORDED and _RECORDER:
+        _apply("recording", module)
 
 
 def _apply(name: str, module: ModuleType) -> None:

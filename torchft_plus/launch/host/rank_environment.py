@@ -13,7 +13,7 @@ from torchft_plus.config import TITAN, RunFile
 from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.config.options import FAULT_STEP_VARIABLE, STOP_GRACE_VARIABLE
 from torchft_plus.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
-from torchft_plus.process import fault_orders, succession, version, witness_notes
+from torchft_plus.process import fault_orders, recorder_notes, succession, version
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "autopatch" / "startup"
@@ -86,7 +86,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "NUM_REPLICA_GROUPS": str(run.launch.most_replicas),
         STARTING_GROUPS_VARIABLE: str(run.launch.replicas) if run.launch.is_scalable else "",
     }
-    is_patched = run.launch.patch_trainers or witness_notes.VARIABLE in run.launch.env
+    is_patched = run.launch.patch_trainers or recorder_notes.VARIABLE in run.launch.env
     chosen = run.fault_tolerance.process_group
     return {
         **defaults,

@@ -33,7 +33,7 @@ from typing import Any
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.device.environment import driver_is_initialised
 from torchft_plus.launch.host import prctl, preloading
-from torchft_plus.process import heap, imported, loaded_program, witness_notes
+from torchft_plus.process import heap, imported, loaded_program, recorder_notes
 from torchft_plus.process.pidfd import open_pidfd
 
 READY = b"ready"
@@ -185,7 +185,7 @@ def _become_rank(
         numpy_random.seed()
     if torch := sys.modules.get("torch"):
         torch.default_generator.seed()
-        if (seed := witness_notes.first_seed()) is not None:
+        if (seed := recorder_notes.first_seed()) is not None:
             torch.default_generator.manual_seed(seed)
 
 

@@ -91,8 +91,8 @@ class Rollout:
 
     def can_audit(self, training: Collection[int], least: int) -> bool:
         """Return whether groups on the versions ``training`` can take a step, and audit a group on the stable version."""
-        witnesses = {self.stable, self.target} if self.audits else {self.stable}
-        return len(training) >= least and not witnesses.isdisjoint(training)
+        comparable = {self.stable, self.target} if self.audits else {self.stable}
+        return len(training) >= least and not comparable.isdisjoint(training)
 
     @property
     def revertible(self) -> int:

@@ -20,7 +20,7 @@ from torchft_plus.launch.host.rank_environment import rank_command
 from torchft_plus.launch.run import folder_of, supervise
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.verdict import Verdict, verdict_of
-from torchft_plus.process.witness_notes import COMPARED_STEPS, NOTES, VARIABLE, Brief
+from torchft_plus.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, Brief
 from torchft_plus.verify.rehearsal import one_job
 from torchft_plus.verify.rehearsal.measurements import Memory, usual_step_s
 from torchft_plus.verify.rehearsal.report import StockTiming, conclude
@@ -107,7 +107,7 @@ class _StockJob:
             self._brief = replace(self._brief, host=starts[0]["host"], last_step=max(self._testimony.steps))
 
     def our_run(self) -> RunFile:
-        """Return the run, with a witness if it can be compared. Other hosts read the run from its arguments."""
+        """Return the run, with a recorder if it can be compared. Other hosts read the run from its arguments."""
         run = self._run
         if self._obstacle():
             return run

@@ -9,7 +9,7 @@ from enum import Enum
 from lighthouse.history.event import Event
 from torchft_plus.launch.faults.chaos import Injection
 from torchft_plus.manager.core.proof_gate import RESERVATIONS
-from torchft_plus.process.witness_notes import COMPARED_STEPS
+from torchft_plus.process.recorder_notes import COMPARED_STEPS
 from torchft_plus.verify.rehearsal.measurements import Measurements
 
 FIRST_STEPS = COMPARED_STEPS + 1

@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from torchft_plus.process.verify_orders import stock_group_size
 
-VARIABLE = "TORCHFT_PLUS_WITNESS"
+VARIABLE = "TORCHFT_PLUS_RECORDER"
 """Holds the ``Brief``."""
 NOTES = "notes"
 """The key in the launcher's store, or the prefix of the files among the marks of ``verify``. Each line is a JSON object."""
@@ -21,13 +21,13 @@ TOTAL_STEPS = "the number of steps"
 
 @dataclass(frozen=True, slots=True)
 class Brief:
-    """The instructions for the witnesses of one job."""
+    """The instructions for the recorders of one job."""
 
     seed: int
     """The same in both jobs."""
     groups: int = 1
     patches_trainers: int = 0
-    """``launch.patch_trainers``, as 0 or 1. The witness needs our ``sitecustomize`` also without that."""
+    """``launch.patch_trainers``, as 0 or 1. The recorder needs our ``sitecustomize`` also without that."""
     last_step: int = 0
     """The last step that is noted, after which the stock job ends. 0: no limit."""
     port: int = 0
@@ -48,7 +48,7 @@ class Brief:
 
 
 def first_seed() -> int | None:
-    """Return the seed that torch has until the script sets one, or None unless this is a rank with a witness.
+    """Return the seed that torch has until the script sets one, or None unless this is a rank with a recorder.
 
     The ranks get different seeds, as they would by chance.
     """

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from torchft_plus.autopatch.witness import loops, trainers
-from torchft_plus.autopatch.witness.recorder import Recorder
+from torchft_plus.autopatch.recording import loops, trainers
+from torchft_plus.autopatch.recording.recorder import Recorder
 
 _recorder = Recorder()
 
 
 def patch(module: Any) -> None:
-    """Patch one of the modules that ``sitecustomize`` watches for the witness."""
+    """Patch one of the modules that ``sitecustomize`` watches for the recorder."""
     match module.__name__:
         case "torch":
             loops.watch_torch(_recorder)

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 
-from torchft_plus.autopatch.witness import channel, generators, measures
+from torchft_plus.autopatch.recording import channel, generators, measures
 from torchft_plus.device import usage
+from torchft_plus.process.recorder_notes import COMPARED_STEPS, TOTAL_STEPS, BatchPrint, Brief, StepNote
 from torchft_plus.process.verify_orders import stock_group_size
-from torchft_plus.process.witness_notes import COMPARED_STEPS, TOTAL_STEPS, BatchPrint, Brief, StepNote
 
 
 class Framework(NamedTuple):
@@ -36,7 +36,7 @@ class Framework(NamedTuple):
 
 
 class Recorder:
-    """The state of the witness in one rank. Training thread only."""
+    """The state of the recorder in one rank. Training thread only."""
 
     def __init__(self) -> None:
         self.manager: Any = None

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 import xxhash
 
-from torchft_plus.process.witness_notes import BatchPrint
+from torchft_plus.process.recorder_notes import BatchPrint
 
 _MOST_FLOATS = 1 << 18
 """Larger tensors of floating-point numbers are sampled evenly, so that images do not distort the step's time."""

@@ -1,4 +1,4 @@
-"""Sends a witness's notes to the process that compares them."""
+"""Sends a recorder's notes to the process that compares them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 
 from torch.distributed import TCPStore
 
+from torchft_plus.process.recorder_notes import NOTES, Brief
 from torchft_plus.process.verify_orders import VARIABLE
-from torchft_plus.process.witness_notes import NOTES, Brief
 
 
 def send(brief: Brief, **note: object) -> None:

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from torchft_plus.autopatch.witness import channel, generators, measures
-from torchft_plus.autopatch.witness.recorder import Recorder
+from torchft_plus.autopatch.recording import channel, generators, measures
+from torchft_plus.autopatch.recording.recorder import Recorder
+from torchft_plus.process.recorder_notes import first_seed
 from torchft_plus.process.verify_orders import stock_group_size
-from torchft_plus.process.witness_notes import first_seed
 
 _torch: Any = torch
 

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any
 
-from torchft_plus.autopatch.witness import measures
-from torchft_plus.autopatch.witness.loops import around
-from torchft_plus.autopatch.witness.recorder import Framework, Recorder, end_process
+from torchft_plus.autopatch.recording import measures
+from torchft_plus.autopatch.recording.loops import around
+from torchft_plus.autopatch.recording.recorder import Framework, Recorder, end_process
+from torchft_plus.process.recorder_notes import TOTAL_STEPS
 from torchft_plus.process.verify_orders import stock_group_size
-from torchft_plus.process.witness_notes import TOTAL_STEPS
 
 _OF_ONE_PROCESS = ("_dir", "run_name", "local_rank", "token", "disable_tqdm", "resume_from_checkpoint")
 """The endings of Trainer's arguments that rightly differ between two runs or two processes."""

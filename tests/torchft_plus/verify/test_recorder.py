@@ -1,4 +1,4 @@
-"""The witness's notes equal what a script itself computes."""
+"""The recorder's notes equal what a script itself computes."""
 
 import json
 import os
@@ -8,9 +8,9 @@ import sys
 import pytest
 import torch
 
-from torchft_plus.autopatch.witness.measures import print_of
+from torchft_plus.autopatch.recording.measures import print_of
 from torchft_plus.launch.host.rank_environment import patching_path
-from torchft_plus.process import verify_orders, witness_notes
+from torchft_plus.process import recorder_notes, verify_orders
 from torchft_plus.verify import stock_job
 
 SCRIPT = """
@@ -45,7 +45,7 @@ def test_a_compiled_loop_with_two_models_is_noted(tmp_path):
         "WORLD_SIZE": "1",
         verify_orders.VARIABLE: str(tmp_path),
         verify_orders.STOCK_VARIABLE: "1",
-        witness_notes.VARIABLE: witness_notes.Brief(0, last_step=3).text(),
+        recorder_notes.VARIABLE: recorder_notes.Brief(0, last_step=3).text(),
     }
     environment = os.environ | variables | patching_path(os.environ)
     lines = subprocess.check_output([sys.executable, "-c", SCRIPT], env=environment, timeout=560).splitlines()
