@@ -33,7 +33,7 @@ from torchft_plus.manager.job.exits.leaving import Leaving
 from torchft_plus.manager.job.exits.window_exit import WindowExit
 from torchft_plus.manager.job.group.ranks import GroupRanks
 from torchft_plus.manager.job.group.rendezvous import Rendezvous
-from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.job.observers import StepObserver, place_of
 from torchft_plus.manager.job.peers.place import group_in_run, refuse_split_if_alone
 from torchft_plus.manager.job.resuming.named_start import NamedStart
 from torchft_plus.manager.job.services import JobServices
@@ -1111,8 +1111,9 @@ class Manager:
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def _observe(self, *observers: StepObserver) -> None:
-        """Call ``observers`` in this order, after earlier ones. ``ranks`` stays last, so that they can declare its layout."""
-        self._observers[-1:-1] = observers
+        """Call ``observers`` from now on, each at its place in ``observers.ORDER``."""
+        self._observers.extend(observers)
+        self._observers.sort(key=place_of)
 
     def _get_values(self) -> dict[str, Any]:
         return self._data.get_values() | self._generators.get_values() | self._loop.norms.get_values()

@@ -54,7 +54,7 @@ class _Manager(Protocol):
 def observers(manager: _Manager, job: JobServices) -> list[StepObserver]:
     """Return the observer if this rank runs under ``verify``."""
     folder = os.environ.get(VARIABLE)
-    return [_Observer(manager, job, Marks(Path(folder)))] if folder else []
+    return [_VerifyObserver(manager, job, Marks(Path(folder)))] if folder else []
 
 
 def cut_off_check(current_step: Callable[[], int]) -> Callable[[], bool]:
@@ -72,7 +72,7 @@ def cut_off_check(current_step: Callable[[], int]) -> Callable[[], bool]:
     return is_cut_off
 
 
-class _Observer(StepObserver):
+class _VerifyObserver(StepObserver):
     def __init__(self, manager: _Manager, job: JobServices, marks: Marks) -> None:
         self._manager, self._job, self._marks, self._orders = manager, job, marks, marks.orders()
         self._name, self._is_leader = job.settings.replica_id, job.settings.group_rank == 0

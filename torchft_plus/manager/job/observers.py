@@ -1,4 +1,4 @@
-"""The points at which a front end takes part in the Manager's steps."""
+"""The points at which a front end takes part in the Manager's steps, and the order of those that do."""
 
 from __future__ import annotations
 
@@ -8,11 +8,54 @@ from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.joiner.fetch import FetchReport
 
+ORDER = (
+    # The Manager's own.
+    "_VerifyObserver",
+    "Autosave",
+    "NamedStart",
+    # Those that watch a script. TorchTitan has only OwnTimeout.
+    "ChosenGroup",
+    "ScriptCheckpoints",
+    "ScriptState",
+    "TrainingLoop",
+    "OutsideReductions",
+    "ScriptRanks",
+    "ForwardChanges",
+    "TransientBuffers",
+    "SameData",
+    "LossCollectives",
+    "OwnTimeout",
+    "SaveBeforeFault",  # It must follow Autosave.
+    # DiLoCo and LocalSGD.
+    "ScriptSaves",
+    # The frameworks. They must follow ScriptState, because they register only what the script has not.
+    "Plateaus",
+    "TrackerArguments",
+    "_AtEachStep",
+    # The data loaders.
+    "JobTerms",
+    "_SeedProposal",
+    "_Follower",
+    "SameBatches",
+    "Comparisons",
+    "_Closer",
+    "CarriedChanges",
+    # DeepSpeed's engine.
+    "_Replica",
+    # It must be last, because any of the others may declare the layout of the ranks.
+    "GroupRanks",
+)
+"""Every subclass of ``StepObserver``, in the order in which the Manager calls each of their methods.
+
+A method may be a collective, so the order must be the same on all ranks. Several observers of one class are called in the
+order in which they were added. The classes are given by name, because most of them import the Manager.
+"""
+
 
 class StepObserver:
     """Follows the steps of one rank, on its training thread. Each method does nothing by default.
 
-    The Manager calls its observers in a fixed order. It must be the same on all ranks, because a method may be a collective.
+    A subclass must be listed in ``ORDER``.
     """
 
     def attached(self, reduction: AttachedReduction) -> None:
@@ -73,3 +116,9 @@ class StepObserver:
     def applies_updates(self) -> bool:
         """Return whether every update goes through ``record_or_step``, so that the state lags behind a commit until then."""
         return False
+
+
+def place_of(observer: StepObserver) -> float:
+    """Return the key that sorts observers by ``ORDER``. One of a class outside this package comes just before the last."""
+    name = type(observer).__name__
+    return ORDER.index(name) if name in ORDER else len(ORDER) - 1.5

@@ -303,7 +303,11 @@ class Session:
             self._mode.check_placeholders(batches)
 
     def compute_and_vote(self) -> None:
-        """Finish the step with the other groups. Call after the last backward and before gradients are clipped."""
+        """Compute what the stock step has not, average the gradients with the other groups, and vote on the step.
+
+        Call after the trainer's last backward and before gradients are clipped. With a constant batch the trainer has
+        only had placeholders, so all real forward and backward passes run in here.
+        """
         if self.context.joined is not None:  # A warm-up involves no other group.
             self._mode.compute_and_vote()
 

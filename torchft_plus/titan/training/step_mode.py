@@ -71,7 +71,7 @@ class StepMode(Protocol):
         ...
 
     def compute_and_vote(self) -> None:
-        """Called after the last micro-batch of the step."""
+        """See ``Session.compute_and_vote``."""
         ...
 
     def step_optimizers(self, step: Callable[[], object]) -> None:
@@ -232,7 +232,7 @@ class GradientSteps:
         return self._reader.batches.stand_ins() if self._catching_up else None
 
     def compute_and_vote(self) -> None:
-        """Average gradients across groups, vote, and record the outcome."""
+        """Finish the step with the other groups, and record the outcome."""
         if self._outcome is not None:
             raise ConfigError(
                 "the trainer finished its backward twice in one step: its train_step must pass all micro-batches to one"

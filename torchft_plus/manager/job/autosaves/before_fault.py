@@ -12,7 +12,7 @@ from torchft_plus.manager.training.outcome import StepPlan
 
 
 class SaveBeforeFault(StepObserver):
-    """Must follow ``autosave`` among the observers.
+    """Asks ``autosave`` for the steps before the one in which this group has failed.
 
     A step is autosaved when the next one begins. The fault may lie before that, in an evaluation or the data loader, so
     the last two steps are saved. Only a named folder serves a later launch.
