@@ -20,7 +20,7 @@ COPY pyproject.toml setup.py README.md LICENSE ./
 COPY lighthouse lighthouse
 COPY torchft_plus torchft_plus
 COPY configs configs
-COPY docs/examples docs/examples
+COPY docs docs
 # For torch 2.13 or 2.14, use titan03.
 ARG EXTRA=titan04
 # Without these constraints, pip would silently replace a torch that is too old, or a prerelease, by PyPI's CUDA build.

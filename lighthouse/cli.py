@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from lighthouse import tools
+from lighthouse import manual, tools
 from lighthouse.calls import LighthouseRefused
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.command_line import (
@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def dispatch(words: list[str]) -> int:
-    """Run a command of ``tools``, or else a Lighthouse."""
+    """Run a subcommand, or else a Lighthouse."""
     if words[:1] == ["--version"]:
         print(version())
         return GOOD
@@ -116,7 +116,9 @@ Subcommands for a running Lighthouse: status, dashboard, stacks, drain, scale, m
 
 def _serve_parser() -> Parser:
     variables = f"Every flag has an environment variable: {PREFIX}MIN_REPLICAS, {PREFIX}BIND, ..."
-    parser = Parser("lighthouse", _DESCRIPTION, f"{variables}\n{SECURITY}\n\n{STATUSES}")
+    parser = Parser(
+        "lighthouse", _DESCRIPTION, f"{variables}\n{SECURITY}\n{manual.how_to_read()}\n\n{STATUSES}"
+    )
     bind = f"[::]:{DEFAULT_PORT}"
     _add(
         parser,
@@ -247,4 +249,8 @@ def _open_door(daemon: LighthouseDaemon, options: argparse.Namespace, security: 
     return door
 
 
-COMMANDS = {"lighthouse": Command("run a standalone Lighthouse", _serve_parser, _serve), **tools.COMMANDS}
+COMMANDS = {
+    "lighthouse": Command("run a standalone Lighthouse", _serve_parser, _serve),
+    **tools.COMMANDS,
+    **manual.COMMANDS,
+}

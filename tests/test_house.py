@@ -158,7 +158,8 @@ def test_every_link_resolves(page: Path) -> None:
 def test_the_lighthouse_distribution_lists_every_package() -> None:
     listed = tomllib.loads((ROOT / "lighthouse/pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     folders = (path.parent.relative_to(ROOT) for path in (ROOT / "lighthouse").rglob("__init__.py"))
-    assert set(listed) == {".".join(folder.parts) for folder in folders if "build" not in folder.parts}
+    packages = {".".join(folder.parts) for folder in folders if "build" not in folder.parts}
+    assert set(listed) == {*packages, "lighthouse.docs"}
 
 
 @pytest.mark.parametrize(

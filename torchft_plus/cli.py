@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from lighthouse import cli as lighthouse_cli
 from lighthouse.common.command_line import GOOD, PROGRAM, STATUSES, BadUse, hint, version
+from lighthouse.manual import how_to_read
 from lighthouse.tools import Command
 
 _SECTIONS = {
@@ -25,7 +26,7 @@ _SECTIONS = {
         "stop",
     ),
     "Clusters": ("slurm", "kubernetes", "skypilot", "agent", "lighthouse"),
-    "More": ("simulate", "completion"),
+    "More": ("docs", "simulate", "completion"),
 }
 _EARLIER_NAMES = {"page": "dashboard", "gone": "mark-dead"}
 _HOMES = (
@@ -103,14 +104,14 @@ def _help(commands: dict[str, Command]) -> str:
     lines = [
         f"usage: {PROGRAM} COMMAND [argument ...]",
         "",
-        "Quorum-based fault tolerance for PyTorch and TorchTitan.",
+        "Quorum-based fault tolerance for TorchTitan and PyTorch.",
         "",
+        f"  {PROGRAM} run my_run.toml                                         # TorchTitan, or any run file",
         f"  {PROGRAM} run --replicas 2 --patch-trainers -- python train.py    # Hugging Face's Trainer or Lightning",
         f"  {PROGRAM} run --replicas 2 train.py                               # a ported loop",
-        f"  {PROGRAM} run my_run.toml                                         # TorchTitan, or any run file",
     ]
     for title, names in _SECTIONS.items():
         lines += ["", f"{title}:", *(f"  {name:<12} {commands[name].summary}" for name in names)]
     lines += ["", "Earlier names:", *(f"  {old:<12} same as {new}" for old, new in _EARLIER_NAMES.items())]
     more = f"Run {PROGRAM} COMMAND --help for a command's options, and {PROGRAM} --version for the version."
-    return "\n".join([*lines, "", more, f"{STATUSES}; run has more"])
+    return "\n".join([*lines, "", more, how_to_read(), f"{STATUSES}; run has more"])

@@ -100,11 +100,25 @@ def test_the_lighthouses_own_distribution_matches_the_main_one() -> None:
     whole, part = (tomllib.loads((at / "pyproject.toml").read_text()) for at in (ROOT, ROOT / "lighthouse"))
     assert whole["tool"]["setuptools"]["dynamic"] == part["tool"]["setuptools"]["dynamic"]
     assert set(part["project"]["dependencies"]) < set(whole["project"]["dependencies"])
-    assert sorted(part["tool"]["setuptools"]["packages"]) == sorted(
-        ".".join(path.parent.relative_to(ROOT).parts)
-        for path in ROOT.glob("lighthouse/**/__init__.py")
-        if "build" not in path.relative_to(ROOT).parts
-    )
+
+
+@pytest.mark.parametrize("page", ["clusters/slurm", "clusters/slurm.md", "docs/clusters/slurm.md#containers"])
+def test_docs_prints_a_page(page: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["docs", page]) == 0
+    assert capsys.readouterr().out == (ROOT / "docs/clusters/slurm.md").read_text()
+
+
+def test_docs_lists_the_pages_with_their_titles(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["docs"]) == 0
+    assert ["gpus", "GPUs"] in map(str.split, capsys.readouterr().out.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("page", "advice"), [("gpu", "did you mean gpus?"), ("../README", "lists the pages")]
+)
+def test_docs_refuses_an_unknown_page(page: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["docs", page]) == 2
+    assert advice in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

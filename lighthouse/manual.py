@@ -1,0 +1,48 @@
+"""The ``docs`` command, which prints the pages of the manual. Both distributions install them."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from lighthouse.common.command_line import GOOD, BadUse, Parser, called, hint
+from lighthouse.tools import Command
+
+
+def how_to_read() -> str:
+    """Return the sentence of ``--help`` that leads from a message to its page."""
+    return f"To read a page that a message cites, such as docs/gpus.md, run: {called('docs')} gpus"
+
+
+def _pages() -> dict[str, Path]:
+    """Return each page by its path within ``docs/``, without the suffix."""
+    package = Path(__file__).parent
+    installed = package / "docs"  # Only a wheel has this folder. A checkout has the originals instead.
+    folder = installed if installed.is_dir() else package.parent / "docs"
+    return {str(path.relative_to(folder).with_suffix("")): path for path in sorted(folder.rglob("*.md"))}
+
+
+def _parser() -> Parser:
+    parser = Parser("docs", "Print a page of this version's manual as Markdown, or list the pages.")
+    parser.add_argument(
+        "page", nargs="?", help="a name such as gpus, or a path as in a message: docs/gpus.md"
+    )
+    return parser
+
+
+def _docs(options: argparse.Namespace) -> int:
+    pages = _pages()
+    if options.page is None:
+        for name, path in pages.items():
+            title = path.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+            print(f"{name:<28} {title}")
+        return GOOD
+    name = options.page.partition("#")[0].removeprefix("docs/").removesuffix(".md")
+    if name not in pages:
+        advice = hint(name, pages) or f"; {called('docs')} lists the pages"
+        raise BadUse(f"{options.page!r} is not a page of the manual{advice}")
+    print(pages[name].read_text(encoding="utf-8"), end="")
+    return GOOD
+
+
+COMMANDS = {"docs": Command("print a page of the manual", _parser, _docs)}
