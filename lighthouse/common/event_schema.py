@@ -160,7 +160,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_counter": {"text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},
     "stacks": _STACKS,
-    "warning": {"text": str, "reservation": str | None},
+    "warning": {"text": str, "reservation": str | None, "code": str | None},
     "dropped": {"lines": int, "unseen": int},
     "end": {
         "step": int,
@@ -294,6 +294,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "exit_code": int,
         "unfired": _LIST | None,
         "reservations": _LIST | None,
+        "reservation_codes": _LIST | None,
     },
     **_OF_ANY_LOG,
 }

@@ -267,7 +267,7 @@ class Announce:
 
     text: str
     reservation: str = ""
-    """A caveat for the verdict, or empty."""
+    """The text of a reservation with the code ``other_run``, or empty. The Lighthouse raises no other."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -163,7 +163,7 @@ class Runs:
         if intruders & self._roster.ranks.keys():
             self._decisions.announce(
                 f"groups of two runs have been in one quorum (they differ in {_listed(signs)}): {_OWN_JOB_ID}",
-                reservation="a group of another run may have contributed to the model",
+                other_run="a group of another run may have contributed to the model",
             )
             members = self._roster.members()
             if all(p.process in intruders or p.lost or self._roster.is_joiner(p) for p in members):

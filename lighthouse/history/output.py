@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, IntEnum, auto
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 
 
@@ -57,7 +58,7 @@ class Output:
         """The groups whose newest process is arriving. It has made none of the saves that follow the newest step."""
         self._late_first_members: set[str] = set()
         """The groups that were arriving as the first member of a quorum, which may be the writer without a takeover."""
-        self._gaps: dict[str, int] = {}
+        self._gaps: dict[Reservation, int] = {}
         """A caveat for each change of the writer that skipped some of the script's own code, with its step."""
 
     @property
@@ -113,9 +114,9 @@ class Output:
         self._step = 0
         self.claim = Claim.NONE
 
-    def reservations(self) -> list[str]:
+    def reservations(self) -> list[Reservation]:
         """Return the caveats for the verdict."""
-        return [text for text, step in self._gaps.items() if step >= self._step]
+        return [gap for gap, step in self._gaps.items() if step >= self._step]
 
     def _resolve(self, claim: Claim, named: str) -> str:
         return self._first_group if claim is Claim.FIRST_GROUP else named
@@ -168,14 +169,14 @@ class Output:
                 f"{event.replica_id} took over the output from {event.text('previous')}, which may not have run all"
                 " of the script's own code, so whatever that code writes may be missing"
             )
-            self._gaps[text] = event.integer("step")
+            self._gaps[Reservation(Code.INCOMPLETE_TAKEOVER, text)] = event.integer("step")
 
     def _note_late_writer(self, writer: str, event: Event) -> None:
         text = (
             f"{writer} became the writer without having taken the last step, so whatever the script's own code"
             " writes in that step may be missing"
         )
-        self._gaps[text] = event.integer("step")
+        self._gaps[Reservation(Code.LATE_WRITER, text)] = event.integer("step")
 
     def _take(self, claim: Claim, named: str, event: Event) -> None:
         if event.group_rank == 0:  # The other ranks may not have learned of a takeover.

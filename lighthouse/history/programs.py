@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, cast
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 
 _NAMED = 4
@@ -83,14 +84,19 @@ class Programs:
             min(step, known.first_step), max(quorum_id, known.last_quorum_id)
         )
 
-    def reservations(self) -> list[str]:
+    def reservations(self) -> list[Reservation]:
         """Return the caveats for the verdict."""
-        found = [
-            f"the update to version {version} {outcome}"
-            + ", and that version's gradients are in the result" * (version in self._counted)
-            + ", and a group has restarted since without an audit" * (version in self._unaudited)
-            for version, outcome in self._unapplied.items()
-        ]
+        found: list[Reservation] = []
+        for version, outcome in self._unapplied.items():
+            traces = ", and that version's gradients are in the result" * (version in self._counted)
+            traces += ", and a group has restarted since without an audit" * (version in self._unaudited)
+            code = Code.UPDATE_LEFT_TRACES if traces else Code.UPDATE_NOT_APPLIED
+            found.append(Reservation(code, f"the update to version {version} {outcome}{traces}"))
         if self._groups:
-            found.append(f"{some(self._groups)} ran another program, which differs in {some(self._changed)}")
+            found.append(
+                Reservation(
+                    Code.OTHER_PROGRAM,
+                    f"{some(self._groups)} ran another program, which differs in {some(self._changed)}",
+                )
+            )
         return found

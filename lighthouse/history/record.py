@@ -6,6 +6,7 @@ from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, replace
 
 from lighthouse.common import exit_status
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.absences import KEPT, Absences
 from lighthouse.history.communicator_failures import CommunicatorFailures
 from lighthouse.history.contributions import Contributions
@@ -102,7 +103,7 @@ class RunRecord:
         """The number of gradient spikes by their ``action``."""
         self.applied_outliers: set[str] = set()
         """The groups with a spike that reached the model while most others had none. Their hosts may be faulty."""
-        self.reservations: dict[str, None] = {}
+        self.reservations: dict[Reservation, None] = {}
         """What the warnings ask the verdict to say, in the order of their first occurrence."""
         self.unseen_events = 0
         self.skipped_samples = 0
@@ -217,7 +218,8 @@ class RunRecord:
                 self.recent_stacks.append(event)
                 self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
             case "warning" if event.text("reservation") and len(self.reservations) < KEPT:
-                self.reservations[event.text("reservation")] = None
+                code = Code.read(event.text("code"))
+                self.reservations[Reservation(code, event.text("reservation"))] = None
             case "spike":
                 self._spike(event)
             case "slow":

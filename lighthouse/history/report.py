@@ -11,6 +11,7 @@ from typing import Any
 from lighthouse.core.forming import natural
 from lighthouse.history.charts import USEFUL, Charts, GroupChart, Point
 from lighthouse.history.marks import KEPT, Mark
+from lighthouse.history.model_reservations import known_so_far
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
 from lighthouse.history.stack_text import finding_of, stack_lines
@@ -43,6 +44,8 @@ def report_of(
         readers: The readers of published weights, which only the Lighthouse knows.
     """
     charts, summary, is_over = history.charts, history.summary(), history.end() is not None
+    if not is_over:
+        summary.set_reservations(known_so_far(history.record))
     now_s = charts.latest if now_s is None or is_over else now_s
     # Shutdown takes seconds, which must not lower the speed of a finished run.
     rates = _rates(charts, charts.recent[-1].time if is_over and charts.recent else now_s)
@@ -104,6 +107,7 @@ def report_of(
         "marks": _marks(charts, communicator_failures),
         "decisions": [{"time": moment, "text": text} for moment, text in charts.decisions],
         "reservations": summary.reservations if is_over else [],
+        "coded_reservations": [one.as_json() for one in summary.coded_reservations],
         "summary": summary_lines(summary, is_over),
     }
     return with_training_steps(report)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.absences import KEPT
 from lighthouse.history.event import Event
 
@@ -23,6 +24,12 @@ class _Save:
     """The group that the others expected to write it."""
     may_be_unwanted: bool = False
     """That group has exited without asking for it, perhaps because of an error. If the run goes on, it was one."""
+    author: str = ""
+    """The group that has last started to write it."""
+    has_failed: bool = False
+    """The last attempt has ended with an error."""
+    is_orphaned: bool = False
+    """The group that was to write it has died. Until the next step, another may take it over."""
 
 
 class Saves:
@@ -49,6 +56,9 @@ class Saves:
         """Process one event."""
         if event.group_rank == 0 and event.kind in ("start", "commit", "end"):
             self._follow_writer(event)
+        if event.kind == "exit" and event.fields.get("first"):
+            for save in self._saves.values():
+                save.is_orphaned |= (save.author or save.writer) == event.subject
         if event.kind not in ("save_due", "save_settled", "saving", "saved", "not_saved"):
             return
         key = (event.integer("step"), event.text("name"))
@@ -69,6 +79,10 @@ class Saves:
         revoked = event.kind == "not_saved" and "name" not in event.fields
         save.written = (save.written or event.kind == "saved") and not revoked
         save.begun |= event.kind != "save_due"
+        if event.kind != "save_due":
+            save.author = event.replica_id
+            save.has_failed = event.kind == "not_saved"
+            save.is_orphaned = False
         save.may_be_unwanted = False
         save.writer = event.text("writer") or save.writer
         self._awaited.pop(key, None)
@@ -109,6 +123,9 @@ class Saves:
     def _is_missing(self, save: _Save) -> bool:
         return not (save.written or (save.may_be_unwanted and save.commit >= self._step))
 
+    def _may_be_under_way(self, save: _Save) -> bool:
+        return not (save.has_failed or (save.is_orphaned and save.commit < self._step))
+
     def final_is_missing(self, last_step: int) -> bool:
         """Return whether a save is missing that was marked as the last, or holds the run's ``last_step``."""
         return any(
@@ -116,11 +133,19 @@ class Saves:
             for save in self._saves.values()
         )
 
-    def reservations(self) -> list[str]:
+    def reservations(self, is_over: bool = True) -> list[Reservation]:
         """Return the reservation for the verdict, if a requested save is missing."""
-        steps = sorted({step for (step, _), save in self._saves.items() if self._is_missing(save)})
+        steps = sorted(
+            {
+                step
+                for (step, _), save in self._saves.items()
+                if self._is_missing(save) and (is_over or not self._may_be_under_way(save))
+            }
+        )
         if not (steps or self._forgotten):
             return []
         shown, more = steps[-_SHOWN:], len(steps[:-_SHOWN]) + self._forgotten
         which = [f"step {step}" for step in shown] + [f"{more} earlier"] * bool(more)
-        return [f"checkpoints were not written ({', '.join(which)})"]
+        return [
+            Reservation(Code.CHECKPOINTS_NOT_WRITTEN, f"checkpoints were not written ({', '.join(which)})")
+        ]

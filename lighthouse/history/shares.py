@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 
 
@@ -42,11 +43,16 @@ class OwnShares:
             ' (ConstantBatch, or batch = "constant" in TorchTitan) reads all data with any number of groups'
         )
 
-    def reservations(self) -> list[str]:
+    def reservations(self) -> list[Reservation]:
         """Return the caveats for the verdict."""
         if not 0 < self.fewest_groups < self.shares:
             return []
-        return [f"samples may have been skipped or repeated ({self._unread(self.fewest_groups)})"]
+        return [
+            Reservation(
+                Code.SHARES_UNREAD,
+                f"samples may have been skipped or repeated ({self._unread(self.fewest_groups)})",
+            )
+        ]
 
     def _unread(self, groups: int) -> str:
         return f"at a scale of {groups}, {self.loader} reads only {groups} of the data's {self.shares} shares"

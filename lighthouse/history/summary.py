@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
 from lighthouse.common import exit_status
+from lighthouse.common.reservations import Code, Concern, Reservation
 from lighthouse.history.digests import DigestVerdict, Divergence
+from lighthouse.history.model_reservations import recorded
 from lighthouse.history.progress import loss_of
 from lighthouse.history.record import Incident, RunRecord
 from lighthouse.history.stack_text import Finding
@@ -38,15 +41,6 @@ BY_TRAINER = {
     exit_status.REPLICAS_DIFFER: ExitCode.DIVERGED,
     exit_status.NOT_FINITE: ExitCode.NOT_FINITE,
     exit_status.OUT_OF_DATA: ExitCode.OUT_OF_DATA,
-}
-_RESERVATIONS = {
-    "skip": "steps were skipped",
-    "nonfinite": "batches were lost",
-    "not_compared": "not all of the state was compared",
-    "samples_lost": "samples may have been lost or repeated",
-    "unfinished": "scripts were killed before their end",
-    "own_counter": "a writer had missed steps, so any step counter of the script's own was wrong in its output",
-    "crashed": "ranks crashed while leaving",
 }
 
 
@@ -119,6 +113,13 @@ class Summary:
     missing_contributions: int = 0
     communicator_failure_count: int = 0
     """Failures of the communicator between the groups that removed no group. ``failures`` does not list them."""
+    coded_reservations: list[Reservation] = field(default_factory=list[Reservation])
+    """``reservations`` with their codes."""
+
+    def set_reservations(self, found: Iterable[Reservation]) -> None:
+        """Set both lists of reservations, with those about the model first."""
+        self.coded_reservations = sorted(found, key=lambda one: list(Concern).index(one.code.concerns))
+        self.reservations = [one.text for one in self.coded_reservations]
 
     def as_json(self) -> dict[str, Any]:
         """Return the contents of summary.json."""
@@ -126,6 +127,7 @@ class Summary:
         value = asdict(self)
         for failure, is_healed in zip(value["failures"], healed, strict=True):
             failure["healed"] = is_healed
+        value["coded_reservations"] = [one.as_json() for one in self.coded_reservations]
         return {"format": SUMMARY_FORMAT, **value}
 
 
@@ -194,7 +196,7 @@ def summarise(
             *(f'the injected fault "{failure.what}" had no effect' for failure in missed),
         ],
     )
-    summary.reservations = _reservations(summary, record)
+    summary.set_reservations([*recorded(record, is_over=True), *_of_the_end(summary, record)])
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
 
@@ -204,49 +206,39 @@ def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
     return replace(stall, cause=f"the others waited for {name}") if name else stall
 
 
-def _reservations(summary: Summary, record: RunRecord) -> list[str]:
-    kinds = {incident.kind for incident in summary.incidents}
-    found = [text for kind, text in _RESERVATIONS.items() if kind in kinds] + record.saves.reservations()
-    samples = f" with {record.skipped_samples} samples" if record.skipped_samples else ""
-    found += [
-        f'{skip.count} batches of absent groups{samples} were skipped (batch = "wait" or "constant" trains on them)'
-        for skip in summary.incidents
-        # A loader takes a group whose batch was dropped for an absent one.
-        if skip.kind == "batches_skipped" and skip.count > record.spikes["dropped"]
-    ]
-    if missing := summary.missing_contributions:
-        found.append(
-            f"{missing} of {summary.expected_contributions} contributions {'is' if missing == 1 else 'are'} missing,"
-            f" each one group's window of {summary.steps_per_commit} steps"
-        )
+def _of_the_end(summary: Summary, record: RunRecord) -> Iterator[Reservation]:
     if summary.total_losses and not record.unrepaired_losses:
-        found.append("steps were computed again after a total loss")
-    found += ["batches were dropped for gradient spikes"] * ("dropped" in record.spikes)
-    if record.applied_outliers:
-        names = ", ".join(sorted(record.applied_outliers))
-        found.append(f"gradient spikes of {names} were applied, which most other groups did not have")
-    found += record.output.reservations() + record.programs.reservations() + list(record.reservations)
-    if diverged := sorted({name for divergence in summary.divergences for name in divergence.condemned}):
-        found.append(f"{', '.join(diverged)} diverged and contributed gradients before that was detected")
-    found += [f"{name} kept the others waiting for {s:.1f} s" for name, s in summary.stragglers.items()]
+        yield Reservation(Code.STEPS_RECOMPUTED, "steps were computed again after a total loss")
+    for name, seconds in summary.stragglers.items():
+        yield Reservation(Code.SLOW_GROUP, f"{name} kept the others waiting for {seconds:.1f} s")
+    is_whole = _last_batch_was_whole(record)
     if summary.finished and summary.steps and record.last_commit is None and not record.unseen_events:
-        found.append("it took no step, since it resumed from its last one")
+        yield Reservation(Code.NO_STEP_TAKEN, "it took no step, since it resumed from its last one")
     elif absent := record.absences.absent:
-        found.append(f"it ended without {', '.join(absent)}")
+        code = Code.GROUP_ABSENT if is_whole else Code.ENDED_SHORT
+        yield Reservation(code, f"it ended without {', '.join(absent)}")
     for reason in sorted(set(record.kept_out.values())):
         if kept_out := sorted(
             name for name in _names(summary.abandoned) if record.kept_out.get(name) == reason
         ):
-            found.append(f"{', '.join(kept_out)} stayed out, because {reason}")
+            yield Reservation(Code.GROUP_KEPT_OUT, f"{', '.join(kept_out)} stayed out, because {reason}")
     if joiners := record.absences.not_yet_counted:
-        found.append(f"{', '.join(joiners)} had not contributed since joining")
+        code = Code.GROUP_JOINING if is_whole else Code.ENDED_SHORT
+        yield Reservation(code, f"{', '.join(joiners)} had not contributed since joining")
     if summary.stalls:
-        found.append(f"healthy groups stalled for up to {summary.stalls[0].seconds:.1f} s")
+        yield Reservation(Code.STALL, f"healthy groups stalled for up to {summary.stalls[0].seconds:.1f} s")
     if len(record.groups) > 1 and not (summary.digests.compared or summary.digests.checked_commits):
-        found.append("the replicas were not compared")
-    if record.unseen_events:
-        found.append(f"{record.unseen_events} events were dropped in transit")
-    return found + record.shares.reservations() + record.workers.reservations() + summary.missed_faults
+        yield Reservation(Code.REPLICAS_NOT_COMPARED, "the replicas were not compared")
+    for text in summary.missed_faults:
+        yield Reservation(Code.FAULT_NOT_INJECTED, text)
+
+
+def _last_batch_was_whole(record: RunRecord) -> bool:
+    """Return whether the batch is constant, or every group has contributed to the last step."""
+    if (commit := record.last_commit) is None:
+        return not record.step
+    groups = record.groups.union(record.absences.absent)
+    return commit.integer("micro_batches") > 0 or commit.integer("contributors") >= len(groups)
 
 
 def _names(listed: str) -> set[str]:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 
+from lighthouse.common.reservations import Concern, Reservation
 from lighthouse.history.digests import DigestVerdict, Divergence
+from lighthouse.history.model_reservations import HEADING
 from lighthouse.history.record import Incident
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.summary import ExitCode, Summary
@@ -14,6 +16,7 @@ from lighthouse.history.timeline import Failure
 _IN_FULL = 8
 """With more failures than this, each gets one line instead of its timeline."""
 _ROWS = 40
+_HEADINGS = {Concern.MODEL: HEADING, Concern.UNKNOWN: "Not classified", Concern.TIME: "Time and operation"}
 
 
 def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = True) -> list[str]:
@@ -67,6 +70,9 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     for divergence in summary.divergences:
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
+    is_in_last_line = is_over and summary.exit_code == ExitCode.GOOD
+    if with_verdict and summary.steps and not is_in_last_line:
+        lines += reservation_lines(summary.coded_reservations)
     # The groups commit one step to agree that they refuse an autosave, and never apply it.
     has_only_refused = summary.exit_code == ExitCode.REFUSED and summary.first_step == summary.steps - 1
     if (
@@ -77,6 +83,15 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     ):
         lines.append(_saved_line(summary.saved_step, summary.steps, unit))
     return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
+
+
+def reservation_lines(reservations: Sequence[Reservation]) -> list[str]:
+    """Return one sentence for each concern that has reservations, beginning with the model."""
+    return [
+        f"{_HEADINGS[concern]}: {listed}."
+        for concern in Concern
+        if (listed := "; ".join(str(one) for one in reservations if one.code.concerns is concern))
+    ]
 
 
 def _commits(unit: StepUnit) -> str:
@@ -206,12 +221,22 @@ def _digest_line(digests: DigestVerdict, unit: StepUnit) -> str:
     return "Digests: no comparison was logged (set fault_tolerance.digest_every to log them)."
 
 
+def _good_verdict(reservations: Sequence[Reservation]) -> str:
+    concerns = {one.code.concerns for one in reservations}
+    if not concerns:
+        return "all promises kept"
+    if Concern.UNKNOWN in concerns and Concern.MODEL not in concerns:
+        return f"the run finished, but {'; '.join(map(str, reservations))}"
+    listed = " ".join(reservation_lines(reservations)).removesuffix(".")
+    if Concern.MODEL in concerns:
+        return f"the run finished, but {listed}"
+    return f"the run finished with no reservation about the model. {listed}"
+
+
 def _verdict_line(summary: Summary) -> str:
-    exit_code, reservations = summary.exit_code, summary.reservations
+    exit_code = summary.exit_code
     verdicts = {
-        ExitCode.GOOD: f"the run finished, but {'; '.join(reservations)}"
-        if reservations
-        else "all promises kept",
+        ExitCode.GOOD: _good_verdict(summary.coded_reservations),
         ExitCode.NOT_FINISHED: f"the run finished, but the launcher gave up on {summary.abandoned}"
         if summary.abandoned
         else "the run did not finish",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 
 MOST_WORKERS = 10_000
@@ -51,11 +52,15 @@ class WorkerRecords(dict[str, WorkerRecord]):
             return True
         return False
 
-    def reservations(self) -> list[str]:
+    def reservations(self) -> list[Reservation]:
         """Return the verdict's caveats: the workers that were given up, and those that were left without a host."""
-        found: list[str] = []
-        for state, text in (("given_up", "gave up"), ("waiting", "had no host for")):
+        found: list[Reservation] = []
+        for state, code, verb in (
+            ("given_up", Code.WORKER_GIVEN_UP, "gave up"),
+            ("waiting", Code.WORKER_WITHOUT_HOST, "had no host for"),
+        ):
             if names := [name for name, worker in self.items() if worker.state == state]:
                 more = f" and {len(names) - 4} more" if len(names) > 4 else ""
-                found.append(f"it {text} the worker{'s' * (len(names) > 1)} {', '.join(names[:4])}{more}")
+                text = f"it {verb} the worker{'s' * (len(names) > 1)} {', '.join(names[:4])}{more}"
+                found.append(Reservation(code, text))
         return found

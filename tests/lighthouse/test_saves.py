@@ -2,6 +2,7 @@
 
 import pytest
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 
@@ -18,7 +19,7 @@ def commit(group, step):
 
 DUE, RESTART = save("b", "save_due"), Event("a", 0, 0, "start")
 EXITING = Event("a", 0, 0, "end", fields={"done": True, "exiting": True})
-MISSING = ["checkpoints were not written (step 4)"]
+MISSING = [Reservation(Code.CHECKPOINTS_NOT_WRITTEN, "checkpoints were not written (step 4)")]
 
 
 @pytest.mark.parametrize(

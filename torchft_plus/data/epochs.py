@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.data.checks.terms import JobTerms
 from torchft_plus.data.randomness.run_seed import SEED_POSITION
 from torchft_plus.data.sources.epoch_source import EpochSource
@@ -170,9 +171,10 @@ class EpochLoop(ABC):
                 "that code. To run it, write the loop as `for epoch in loader.epochs(n)`"
             )
             logger.warning("%s", text)
-            self._manager.events.emit(
-                "warning", text=text, reservation="the end of an epoch was skipped when the job resumed"
+            reservation = Reservation(
+                Code.EPOCH_END_SKIPPED, "the end of an epoch was skipped when the job resumed"
             )
+            self._manager.events.emit("warning", **warning_fields(text, reservation))
         while (draw := self._draw or self._start_draw(epoch)) is not None:
             self._held.begun[self._inside], self._phase.steps = epoch, 0
             try:
@@ -323,4 +325,5 @@ class EpochLoop(ABC):
                 "samples are repeated or skipped: use the same batch_size, accumulate and epochs in all groups"
             )
             logger.warning("%s", text)
-            self._manager.events.emit("warning", text=text, reservation="samples were repeated or skipped")
+            reservation = Reservation(Code.SAMPLES_LOST, "samples were repeated or skipped")
+            self._manager.events.emit("warning", **warning_fields(text, reservation))

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 import torch
 from torch.utils.data import DataLoader
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
 from torchft_plus.data.checks.comparisons import Comparisons
 from torchft_plus.data.checks.resume_sample import ResumeSample
@@ -472,7 +473,9 @@ class StepLoader(EpochLoop):
                 )
             job_of(self._manager).warn(
                 f"{change}: the samples continue, but in other steps than they would have had",
-                "the job resumed with another batch or number of groups",
+                Reservation(
+                    Code.RESUMED_WITH_OTHER_BATCH, "the job resumed with another batch or number of groups"
+                ),
             )
         source = self._source
         if self.batch == "elastic" and source.samples is not None:  # A group's batch may suit its own GPUs.

@@ -21,6 +21,7 @@ from torch.utils.data import IterableDataset
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
 from lighthouse.common.ownership import OWN_FOLDER
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.integrations.common import one_turn_code
@@ -289,7 +290,7 @@ class FaultTolerantMixin(HubUploads):
                 f"max_steps={args.max_steps} is {args.max_steps / steps_per_epoch:.1f} epochs of the {groups} groups, "
                 f"although num_train_epochs is {args.num_train_epochs:g}. If it was computed from WORLD_SIZE, which covers "
                 f"one group, set max_steps to {math.ceil(steps)}",
-                "max_steps may have been computed for one group",
+                Reservation(Code.STEPS_FOR_ONE_GROUP, "max_steps may have been computed for one group"),
             )
 
     def _take_over_batches(self) -> None:

@@ -344,6 +344,7 @@ class Supervisor:
             exit_code=summary.exit_code,
             unfired=unfired,
             reservations=summary.reservations,
+            reservation_codes=[one.code.value for one in summary.coded_reservations],
         )
         self._poll(self._clock.now_s())
         return summary

@@ -16,6 +16,7 @@ import torch
 import xxhash
 
 from lighthouse.common.messages import Finish, Head
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
 from torchft_plus.device.usage import peak_usage
@@ -462,7 +463,10 @@ class Manager:
             self._job.warn(
                 "the autosave was loaded only when the first step began, so any batch, seed or learning rate that the script"
                 " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop",
-                reservation="the first step after an autosave may have had the batch of an earlier one",
+                reservation=Reservation(
+                    Code.AUTOSAVE_LOADED_LATE,
+                    "the first step after an autosave may have had the batch of an earlier one",
+                ),
             )
         if self._loop.core.quorum is None:
             self._loop.wait_first_quorum(first_quorum_timeout_s)

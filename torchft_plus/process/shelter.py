@@ -23,6 +23,7 @@ from pathlib import Path
 
 from lighthouse.common import ownership
 from lighthouse.common.formats import check_format
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 
 VARIABLE = "TORCHFT_PLUS_SHELTER"
 FOLDER = "shelter"
@@ -56,7 +57,8 @@ class Damage:
         if self.restored:
             yield {"text": f"{LOSS}, and have been put back: {_some(self.restored)}. {ADVICE}"}
         if self.lost:
-            yield {"text": f"{LOSS}, and are lost: {_some(self.lost)}. {ADVICE}", "reservation": LOSS}
+            text = f"{LOSS}, and are lost: {_some(self.lost)}. {ADVICE}"
+            yield warning_fields(text, Reservation(Code.CHECKPOINTS_REMOVED, LOSS))
 
 
 class Shelter:

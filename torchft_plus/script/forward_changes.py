@@ -6,6 +6,7 @@ import json
 import logging
 from collections.abc import Mapping
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
@@ -57,5 +58,9 @@ class ForwardChanges(StepObserver):
             )
             logger.warning("%s", text)
             job_of(self._manager).warn(
-                text, f"the forward changes {listed(keys)}, which may have differed from the stock job's"
+                text,
+                Reservation(
+                    Code.FORWARD_CHANGES_STATE,
+                    f"the forward changes {listed(keys)}, which may have differed from the stock job's",
+                ),
             )

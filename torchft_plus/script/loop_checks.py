@@ -13,6 +13,7 @@ from types import FrameType
 
 import torch
 
+from lighthouse.common.reservations import Reservation, warning_fields
 from torchft_plus.manager.job.notes import against_first
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.manager import Manager
@@ -115,9 +116,9 @@ class SameData(StepObserver):
                     reservation=SAME_DATA,
                 )
 
-    def _warn(self, text: str, **fields: str) -> None:
+    def _warn(self, text: str, reservation: Reservation | None = None) -> None:
         logger.warning("%s", text)
-        self._manager.events.emit("warning", text=text, **fields)
+        self._manager.events.emit("warning", **warning_fields(text, reservation))
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_leaves
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of
@@ -293,7 +294,7 @@ class LossCollectives(StepObserver):
     def _report(self, problem: str, reservation: str) -> None:
         self.stop()
         logger.warning("%s", _explained(problem))
-        job_of(self._manager).warn(_explained(problem), reservation)
+        job_of(self._manager).warn(_explained(problem), Reservation(Code.LOSS_USES_COLLECTIVE, reservation))
 
 
 def _explained(problem: str) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 import torch
 import xxhash
 
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
@@ -26,7 +27,7 @@ from torchft_plus.state.model.transient_source import NAME, TransientSource, wri
 logger = logging.getLogger(__name__)
 
 _ASKS, _HOLDS = "compare buffers", "buffer "
-_RESERVATION = "non-persistent buffers differed between the groups"
+_RESERVATION = Reservation(Code.BUFFERS_DIFFER, "non-persistent buffers differed between the groups")
 _LOOK_EVERY = 16
 """Steps between two looks at the version counters."""
 
@@ -99,7 +100,7 @@ class TransientBuffers(StepObserver):
             "scratch space, make it a plain attribute"
         )
         logger.warning("%s", text)
-        job_of(self._manager).emit("warning", text=text, reservation=_RESERVATION)
+        job_of(self._manager).emit("warning", **warning_fields(text, _RESERVATION))
 
     def _look(self) -> list[tuple[int, int]]:
         return [(tensor.data_ptr(), writes(tensor)) for tensor in self._present().values()]

@@ -109,7 +109,7 @@ def test_a_takeover_from_a_writer_that_joined_after_the_last_step_gives_a_reserv
     output.add(Event("b", 0, 0.0, "start"))
     output.add(Event("c", 0, 0.0, "took_over", fields={"step": 4, "previous": "b", "complete": True}))
     (reservation,) = output.reservations()
-    assert reservation.startswith("b became the writer without having taken the last step")
+    assert reservation.code == "late_writer" and reservation.text.startswith("b ")
 
 
 @pytest.mark.parametrize(("kind", "fields"), [("exit", {"first": True}), ("host", {"state": "lost"})])

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs
 
@@ -106,7 +107,9 @@ def test_only_shared_parts_of_the_same_version_are_compared():
     assert add("b", 1, {"train.py": "1", "late.py": "3"}) is None
     assert add("b", 2, {"train.py": "4"}) is None and programs.reservations() == []
     assert add("c", 1, {"train.py": "1", "late.py": "5"}).endswith("differs in late.py")
-    assert programs.reservations() == ["c ran another program, which differs in late.py"]
+    assert programs.reservations() == [
+        Reservation(Code.OTHER_PROGRAM, "c ran another program, which differs in late.py")
+    ]
 
 
 def test_the_verdict_names_the_updates_that_did_not_complete():
@@ -115,8 +118,11 @@ def test_the_verdict_names_the_updates_that_did_not_complete():
         programs.add(Event("a", 0, 0.0, "commit", fields={"version": version, "contributed": contributed}))
         programs.add(Event("launcher", 0, 0.0, "update", fields={"version": version, "state": state}))
     assert programs.reservations() == [
-        "the update to version 2 was reverted",
-        "the update to version 4 is unfinished, and that version's gradients are in the result",
+        Reservation(Code.UPDATE_NOT_APPLIED, "the update to version 2 was reverted"),
+        Reservation(
+            Code.UPDATE_LEFT_TRACES,
+            "the update to version 4 is unfinished, and that version's gradients are in the result",
+        ),
     ]
 
 
@@ -136,7 +142,12 @@ def test_a_reverted_version_is_in_the_result_unless_all_its_steps_were_trained_a
         fields = {"version": version, "step": step, "quorum_id": quorum_id, "contributed": True}
         programs.add(Event("a", 0, 0.0, "commit", fields=fields))
     programs.add(Event("launcher", 0, 0.0, "update", fields={"version": 2, "state": "reverted"}))
-    assert programs.reservations() == [f"the update to version 2 was reverted{ending}"]
+    assert programs.reservations() == [
+        Reservation(
+            Code.UPDATE_LEFT_TRACES if ending else Code.UPDATE_NOT_APPLIED,
+            f"the update to version 2 was reverted{ending}",
+        )
+    ]
 
 
 def test_modules_may_be_imported_while_the_fingerprint_is_taken(tmp_path):

@@ -105,7 +105,7 @@ def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:
         (
             event("replica_0.0", 9, "not_saved", text="disk full"),
             "disk full",
-            "0: the run finished, but checkpoints",
+            "0: the run finished, but THE MODEL OR ITS SAVES MAY BE AFFECTED: checkpoints",
         ),
         (event("replica_0.0", 9, "not_saved", text="disk full", last=True), "disk full", "status 8"),
         (

@@ -302,7 +302,9 @@ def test_the_verdict_names_a_block_that_no_group_can_take_over(two_groups, tmp_p
     for log in tmp_path.glob("replica_*.jsonl"):
         for row in map(json.loads, log.read_text().splitlines()):
             saves.add(Event(log.name.partition(".")[0], 0, row["time"], row["kind"], fields=row))
-    assert saves.reservations() == [f"checkpoints were not written (step {step})"]
+    assert list(map(str, saves.reservations())) == [
+        f"checkpoints were not written (step {step}) [checkpoints_not_written]"
+    ]
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from lighthouse.common.reservations import warning_fields
 from lighthouse.history.event import Event
 from torchft_plus.config import RunFile
 from torchft_plus.config.run_file import NO_FILE
@@ -212,10 +213,10 @@ def test_what_follows_an_eviction_explains_it(kind, text):
     assert text in script.stages.failure
 
 
-@pytest.mark.parametrize(("reservation", "status"), [("", 0), *((one, 5) for one in RESERVATIONS.values())])
+@pytest.mark.parametrize(("reservation", "status"), [(None, 0), *((one, 5) for one in RESERVATIONS.values())])
 def test_a_proof_with_a_reservation_is_inconclusive(reservation, status):
     script = Script()
-    script.log(A, "warning", reservation=reservation)
+    script.log(A, "warning", **warning_fields("a doubt", reservation))
     assert script.play().report()[0] == status
 
 

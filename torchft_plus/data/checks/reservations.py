@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from lighthouse.common.reservations import Code, Reservation, warning_fields
+
 logger = logging.getLogger(__name__)
 
 
@@ -16,7 +18,7 @@ class DataReservations:
         self.name = f"the training data ({type(data).__name__})"
         self.is_repeatable = True
         """False once it is known that healthy groups can read different batches at one position."""
-        self._reported: set[str] = set()
+        self._reported: set[Reservation] = set()
         self._has_contributed = False
         self._withheld = ""
         """A doubt of a process that has not contributed. It may have other files, and then its proof keeps it out."""
@@ -58,7 +60,7 @@ class DataReservations:
         self._report(
             f"the script has changed a copy of {self.name} instead of its own. The code that builds the loader also runs "
             "for other ranks, and overwrites the variables that it sets. Make the change through the loader's dataset attribute",
-            f"a change of {self.name} may have had no effect",
+            Reservation(Code.DATA_CHANGE_MISSED, f"a change of {self.name} may have had no effect"),
         )
 
     def restarted_after_changes(self, are_restored: bool) -> None:
@@ -71,7 +73,7 @@ class DataReservations:
         )
         self._report(
             f"the script had changed {self.name} in steps that this process has missed. {effect}",
-            f"the changes to {self.name} may differ since a restart",
+            Reservation(Code.DATA_CHANGE_RESTARTED, f"the changes to {self.name} may differ since a restart"),
         )
 
     def read_ahead(self, attribute: str) -> None:
@@ -79,7 +81,9 @@ class DataReservations:
         self._report(
             f"the script has changed {attribute} of {self.name} within an epoch. A stream is read one batch ahead to find "
             "its end, so such a change takes effect one batch later than in the stock job",
-            f"a change of {self.name} may have taken effect one batch late",
+            Reservation(
+                Code.DATA_CHANGE_LATE, f"a change of {self.name} may have taken effect one batch late"
+            ),
         )
 
     def groups_differ(self, advice: str) -> None:
@@ -87,7 +91,7 @@ class DataReservations:
         self.is_repeatable = False
         self._report(
             f"the groups have read different batches from {self.name}, so samples may be repeated and left out. {advice}",
-            f"the groups read different batches from {self.name}",
+            Reservation(Code.GROUPS_DATA_DIFFERS, f"the groups read different batches from {self.name}"),
         )
 
     def _after_failure(self, text: str) -> None:
@@ -96,10 +100,15 @@ class DataReservations:
             return
         self._withheld = ""
         self.is_repeatable = False
-        self._report(text, f"{self.name} may have given other batches than without a failure")
+        self._report(
+            text,
+            Reservation(
+                Code.DATA_NOT_REPEATABLE, f"{self.name} may have given other batches than without a failure"
+            ),
+        )
 
-    def _report(self, text: str, reservation: str) -> None:
+    def _report(self, text: str, reservation: Reservation) -> None:
         if reservation not in self._reported:
             self._reported.add(reservation)
             logger.warning("%s", text)
-            self._emit("warning", text=text, reservation=reservation)
+            self._emit("warning", **warning_fields(text, reservation))

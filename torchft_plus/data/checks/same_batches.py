@@ -9,6 +9,7 @@ import logging
 from collections import Counter
 from collections.abc import Mapping
 
+from lighthouse.common.reservations import warning_fields
 from torchft_plus.data.checks.batch_digest import digest_of
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import JobServices
@@ -55,4 +56,4 @@ class SameBatches(StepObserver):
                 "For random samples, use a generator such as torch.Generator().manual_seed(seed + rank)"
             )
             logger.warning("%s", text)
-            self._job.emit("warning", text=text, reservation=SAME_DATA)
+            self._job.emit("warning", **warning_fields(text, SAME_DATA))

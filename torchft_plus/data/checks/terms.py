@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import TypeAlias
 
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
@@ -119,7 +120,7 @@ class JobTerms(StepObserver):
             self._has_warned = True
             job_of(self._manager).warn(
                 f"{difference}, so the groups' epochs end at different steps",
-                "the groups had different batches",
+                Reservation(Code.GROUPS_DATA_DIFFERS, "the groups had different batches"),
             )
         return ""
 
@@ -128,11 +129,11 @@ class JobTerms(StepObserver):
         for terms in offers:
             if difference := _difference(terms, self._agreed, "{} in that group and {} in the run"):
                 self._must_correct = True
-                job_of(self._manager).emit(
-                    "warning",
-                    text=f"a group that resumed from a checkpoint has taken part, although {difference}",
-                    reservation="a group with other data or arguments contributed gradients",
+                text = f"a group that resumed from a checkpoint has taken part, although {difference}"
+                reservation = Reservation(
+                    Code.GROUPS_DATA_DIFFERS, "a group with other data or arguments contributed gradients"
                 )
+                job_of(self._manager).emit("warning", **warning_fields(text, reservation))
 
     def _receive(self, terms: Terms) -> None:
         if self._manager.started:  # Otherwise they come from a checkpoint.

@@ -18,6 +18,7 @@ from types import CodeType, FrameType
 
 import torch
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
 
 _FRAMEWORKS = frozenset(
@@ -36,7 +37,9 @@ _PROPERTIES = ("world_size", "num_processes", "num_nodes", "num_devices", "globa
 _WRAPPERS = (__name__, "torchft_plus.data.copies.identity", "torchft_plus.integrations.hf.world_size_factor")
 """So do all functions of these modules."""
 _TESTS = ("FORMAT_", "CONVERT_VALUE", "POP_JUMP", "TO_BOOL", "UNARY_NOT")
-_OTHER_SIZE = "the script may have used another number of ranks than the stock job"
+_OTHER_SIZE = Reservation(
+    Code.OTHER_WORLD_SIZE, "the script may have used another number of ranks than the stock job"
+)
 
 
 class _Scope(threading.local):
@@ -62,7 +65,7 @@ class PublicSizes:
             "unfollowed": [],
         }
         """The script's functions that have computed with each of these."""
-        self._warn: Callable[[str, str], None] | None = None
+        self._warn: Callable[[str, Reservation | None], None] | None = None
         """None until training begins."""
 
     @property
@@ -112,7 +115,7 @@ class PublicSizes:
         """Record the script's collective in ``frame``. Unless its result is followed, it may change the model unnoticed."""
         self._add("collective" if is_followed else "unfollowed", frame.f_code)
 
-    def training_begins(self, groups: int, warn: Callable[[str, str], None]) -> None:
+    def training_begins(self, groups: int, warn: Callable[[str, Reservation | None], None]) -> None:
         """Adopt the run's number of groups, which a checkpoint may have changed, and report through ``warn`` from now on."""
         if not self.is_enabled:
             return
@@ -133,7 +136,7 @@ class PublicSizes:
         self._warn = functools.cache(warn)
         self._report()
 
-    def disable(self, front_end: str, warn: Callable[[str, str], None]) -> None:
+    def disable(self, front_end: str, warn: Callable[[str, Reservation | None], None]) -> None:
         """Return to the group's sizes for good, because ``front_end`` needs them."""
         if self.is_enabled and (sizes := self._users["size"]):
             warn(
@@ -156,14 +159,14 @@ class PublicSizes:
                 f"{_name(self._users['rank'][0])} uses the rank within its group, and {_name(self._users['size'][0])} the "
                 "world size of the whole job. If they split data, the other groups' parts are left out. Split it in the "
                 f"method that builds its loader, or {ONE_GROUP}",
-                "data may have been split by the rank within a group",
+                Reservation(Code.SPLIT_BY_GROUP_RANK, "data may have been split by the rank within a group"),
             )
         for code in self._users["collective"] + self._users["unfollowed"]:
             if code in self._users["size"]:
                 self._warn(
                     f"{_name(code)} uses the world size of the whole job, and a collective that covers one group. To take "
                     "a mean of its result, divide by torch.distributed.get_world_size()",
-                    _OTHER_SIZE if code in self._users["unfollowed"] else "",
+                    _OTHER_SIZE if code in self._users["unfollowed"] else None,
                 )
 
 

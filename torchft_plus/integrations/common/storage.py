@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.reservations import Reservation
 from torchft_plus.data.randomness.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.integrations.common.staging import UPDATE, Staging, complete_update, files_in, leftovers
 from torchft_plus.manager.job.autosaves.autosave import autosave_of
@@ -220,7 +221,7 @@ class Storage:
                 raise
         return not self.from_peers
 
-    def warn(self, text: str, reservation: str = "") -> None:
+    def warn(self, text: str, reservation: Reservation | None = None) -> None:
         """Log a warning, and show it in the launcher's output. Give a ``reservation`` if the result may have changed."""
         logger.warning("%s", text)
         self._services.warn(text, reservation)

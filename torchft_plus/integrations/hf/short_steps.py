@@ -9,6 +9,7 @@ from typing import Any
 import transformers
 from transformers.trainer_utils import has_length
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.support import TESTED
 from torchft_plus.titan.versions import numbers
@@ -22,7 +23,10 @@ def note_step(job: Job, batches: int) -> None:
             f"the stream has ended after {batches} of a step's {loader.accumulate} batches. That is a step here, whereas"
             f" transformers {transformers.__version__} would add their gradients to the next epoch's first step: upgrade"
             " transformers, which now does the same as this package",
-            "a stream's short last step was applied, which this version of transformers does not do",
+            Reservation(
+                Code.SHORT_LAST_STEP,
+                "a stream's short last step was applied, which this version of transformers does not do",
+            ),
         )
 
 

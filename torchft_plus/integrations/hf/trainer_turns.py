@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep
 from torchft_plus.integrations.hf.gradient_reads import noting_gradient_reads
@@ -125,7 +126,10 @@ class TrainerTurns:
             self._job.storage.warn(
                 "the script has added a hook or replaced a method during training, and several groups have shared one "
                 "rank's batches. Pass split_turns=True if that code treats every batch alike, and otherwise False",
-                "code that was added during training saw only some of a rank's accumulated batches",
+                Reservation(
+                    Code.SPLIT_ACCUMULATION,
+                    "code that was added during training saw only some of a rank's accumulated batches",
+                ),
             )
 
     def _begin_turn(self, step: FrameworkStep) -> tuple[list[Any], Any]:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.job.exits.evaluation import evaluations_of
@@ -107,6 +108,6 @@ def _call_hook(job: Job, call: Callable[..., Any], trainer: Any, name: str, *arg
         job.storage.warn(
             f"on_train_epoch_end has failed ({cause_of(error)}), probably because the job has resumed after that epoch's "
             "last batch. Training continues without the rest of the hook",
-            "an on_train_epoch_end was skipped when the job resumed",
+            Reservation(Code.EPOCH_END_SKIPPED, "an on_train_epoch_end was skipped when the job resumed"),
         )
         return None

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.job import INTERRUPTED, Job
 
 _KEY = "plateau"
@@ -78,7 +79,7 @@ class Monitors:
                 self._job.storage.warn(
                     f"the checkpoint was saved before {config.monitor!r} was computed, so a run that continues from it "
                     f"misses one step of {type(config.scheduler).__name__}. To avoid that, save after validation",
-                    "a scheduler missed a step when the job resumed",
+                    Reservation(Code.SCHEDULER_STEP_MISSED, "a scheduler missed a step when the job resumed"),
                 )
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.batch import BatchMode
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
 from torchft_plus.integrations.common import one_turn_code
@@ -323,7 +324,9 @@ class FaultTolerant(Checkpointing):
                     "the checkpoint was saved after an epoch's last batch, so a run that continues from it skips that "
                     "epoch's on_train_epoch_end. If the hook changes what is trained, save with "
                     "ModelCheckpoint(save_on_train_epoch_end=True)",
-                    "an on_train_epoch_end was skipped when the job resumed",
+                    Reservation(
+                        Code.EPOCH_END_SKIPPED, "an on_train_epoch_end was skipped when the job resumed"
+                    ),
                 )
         self._resumed = None
         loader.locate()

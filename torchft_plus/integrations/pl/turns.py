@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only  # pyright: ignore[reportPrivateImportUsage]
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.turns import FrameworkStep
 from torchft_plus.integrations.pl.frozen_weights import FrozenWeights
 from torchft_plus.integrations.pl.logs import JobLogs
@@ -141,7 +142,11 @@ class Turns:
             self._frozen.check_sample()
             if self._frozen.changes and step.has_split_turn:
                 self._warn(
-                    _SPLIT_TEACHER, "a step's batches saw other frozen parameters than in the stock job"
+                    _SPLIT_TEACHER,
+                    Reservation(
+                        Code.SPLIT_ACCUMULATION,
+                        "a step's batches saw other frozen parameters than in the stock job",
+                    ),
                 )
         return loss
 
@@ -175,7 +180,7 @@ class Turns:
             if not self._has_repeated_hooks:
                 self._has_repeated_hooks = True
                 text = "on_train_batch_start has run more often than in the stock job"
-                self._warn(text, text)
+                self._warn(text, Reservation(Code.HOOK_REPEATED, text))
             for owner in self._hooked:
                 if owner is trainer.lightning_module:
                     call._call_lightning_module_hook(trainer, "on_train_batch_start", batch, index)

@@ -37,6 +37,7 @@ from lighthouse.common.messages import (
     Revoke,
     Up,
 )
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.common.security import TOKEN_VARIABLE
 from lighthouse.common.wire import Limits, Order
 from lighthouse.rpc import is_loopback
@@ -431,7 +432,8 @@ class LeaderAgent(Agent):
             logger.warning("Lighthouse: %s", message.text)
             self._events.emit("announce", text=message.text)
             if message.reservation:
-                self._events.emit("warning", text=message.text, reservation=message.reservation)
+                reservation = Reservation(Code.OTHER_RUN, message.reservation)
+                self._events.emit("warning", **warning_fields(message.text, reservation))
 
     def _dismiss(self, reason: str) -> None:
         """End all ranks. The leader goes last, because a rank that loses it exits with an error."""

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.manager.core.effects import Outbox
 from torchft_plus.manager.core.gradient_check import Difference, Grade, grade
 from torchft_plus.manager.core.proof import Finding, Outcome, difference, one_sided, reads_other_data
@@ -38,12 +39,22 @@ _DOUBTS = {
     Outcome.UNTESTED: "no other group that has trained had a gradient to compare with",
 }
 RESERVATIONS = {
-    Outcome.NOISY: "a returning group's gradient was too noisy to be checked",
-    Outcome.OTHER_DATA: "a returning group read other batches, because the training data is not repeatable",
-    Outcome.DRIFTS: "a returning group's gradient could not be checked, because each forward changes the model",
-    Outcome.NEAR: "a returning group's gradient differed slightly from the others'",
-    Outcome.DISPUTED: "a returning group's gradient differed from the others'",
-    Outcome.UNTESTED: "a returning group's gradient could not be checked",
+    Outcome.NOISY: Reservation(Code.PROOF_NOISY, "a returning group's gradient was too noisy to be checked"),
+    Outcome.OTHER_DATA: Reservation(
+        Code.PROOF_OTHER_DATA,
+        "a returning group read other batches, because the training data is not repeatable",
+    ),
+    Outcome.DRIFTS: Reservation(
+        Code.PROOF_DRIFTS,
+        "a returning group's gradient could not be checked, because each forward changes the model",
+    ),
+    Outcome.NEAR: Reservation(
+        Code.PROOF_NEAR, "a returning group's gradient differed slightly from the others'"
+    ),
+    Outcome.DISPUTED: Reservation(
+        Code.PROOF_DISPUTED, "a returning group's gradient differed from the others'"
+    ),
+    Outcome.UNTESTED: Reservation(Code.PROOF_UNTESTED, "a returning group's gradient could not be checked"),
 }
 
 
@@ -134,9 +145,9 @@ class ProofGate:
             noise=max(gap.noise, finding.between_groups),
         )
 
-    def _warn(self, step: int, doubt: str, reservation: str) -> None:
+    def _warn(self, step: int, doubt: str, reservation: Reservation) -> None:
         text = f"this group contributes again from step {step} on, although {doubt}"
-        self._out.emit("warning", text=text, reservation=reservation)
+        self._out.emit("warning", **warning_fields(text, reservation))
 
 
 def _merged(ranks: Sequence[pb.TurnResult]) -> pb.TurnResult:

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Vote
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.manager.core import proof, spikes
 from torchft_plus.manager.core.attempt import Attempt, Phase, Round
 from torchft_plus.manager.core.attendance import Attendance
@@ -478,7 +479,8 @@ class Voting:
             f"in the audit of step {self.attempt.step}, the groups' gradients differ enough to hide an error. Test the"
             " hosts, or set audit_tolerance if their kernels explain it"
         )
-        self._out.emit("warning", text=text, reservation="the groups' gradients differed in an audit")
+        reservation = Reservation(Code.AUDIT_DIFFERED, "the groups' gradients differed in an audit")
+        self._out.emit("warning", **warning_fields(text, reservation))
 
     def _compared_members(self, blocks: list[pb.ControlBlock], distrusted: list[int]) -> list[proof.Member]:
         """Return the in-sync members in rank order, or nothing if all are proven (rule M29)."""

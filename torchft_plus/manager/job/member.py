@@ -11,6 +11,7 @@ import torch
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Reservation, warning_fields
 from torchft_plus.manager.end import exit_report
 from torchft_plus.manager.job.group.exchange import GroupExchange
 from torchft_plus.manager.job.peers.role import Role
@@ -98,11 +99,10 @@ class Member:
         result, role.writer, role.term = self.exchange(own, 2 * self.group.limit_ms + silence_ms)[0]
         return result
 
-    def warn(self, text: str, reservation: str = "") -> None:
+    def warn(self, text: str, reservation: Reservation | None = None) -> None:
         """Put a warning into the launcher's output and the summary, once for the group, and ``reservation`` into the verdict."""
         if self.settings.group_rank == 0:
-            fields = {"reservation": reservation} if reservation else {}
-            self.emit("warning", text=text, **fields)
+            self.emit("warning", **warning_fields(text, reservation))
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Log an event, also after the Manager has shut down."""

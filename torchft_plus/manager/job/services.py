@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.core.shared_work import Work
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.manager.job.member import Member, Overridable
@@ -204,7 +205,8 @@ class JobServices:
         """Give the verdict a reservation, because this group continues without these parts of the run's state."""
         for name in names:
             self.warn(
-                f"{self.settings.replica_id} continues without {name}", f"a restarted group lacked {name}"
+                f"{self.settings.replica_id} continues without {name}",
+                Reservation(Code.STATE_NOT_RESTORED, f"a restarted group lacked {name}"),
             )
 
     @property

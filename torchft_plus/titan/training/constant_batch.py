@@ -21,6 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.batch import BatchOptions, ShardOptions
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.checks.batch_digest import Contents, contents_of
@@ -310,7 +311,12 @@ class ConstantSteps(GradientSteps):
     def _reserve(self, cause: str, effect: str) -> None:
         text = f'{cause}, but with batch = "constant" {effect}'
         logger.warning("%s", text)
-        self._context.warn(text, reservation=f"{cause}, which a constant batch does not follow")
+        self._context.warn(
+            text,
+            reservation=Reservation(
+                Code.TRAINER_NOT_FOLLOWED, f"{cause}, which a constant batch does not follow"
+            ),
+        )
 
     def _start_step(self) -> StepPlan:
         manager = self._context.manager

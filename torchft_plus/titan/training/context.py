@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import torch
 import torch.distributed as dist
 
+from lighthouse.common.reservations import Reservation, warning_fields
 from torchft_plus.manager.manager import Manager
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
@@ -83,9 +84,7 @@ class Context:
         """Return what this rank adds to its group's mean loss."""
         return float(torch.sum(torch.stack(list(losses)))) * self.port.layout.loss_share if losses else 0.0
 
-    def warn(self, text: str, reservation: str = "") -> None:
+    def warn(self, text: str, reservation: Reservation | None = None) -> None:
         """Write a warning to the group's event log, with a ``reservation`` for the verdict. Only rank 0 does."""
         if dist.get_rank() == 0:
-            self.manager.events.emit(
-                "warning", text=text, **({"reservation": reservation} if reservation else {})
-            )
+            self.manager.events.emit("warning", **warning_fields(text, reservation))

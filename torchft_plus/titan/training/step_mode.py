@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.job.group.ranks import Layout
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
@@ -273,7 +274,8 @@ class GradientSteps:
             self._loss_differs = True
             text = f"{difference}, so the model differs from the stock job's even without a failure"
             logger.warning("%s", text)
-            self._context.manager.events.emit("warning", text=text, reservation=difference)
+            reservation = Reservation(Code.LOSS_NEEDS_WHOLE_BATCH, difference)
+            self._context.manager.events.emit("warning", **warning_fields(text, reservation))
 
     def _report_short_step(self, outcome: StepOutcome) -> None:
         """Give the verdict a reservation at the first step that this process applies with a part of the batch."""
@@ -285,7 +287,7 @@ class GradientSteps:
         self._context.warn(
             f"step {outcome.head.step} had only {present} of the {self._full_shares} parts of the global batch, so the "
             f"model differs from that of an undisturbed run{advice}",
-            reservation=f"steps lacked a part of the global batch{advice}",
+            reservation=Reservation(Code.SHORT_STEPS, f"steps lacked a part of the global batch{advice}"),
         )
 
     def _add_tokens(self, tokens: int, step: int) -> None:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from enum import Enum
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from torchft_plus.launch.faults.chaos import Injection
 from torchft_plus.manager.core.proof_gate import RESERVATIONS
@@ -117,8 +118,8 @@ class Stages:
             self._fail(event.text("text"))
         elif event.kind == "replay_rejected":
             self._fail(f"the state of {group} was rejected when it returned: {event.text('reason')}")
-        elif event.kind == "warning" and event.text("reservation") in RESERVATIONS.values():
-            self.doubt = event.text("reservation")
+        elif event.kind == "warning" and event.text("code") in {one.code for one in RESERVATIONS.values()}:
+            self.doubt = str(Reservation(Code(event.text("code")), event.text("reservation")))
 
     def tick(self, now_s: float, training: Sequence[str]) -> list[Injection]:
         """See ``Schedule``."""

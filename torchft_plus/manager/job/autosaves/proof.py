@@ -17,6 +17,7 @@ import torch
 import xxhash
 
 from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.programs import some
 from torchft_plus.manager.job.autosaves.evidence import (
     Answer,
@@ -211,7 +212,10 @@ class ResumeProof:
         if self._resumed_step is not None:
             text = f"the job resumed by itself from step {self._resumed_step}"
             changed = [name for names in self._changes for name in names]
-            self._reserve(f"{text}, after a change in {some(changed)}" if changed else text)
+            if changed:
+                self._reserve(Code.RESUMED_AFTER_CHANGE, f"{text}, after a change in {some(changed)}")
+            else:
+                self._reserve(Code.RESUMED, text)
         self._resumed_step = None
         self._old = None
         self._finding = None
@@ -222,10 +226,10 @@ class ResumeProof:
     def _note_event(self, kind: str, fields: dict[str, Any]) -> None:
         self._has_reservation |= kind == "warning" and "reservation" in fields
 
-    def _reserve(self, text: str) -> None:
+    def _reserve(self, code: Code, text: str) -> None:
         had_reservation = self._has_reservation
         logger.warning("%s", text)
-        self._job.warn(text, text)
+        self._job.warn(text, Reservation(code, text))
         self._has_reservation = had_reservation
 
     def _is_own(self, record: Record) -> bool:
@@ -243,9 +247,13 @@ class ResumeProof:
         if self._refuses(finding):
             raise self._refusal(finding.text)
         if finding.answer is Answer.DIFFERENT:
-            self._reserve(f"the job has changed since its autosave: {finding.text}")
+            self._reserve(
+                Code.AUTOSAVE_OF_OTHER_JOB, f"the job has changed since its autosave: {finding.text}"
+            )
         elif finding.answer is not Answer.SAME and not self._is_same_launch:
-            self._reserve(f"the autosave is not proven to be of this job: {finding.text}")
+            self._reserve(
+                Code.AUTOSAVE_UNPROVEN, f"the autosave is not proven to be of this job: {finding.text}"
+            )
 
     def _refusal(
         self, cause: str, remedy: str = 'set fault_tolerance.on_program_change to "warn"'

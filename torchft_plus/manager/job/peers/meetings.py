@@ -14,6 +14,7 @@ import xxhash
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.core.board import (
     BARRIER,
     FINISHED,
@@ -195,7 +196,9 @@ class Meetings:
             self._warn(
                 "continues past a barrier although the group of index 0, which is the main process before the first"
                 " step, has not started: what that group prepares may be missing or out of date",
-                reservation="a group did not wait for what the main process prepares",
+                reservation=Reservation(
+                    Code.BARRIER_SKIPPED, "a group did not wait for what the main process prepares"
+                ),
             )
 
     def meet_leavers(self) -> bool:
@@ -350,6 +353,6 @@ class Meetings:
             "waits_for": waits_for,
         }
 
-    def _warn(self, text: str, **reservation: str) -> None:
+    def _warn(self, text: str, reservation: Reservation | None = None) -> None:
         logger.warning("%s %s", self._settings.replica_id, text)
-        self._emit("warning", text=f"{self._settings.replica_id} {text}", **reservation)
+        self._emit("warning", **warning_fields(f"{self._settings.replica_id} {text}", reservation))

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.manager.job.resuming import loading
 from torchft_plus.manager.job.resuming.loading import CheckpointMismatch, NoUsableCheckpoint
 from torchft_plus.manager.job.saves.files import read_file
@@ -217,7 +218,7 @@ class Search:
                 kind = type(source.owner).__name__
                 self._job.warn(
                     f"{name} has no state for the {kind}, which starts again unless the script advances it",
-                    f"a checkpoint lacked the state of the {kind}",
+                    Reservation(Code.STATE_NOT_RESTORED, f"a checkpoint lacked the state of the {kind}"),
                 )
 
     def _frozen(self, name: str, expected: Mapping[str, str]) -> dict[str, torch.Tensor]:

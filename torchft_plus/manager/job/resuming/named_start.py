@@ -21,6 +21,7 @@ import torch
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import write_own
+from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.urls import without_password
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.saves.omissions import checksums
@@ -166,7 +167,10 @@ class NamedStart(StepObserver):
             self._job.warn(
                 "anything that the script derives from the loaded state, such as a frozen copy of the model, now comes from"
                 " that newer checkpoint",
-                "the script got the run's newer checkpoint in place of the one that it names",
+                Reservation(
+                    Code.NEWER_CHECKPOINT_LOADED,
+                    "the script got the run's newer checkpoint in place of the one that it names",
+                ),
             )
 
     def first_start(self) -> None:

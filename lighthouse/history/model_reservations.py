@@ -1,0 +1,86 @@
+"""The reservations that events show while a run is still going, so that those about the model are told at once. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from lighthouse.common.reservations import Code, Concern, Reservation
+from lighthouse.history.record import RunRecord
+
+HEADING = "THE MODEL OR ITS SAVES MAY BE AFFECTED"
+OF_INCIDENTS = {
+    "skip": Reservation(Code.STEPS_SKIPPED, "steps were skipped"),
+    "nonfinite": Reservation(Code.NONFINITE_BATCHES, "batches were lost"),
+    "not_compared": Reservation(Code.STATE_NOT_COMPARED, "not all of the state was compared"),
+    "samples_lost": Reservation(Code.SAMPLES_LOST, "samples may have been lost or repeated"),
+    "unfinished": Reservation(Code.SCRIPTS_KILLED, "scripts were killed before their end"),
+    "own_counter": Reservation(
+        Code.OWN_COUNTER,
+        "a writer had missed steps, so any step counter of the script's own was wrong in its output",
+    ),
+    "crashed": Reservation(Code.CRASHED_WHILE_LEAVING, "ranks crashed while leaving"),
+}
+
+
+def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
+    """Yield the reservations that do not depend on how the run ends. Until it is over, omit what is only pending."""
+    kinds = {incident.kind for incident in record.incidents.values()}
+    yield from (reservation for kind, reservation in OF_INCIDENTS.items() if kind in kinds)
+    yield from record.saves.reservations(is_over)
+    yield from _of_batches(record)
+    if is_over:
+        yield from record.output.reservations()
+    yield from record.programs.reservations()
+    yield from record.reservations
+    if diverged := sorted({name for one in record.digests.divergences for name in one.condemned}):
+        text = f"{', '.join(diverged)} diverged and contributed gradients before that was detected"
+        yield Reservation(Code.DIVERGED, text)
+    if record.unseen_events:
+        yield Reservation(Code.EVENTS_DROPPED, f"{record.unseen_events} events were dropped in transit")
+    yield from record.shares.reservations()
+    yield from (one for one in record.workers.reservations() if is_over or one.code is Code.WORKER_GIVEN_UP)
+
+
+def _of_batches(record: RunRecord) -> Iterator[Reservation]:
+    samples = f" with {record.skipped_samples} samples" if record.skipped_samples else ""
+    for skip in record.incidents.values():
+        # A loader takes a group whose batch was dropped for an absent one.
+        if skip.kind == "batches_skipped" and skip.count > record.spikes["dropped"]:
+            yield Reservation(
+                Code.BATCHES_SKIPPED,
+                f'{skip.count} batches of absent groups{samples} were skipped (batch = "wait" or "constant" trains on them)',
+            )
+    if missing := record.contributions.missing:
+        yield Reservation(
+            Code.CONTRIBUTIONS_MISSING,
+            f"{missing} of {record.contributions.expected} contributions {'is' if missing == 1 else 'are'} missing,"
+            f" each one group's window of {record.unit.steps_per_commit} steps",
+        )
+    if "dropped" in record.spikes:
+        yield Reservation(Code.SPIKES_DROPPED, "batches were dropped for gradient spikes")
+    if names := ", ".join(sorted(record.applied_outliers)):
+        text = f"gradient spikes of {names} were applied, which most other groups did not have"
+        yield Reservation(Code.SPIKES_APPLIED, text)
+
+
+def known_so_far(record: RunRecord) -> list[Reservation]:
+    """Return the reservations of a running job that may concern the model."""
+    return [one for one in recorded(record, is_over=False) if one.code.concerns is not Concern.TIME]
+
+
+class Announcer:
+    """Gives one message for each reservation that may concern the model."""
+
+    def __init__(self) -> None:
+        self._told: set[Reservation | Code] = set()
+
+    def news(self, record: RunRecord) -> list[str]:
+        """Return the messages that no earlier call has returned."""
+        messages: list[str] = []
+        for reservation in known_so_far(record):
+            # Unless it comes from a warning, the text may hold a count that keeps growing.
+            key = reservation if reservation in record.reservations else reservation.code
+            if key not in self._told:
+                self._told.add(key)
+                messages.append(f"{HEADING}: {reservation}. See docs/reservations.md")
+        return messages
