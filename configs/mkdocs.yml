@@ -11,31 +11,36 @@ validation:
 
 nav:
   - Home: index.md
-  - Train:
+  - Start:
       - Quickstart: quickstart.md
       - How it works: how-it-works.md
+      - TorchTitan: torchtitan.md
+      - Run on a cluster: clusters/README.md
+      - GPUs: gpus.md
+      - Rehearse and verify: verify.md
+  - Port:
       - PyTorch: pytorch.md
       - Loops in detail: loops.md
-      - Data: data.md
-      - Differences from the stock job: transparency.md
       - Frameworks: frameworks.md
       - Trainer: trainer.md
       - Accelerate: accelerate.md
       - Lightning: lightning.md
-      - Large models: large-models.md
-      - TorchTitan: torchtitan.md
+      - Frameworks in detail: frameworks-details.md
       - From torchft: from-torchft.md
-      - Verify a script: verify.md
+  - Train:
+      - TorchTitan in detail: torchtitan-details.md
+      - Data: data.md
+      - Differences from the stock job: transparency.md
+      - Large models: large-models.md
       - Checkpoints: checkpoints.md
       - Autosave: autosave.md
       - DiLoCo and LocalSGD: diloco.md
       - Constant batch: constant-batch.md
       - Reinforcement learning: reinforcement-learning.md
-      - GPUs: gpus.md
   - Deploy:
-      - Clusters: clusters/README.md
       - SLURM: clusters/slurm.md
       - Kubernetes: clusters/kubernetes.md
+      - Kubernetes in detail: clusters/kubernetes-details.md
       - Other hosts: clusters/hosts.md
       - Workers: workers.md
       - Operations: operations.md
