@@ -48,7 +48,8 @@ def communicator(rank: Rank) -> Rows:
     group.configure(f"127.0.0.1:{rank.port}/alone", "", 0, 1)
     given, gathered = torch.arange(8.0, device="cuda"), torch.zeros(8, device="cuda")
     for what, repeats in (("communicator of one rank, first operation", 1), ("each further operation", 200)):
-        yield what, f"{1e3 * seconds(lambda: dist.all_gather_single(gathered, given, group), repeats):.3f} ms"
+        each_s = seconds(lambda: dist.all_gather_into_tensor(gathered, given, group), repeats)
+        yield what, f"{1e3 * each_s:.3f} ms"
     assert gathered.equal(given), "the communicator gave a wrong result"
     group.shutdown()
     yield from contexts()

@@ -36,7 +36,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.communicators.gloo_sockets import break_connections, open_descriptors
 from torchft_plus.manager.end import process_end
 from torchft_plus.manager.injected import faults
-from torchft_plus.process import standby
+from torchft_plus.process import last_words, standby
 from torchft_plus.state.joiner import kept
 from torchft_plus.state.model.registry import StateRegistry
 
@@ -81,6 +81,7 @@ def run(program: Callable[[], T]) -> T:
     """
     if not os.environ.get(standby.SURVIVOR_VARIABLE):
         return program()
+    clear_dtensor_caches = _find_cache_clearing()
     while True:
         _present[:] = [incarnation := _Incarnation()]
         try:
@@ -106,7 +107,7 @@ def run(program: Callable[[], T]) -> T:
         finally:
             _present.clear()
             incarnation.deadline.cancel()
-        _release()
+        _release(clear_dtensor_caches)
         _take_order()
 
 
@@ -154,14 +155,26 @@ def _break_connections(incarnation: _Incarnation) -> None:
             dist.distributed_c10d._abort_process_group()  # pyright: ignore[reportPrivateUsage]
 
 
-def _release() -> None:
-    """Free the last incarnation's memory. Also clear DTensor's caches, which would leak its meshes into the next."""
-    from torch.distributed.tensor.debug import _clear_sharding_prop_cache  # pyright: ignore[reportPrivateUsage]
+def _find_cache_clearing() -> Callable[[], None]:
+    """Return the function that clears DTensor's caches, which would leak an incarnation's meshes into the next."""
+    try:
+        from torch.distributed.tensor.debug import _clear_sharding_prop_cache  # pyright: ignore[reportPrivateUsage]
+    except ImportError:
+        refusal = (
+            f'launch.restart = "rank" must clear DTensor\'s caches, which torch {torch.__version__} cannot do:'
+            " remove the key, or see docs/versions.md"
+        )
+        last_words.report(exit_status.REFUSED, refusal)
+        exit_status.end_now(refusal, exit_status.REFUSED)
+    return _clear_sharding_prop_cache
 
+
+def _release(clear_dtensor_caches: Callable[[], None]) -> None:
+    """Free the last incarnation's memory."""
     process_end.release_sigterm()
     if dist.is_initialized():
         dist.destroy_process_group()
-    _clear_sharding_prop_cache()
+    clear_dtensor_caches()
     gc.collect()
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()  # This raises any sticky device error, which terminates the process.

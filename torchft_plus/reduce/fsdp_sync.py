@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from torchft_plus.process.patching import replaced
+from torchft_plus.state.model.fsdp import parameter_groups
 
 
 class FsdpSync:
@@ -31,7 +32,7 @@ class FsdpSync:
         self._groups = [
             (state, group)
             for state in _fsdp_states()
-            for group in state._fsdp_param_groups
+            for group in parameter_groups(state)
             if any(id(parameter.sharded_param) in held for parameter in group.fsdp_params)
         ]
         self._patches = ExitStack()

@@ -26,7 +26,7 @@ def ordered_norms() -> AbstractContextManager[None]:
     stock_value, stock_shard = _NormPartial._reduce_value, _NormPartial._reduce_shard_value
 
     def reduce_value(self: Any, tensor: torch.Tensor, mesh: DeviceMesh, mesh_dim: int) -> torch.Tensor:
-        if not _needs_order(tensor, mesh.size(mesh_dim)):
+        if not _needs_order(self.reduce_op, tensor, mesh.size(mesh_dim)):
             return stock_value(self, tensor, mesh, mesh_dim)
         own: torch.Tensor = self._pre_reduce_transform(tensor)
         parts = own.new_zeros(mesh.size(mesh_dim), *own.shape)
@@ -37,7 +37,7 @@ def ordered_norms() -> AbstractContextManager[None]:
     def reduce_shard(
         self: Any, tensor: torch.Tensor, mesh: DeviceMesh, mesh_dim: int, shard_spec: Any
     ) -> torch.Tensor:
-        if not _needs_order(tensor, mesh.size(mesh_dim)):
+        if not _needs_order(self.reduce_op, tensor, mesh.size(mesh_dim)):
             return stock_shard(self, tensor, mesh, mesh_dim, shard_spec)
         whole = reduce_value(self, tensor, mesh, mesh_dim)
         return shard_spec._replicate_to_shard(whole, mesh, mesh_dim, mesh.get_local_rank(mesh_dim))
@@ -45,9 +45,12 @@ def ordered_norms() -> AbstractContextManager[None]:
     return replaced(_NormPartial, _reduce_value=reduce_value, _reduce_shard_value=reduce_shard)
 
 
-def _needs_order(norms: torch.Tensor, ranks: int) -> bool:
-    """Clipping reduces one norm, or a vector with one for each parameter. Two terms have the same sum in either order."""
-    return ranks > 2 and not norms.is_cpu and norms.dim() <= 1
+def _needs_order(reduction: str, norms: torch.Tensor, ranks: int) -> bool:
+    """Clipping reduces one norm, or a vector with one for each parameter. Two terms have the same sum in either order.
+
+    An older torch also uses ``_NormPartial`` for the infinity norm, which is a maximum.
+    """
+    return reduction == "sum" and ranks > 2 and not norms.is_cpu and norms.dim() <= 1
 
 
 def _sum_in_pairs(parts: torch.Tensor) -> torch.Tensor:

@@ -14,6 +14,7 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 
 from torchft_plus.state.errors import UnsupportedStateError
 from torchft_plus.state.model.digest import plain
+from torchft_plus.state.model.fsdp import parameter_groups
 from torchft_plus.state.model.memory import CACHE_LINE_BYTES, dtype_name, local_tensor
 from torchft_plus.weights import manifest
 from torchft_plus.weights.manifest import Manifest, Shard, identity
@@ -90,7 +91,7 @@ def _sharded_parameters(root: nn.Module) -> dict[int, torch.Tensor]:
     found: dict[int, torch.Tensor] = {}
     for module in cast("Iterator[Any]", root.modules()):
         if fsdp is not None and isinstance(module, fsdp.FSDPModule):
-            for group in module._get_fsdp_state()._fsdp_param_groups:
+            for group in parameter_groups(module._get_fsdp_state()):
                 if not group.is_sharded:
                     for parameter in group.fsdp_params:
                         found[

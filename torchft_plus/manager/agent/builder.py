@@ -300,6 +300,8 @@ class CommunicatorBuilder:
         for command in old:
             with contextlib.suppress(RuntimeError):  # The leader is ending.
                 store = self._spec(command, self._closed).store
+                if not hasattr(store, "list_keys"):  # torch 2.9. The keys last as long as the leader.
+                    return
                 for key in store.list_keys():
                     store.delete_key(key)
 

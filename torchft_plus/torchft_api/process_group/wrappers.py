@@ -274,6 +274,10 @@ class ProcessGroup(Registrable):
     ) -> Any:
         return self.reduce_scatter_tensor_coalesced([output], [input], opts)
 
+    # torch.distributed calls these names before 2.13.
+    _allgather_base = all_gather_single
+    _reduce_scatter_base = reduce_scatter_single
+
     def reduce(self, tensors: Tensors, opts: Any) -> Any:
         return self._collective("reduce", tensors, tensors, opts)
 
