@@ -9,6 +9,8 @@ from __future__ import annotations
 import gc
 from typing import TypeVar, cast
 
+from torchft_plus.process.walking import walk
+
 T = TypeVar("T")
 
 _frozen_classes: set[int] = set()
@@ -29,9 +31,7 @@ def freeze() -> None:
 
 def instances_of(kind: type[T]) -> list[T]:
     """Return all instances of the Python class ``kind`` in no particular order, including those that ``gc.freeze`` hides."""
-    classes: list[type] = [kind]
-    for subclass in classes:
-        classes += type.__subclasses__(subclass)
+    classes: list[type] = list(walk([kind], type.__subclasses__))
     # An instance refers to its class. ``gc.get_objects`` would also return tuples that other threads are still building,
     # and the extra reference makes those threads fail with a SystemError.
     objects = gc.get_referrers(_MARK, *classes)

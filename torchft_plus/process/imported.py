@@ -12,7 +12,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from torchft_plus.process.loaded_program import is_installed
+from torchft_plus.process.code_origin import is_installed
+from torchft_plus.process.walking import instance_dict
 
 MOST_BYTES = 1 << 17
 
@@ -103,8 +104,8 @@ def _complete_modules(inherited: set[str]) -> Iterator[tuple[str, str]]:
     for name, module in sys.modules.copy().items():
         if name in inherited:
             continue
-        with contextlib.suppress(AttributeError):  # Lazy modules import something when an attribute is read.
-            spec = object.__getattribute__(module, "__dict__").get("__spec__")
+        with contextlib.suppress(AttributeError):  # A module may have no spec.
+            spec: Any = instance_dict(module).get("__spec__")
             if getattr(spec, "_initializing", False):
                 running.append(name + ".")
             elif spec.name == name and spec.has_location and not name.endswith("__main__"):

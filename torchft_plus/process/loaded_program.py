@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import os
 import sys
-import sysconfig
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
 
-_INSTALLED = ("site-packages", "dist-packages")
-_OURS = ("torchft_plus", "lighthouse")
+from torchft_plus.process.code_origin import is_in_project, is_installed
+from torchft_plus.process.walking import instance_dict
+
 _SETTINGS = (".toml", ".yaml", ".yml")
 _NOT_TRAINING = ("launch", "chaos", "workers")
 """The tables of a run file that only the launcher reads."""
@@ -27,13 +26,8 @@ _seen_modules: set[str] = set()
 
 def note_modules() -> None:
     """Add the modules that were imported since the last call. Call it before a long wait, in which their files may change."""
-    standard = sysconfig.get_path("stdlib") + os.sep
     for name, module in sys.modules.copy().items():
-        # Lazy modules import something when an attribute is read, so this looks only at what is already there.
-        try:
-            members = cast("dict[str, object]", object.__getattribute__(module, "__dict__"))
-        except AttributeError:
-            continue
+        members = instance_dict(module)
         file = members.get("__file__")
         if not isinstance(file, str) or file in _seen_modules:
             continue
@@ -41,14 +35,9 @@ def note_modules() -> None:
         if is_installed(name, file):
             if "." not in name and name != "__main__" and (version := _version(name, file, members)):
                 _parts.setdefault(f"package {name}", version)
-        elif file.endswith(".py") and not file.startswith(standard) and not _is_ours(file):
+        elif file.endswith(".py") and is_in_project(name, file):
             with contextlib.suppress(OSError):
                 _parts.setdefault(_label(name, Path(file)), _digest(Path(file).read_bytes()))
-
-
-def is_installed(name: str, file: str) -> bool:
-    """Return whether the module ``name`` in ``file`` belongs to a library, and not to the user's project or to Python."""
-    return any(folder in file for folder in _INSTALLED) or name.partition(".")[0] in _OURS
 
 
 def fingerprint() -> dict[str, str]:
@@ -69,11 +58,6 @@ def settings_in_files() -> Iterator[tuple[str, str]]:
         with contextlib.suppress(OSError, ValueError):
             if path.suffix in _SETTINGS and path.is_file() and path.stat().st_size <= _MOST_BYTES:
                 yield from _settings(path)
-
-
-def _is_ours(file: str) -> bool:
-    """Return whether ``file`` belongs to this package, which may also run as ``__main__``."""
-    return file.startswith(os.path.dirname(os.path.dirname(__file__)) + os.sep)
 
 
 def _label(module: str, file: Path) -> str:

@@ -9,6 +9,8 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from torchft_plus.process.walking import walk
+
 MAX_DEPTH = 6
 MAX_OBJECTS = 10_000
 _LEAVES: Any = (
@@ -23,24 +25,20 @@ def graph_tensors(output: object) -> Iterator[torch.Tensor]:
     The search covers mappings, sequences, sets and object attributes (``__dict__`` and ``__slots__``), up to
     ``MAX_DEPTH`` levels and ``MAX_OBJECTS`` objects. It does not evaluate properties or advance generators.
     """
-    seen: set[int] = set()
-    level: list[object] = [output]
-    for _ in range(MAX_DEPTH):
-        below: list[object] = []
-        for value in level:
-            if isinstance(value, torch.Tensor):
-                if value.grad_fn is not None and id(value) not in seen:
-                    seen.add(id(value))
-                    yield value
-            elif not isinstance(value, _LEAVES) and id(value) not in seen:
-                if len(seen) >= MAX_OBJECTS:
-                    return
-                seen.add(id(value))
-                below += _parts(value)
-        level = below
+    for count, value in enumerate(walk(filter(_is_wanted, [output]), _parts, levels=MAX_DEPTH)):
+        if isinstance(value, torch.Tensor):
+            yield value
+        elif count >= MAX_OBJECTS:
+            return
+
+
+def _is_wanted(value: object) -> bool:
+    return value.grad_fn is not None if isinstance(value, torch.Tensor) else not isinstance(value, _LEAVES)
 
 
 def _parts(value: object) -> list[object]:
+    if isinstance(value, torch.Tensor):
+        return []
     parts: list[object] = []
     if isinstance(value, Mapping):
         parts += cast("Mapping[Any, object]", value).values()
@@ -55,4 +53,4 @@ def _parts(value: object) -> list[object]:
             descriptor = kind.__dict__.get(name)
             if type(descriptor).__name__ == "member_descriptor":
                 parts.append(getattr(value, name, None))
-    return parts
+    return list(filter(_is_wanted, parts))

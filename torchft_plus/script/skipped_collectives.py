@@ -6,13 +6,13 @@ A finding is a guess, so it gives a reservation and never changes what runs.
 from __future__ import annotations
 
 import dis
-import inspect
 import itertools
 from collections.abc import Iterable, Iterator
 from types import CodeType, FunctionType
 from typing import Any
 
-from torchft_plus.process.code_origin import is_library_code
+from torchft_plus.process.code_origin import script_functions
+from torchft_plus.process.walking import walk
 
 _COMPUTE_LOSS = ("forward", "training_step", "compute_loss")
 _SIZES = ("world_size", "num_processes")
@@ -63,21 +63,9 @@ def _size_tests(code: CodeType, ignored_owners: tuple[str, ...]) -> Iterator[int
 def _loss_code(kind: type) -> list[CodeType]:
     """Return the script's methods of ``kind`` that compute a loss, and the methods and functions that they name."""
 
-    def methods(names: Iterable[str]) -> list[object]:
-        return [vars(base).get(name) for name in names for base in kind.__mro__]
+    def named(names: Iterable[str], *variables: dict[str, Any]) -> Iterator[FunctionType]:
+        for name, scope in itertools.product(names, (*map(vars, kind.__mro__), *variables)):
+            yield from script_functions(scope.get(name))
 
-    found: list[CodeType] = []
-    waiting = methods(_COMPUTE_LOSS)
-    while waiting:
-        function = _own_function(waiting.pop())
-        if function is not None and (code := function.__code__) not in found:
-            found.append(code)
-            waiting += [*methods(code.co_names), *map(function.__globals__.get, code.co_names)]
-    return found
-
-
-def _own_function(value: Any) -> FunctionType | None:
-    if type(value) not in (FunctionType, staticmethod, classmethod):
-        return None
-    function = inspect.unwrap(value)
-    return function if type(function) is FunctionType and not is_library_code(function) else None
+    functions = walk(named(_COMPUTE_LOSS), lambda caller: named(caller.__code__.co_names, caller.__globals__))
+    return [function.__code__ for function in functions]

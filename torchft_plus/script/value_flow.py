@@ -19,6 +19,7 @@ from torch._dynamo.symbolic_convert import InstructionTranslator
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
+from torchft_plus.process.walking import autograd_inputs, walk
 from torchft_plus.reduce.backward import untraced
 
 _KEY = "torchft_plus sources"
@@ -155,14 +156,8 @@ def _is_our_call() -> bool:
 
 def graph_of(losses: Iterable[object]) -> set[Any]:
     """Return the autograd nodes that a backward from ``losses`` reaches."""
-    nodes: set[Any] = set()
-    waiting: list[Any] = [getattr(loss, "grad_fn", None) for loss in losses]
-    while waiting:
-        node = waiting.pop()
-        if node is not None and node not in nodes:
-            nodes.add(node)
-            waiting += [successor for successor, _ in node.next_functions]
-    return nodes
+    roots = [getattr(loss, "grad_fn", None) for loss in losses]
+    return set(walk((node for node in roots if node is not None), autograd_inputs))
 
 
 def sources_in(nodes: Iterable[Any]) -> set[str]:

@@ -12,6 +12,7 @@ import torch
 import xxhash
 
 from torchft_plus.process.recorder_notes import BatchPrint
+from torchft_plus.process.walking import autograd_inputs, walk
 
 _MOST_FLOATS = 1 << 18
 """Larger tensors of floating-point numbers are sampled evenly, so that images do not distort the step's time."""
@@ -101,17 +102,11 @@ def is_partial(tensor: Any) -> bool:
 
 def is_coarse(loss: torch.Tensor) -> bool:
     """Return whether ``loss`` may have been computed with less precision than float32. GPUs may use TF32 for that."""
-    nodes: list[Any] = [loss.grad_fn] if loss.grad_fn is not None else []
-    seen = set(nodes)
-    if loss.device.type != "cpu":
-        return True
-    for node in nodes:
-        if "Compiled" in node.name() or any(output.dtype in _NARROW for output in node._input_metadata):
-            return True
-        new = {successor for successor, _ in node.next_functions if successor is not None} - seen
-        seen |= new
-        nodes += new
-    return False
+    roots: list[Any] = [loss.grad_fn] if loss.grad_fn is not None else []
+    return loss.device.type != "cpu" or any(
+        "Compiled" in node.name() or any(output.dtype in _NARROW for output in node._input_metadata)
+        for node in walk(roots, autograd_inputs)
+    )
 
 
 def _wide(tensor: torch.Tensor) -> torch.dtype:

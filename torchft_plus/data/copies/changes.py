@@ -32,8 +32,8 @@ from torchft_plus.data.copies.loader_parts import (
     contents,
     find,
     is_long,
+    parts_near,
     summary,
-    walk,
 )
 from torchft_plus.process import started_threads
 
@@ -121,7 +121,7 @@ class ScriptChanges:
 
     def watch_copy(self, parts: list[Any], report: Callable[[], None]) -> None:
         """Call ``report`` whenever the script changes these parts of a copy. This replaces the earlier watch."""
-        found = walk(parts, {*self.shared, *self._watched.paths})
+        found = parts_near(parts, {*self.shared, *self._watched.paths})
         # Two objects can share their attributes, as Accelerate's states do.
         unshared = {path: part for path, part in found.items() if not self._watched.covers(part)}
         self._copy = _WatchedCopy(parts, _Watched(unshared), report)
@@ -244,7 +244,7 @@ class ScriptChanges:
         return all(str(self.initial.get(path)) == initial for _, _, path, _, initial in changes)
 
     def _watch(self) -> _Watched:
-        parts = walk(self.loader, self.shared)
+        parts = parts_near(self.loader, self.shared)
         for part in parts.values():
             if (
                 part is self.loader
@@ -287,7 +287,7 @@ class Follower:
     def __init__(self, changes: ScriptChanges, loader: Any) -> None:
         self._changes = changes
         self._loader = loader
-        self._initial = _Watched(walk(loader, changes.shared)).summaries()
+        self._initial = _Watched(parts_near(loader, changes.shared)).summaries()
         self._next = 0
         """The number of the first change that has not been repeated."""
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import pickle
 import random
-from collections import deque
 from collections.abc import Container
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, TypeAlias
@@ -13,12 +12,15 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
+from torchft_plus.process.walking import instance_dict, walk
+
 Path: TypeAlias = tuple[Any, ...]
 """Names of attributes, keys and indices."""
+_Place: TypeAlias = tuple[Path, Any]
 MISSING: Any = object()
 SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
 OF_SCRIPT = ("dataset", "sampler", "batch_sampler", "collate_fn")
-"""The attributes in which a loader holds the script's objects. ``walk`` prefers them to other paths."""
+"""The attributes in which a loader holds the script's objects. ``parts_near`` prefers them to other paths."""
 
 _MAX_PARTS = 256
 _MAX_DEPTH = 6
@@ -29,23 +31,29 @@ _MAX_ARRAY_BYTES = 1 << 27
 _RUNS_BY_ITSELF = ("logging", "threading", "queue", "multiprocessing", "concurrent")
 
 
-def walk(loader: object, left_out: Container[int]) -> dict[Path, Any]:
+def parts_near(loader: object, left_out: Container[int]) -> dict[Path, Any]:
     """Return the objects, containers and arrays that ``loader`` leads to, nearest first. ``left_out`` has ids."""
-    parts: dict[Path, Any] = {}
-    seen: set[int] = set()
-    queue = deque[tuple[Path, Any]]([((), loader)])
-    while queue and len(parts) < _MAX_PARTS:
-        path, part = queue.popleft()
-        if id(part) in seen or id(part) in left_out or not is_part(part):
-            continue
-        seen.add(id(part))
-        parts[path] = part
-        if len(path) < _MAX_DEPTH and not (is_long(part) or issubclass(type(part), torch.nn.Module)):
-            items = contents(part).copy()
-            if "dataset" in items:  # Lightning also stores a loader's arguments under other names.
-                items = {name: items[name] for name in OF_SCRIPT if name in items} | items
-            queue += [((*path, key), item) for key, item in items.items() if key != "_iterator"]
-    return parts
+
+    def is_wanted(place: _Place) -> bool:
+        return id(place[1]) not in left_out and is_part(place[1])
+
+    roots = filter(is_wanted, [((), loader)])
+    places = walk(
+        roots,
+        lambda place: filter(is_wanted, _below(*place)),
+        levels=_MAX_DEPTH + 1,
+        key=lambda place: id(place[1]),
+    )
+    return dict(itertools.islice(places, _MAX_PARTS))
+
+
+def _below(path: Path, part: Any) -> list[_Place]:
+    if is_long(part) or issubclass(type(part), torch.nn.Module):
+        return []
+    items = contents(part).copy()
+    if "dataset" in items:  # Lightning also stores a loader's arguments under other names.
+        items = {name: items[name] for name in OF_SCRIPT if name in items} | items
+    return [((*path, key), item) for key, item in items.items() if key != "_iterator"]
 
 
 def contents(part: Any) -> dict[Any, Any]:
@@ -55,10 +63,7 @@ def contents(part: Any) -> dict[Any, Any]:
         return part
     if kind in (list, tuple):
         return dict(enumerate(part))
-    try:
-        return object.__getattribute__(part, "__dict__")
-    except (AttributeError, TypeError):
-        return {}
+    return instance_dict(part)
 
 
 def find(loader: object, path: Path) -> Any:
@@ -94,7 +99,7 @@ def is_long(value: Any) -> bool:
 
 
 def is_part(value: Any) -> bool:
-    """Return whether ``walk`` lists ``value``."""
+    """Return whether ``parts_near`` lists ``value``."""
     kind: Any = type(value)
     if kind in (list, tuple, dict):
         return kind is list or len(value) <= _MAX_ITEMS

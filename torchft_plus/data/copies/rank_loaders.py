@@ -13,7 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from torchft_plus.data.checks.reservations import DataReservations
 from torchft_plus.data.copies.changes import Follower, ScriptChanges
 from torchft_plus.data.copies.identity import Answer, Identity
-from torchft_plus.data.copies.loader_parts import Path, find, walk
+from torchft_plus.data.copies.loader_parts import Path, find, parts_near
 from torchft_plus.data.copies.references import References
 from torchft_plus.data.copies.unread import Unread
 from torchft_plus.data.randomness.seeding import generators_kept, seed_all
@@ -251,7 +251,7 @@ class RankLoaders:
             return self.openings.retried(lambda: self._try_to_build_copy(share))
 
     def _try_to_build_copy(self, share: int) -> Any:
-        own = walk(self.own, self.changes.shared)
+        own = parts_near(self.own, self.changes.shared)
         before = _reference_counts(own)
         with References(self.builder.owners).kept([*own.values(), *self.changes.shared.values()]):
             loader = self._build(self.builder, share)

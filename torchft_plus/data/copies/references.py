@@ -14,6 +14,7 @@ from typing import Any
 
 from torchft_plus.data.copies.loader_parts import SCALARS, contents, is_long, is_part
 from torchft_plus.process.code_origin import is_library, is_library_code
+from torchft_plus.process.walking import walk
 
 _DEPTH = 3
 _MAX_FUNCTIONS = 32
@@ -31,14 +32,18 @@ class References:
         self._cells: list[tuple[CellType, object]] = []
         self._holders: dict[int, tuple[Any, dict[Any, Any]]] = {}
         """Dictionaries and lists, each with a copy of its items."""
-        level = [_unbound(owner) for owner in owners]
-        functions = [owner for owner in level if type(owner) is FunctionType]
-        for function in itertools.islice(functions, _MAX_FUNCTIONS):
-            named = self._add_function(function)
-            level += named
-            functions += [one for one in named if _is_helper(one) and one not in functions]
-        for _ in range(_DEPTH):
-            level = [item for one in level for item in self._add(one) if type(item) not in SCALARS]
+        roots = [_unbound(owner) for owner in owners]
+        functions = [owner for owner in roots if type(owner) is FunctionType]
+        with_helpers = walk(functions, lambda function: filter(_is_helper, _named_by(function)))
+        for function in itertools.islice(with_helpers, _MAX_FUNCTIONS):
+            self._cells += _cells_of(function)
+            self._holders |= {id(scope): (scope, scope.copy()) for scope in _scopes_of(function)}
+            roots += _named_by(function)
+        for value in walk(filter(_is_holder, roots), _holders_in, levels=_DEPTH):
+            if len(self._holders) >= _MAX_HOLDERS:
+                break
+            holder = value if type(value) is list else contents(value)
+            self._holders[id(holder)] = holder, contents(value).copy()
 
     def __contains__(self, part: object) -> bool:
         values = (value for _, items in self._holders.values() for value in items.values())
@@ -60,31 +65,31 @@ class References:
                 if id(value) in wanted:
                     cell.cell_contents = value
 
-    def _add_function(self, function: FunctionType) -> list[Any]:
-        """Return the values that ``function`` names, also as attributes of a module of the script's."""
-        names = function.__code__.co_names
-        cells = [(cell, cell.cell_contents) for cell in function.__closure__ or () if cell != CellType()]
-        self._cells += cells
-        named = [value for _, value in cells]
-        modules = [one for one in (*named, *map(function.__globals__.get, names)) if type(one) is ModuleType]
-        for variables in (
-            function.__globals__,
-            *(vars(one) for one in modules if not is_library(one.__name__)),
-        ):
-            self._holders[id(variables)] = variables, variables.copy()
-            named += map(variables.get, names)
-        return named
 
-    def _add(self, value: Any) -> Iterable[Any]:
-        kind: Any = type(value)
-        if len(self._holders) >= _MAX_HOLDERS or not is_part(value) or is_long(value):
-            return ()
-        holder = value if kind is list else contents(value)
-        if id(holder) in self._holders:
-            return ()
-        items = contents(value).copy()
-        self._holders[id(holder)] = holder, items
-        return items.values()
+def _cells_of(function: FunctionType) -> list[tuple[CellType, object]]:
+    return [(cell, cell.cell_contents) for cell in function.__closure__ or () if cell != CellType()]
+
+
+def _scopes_of(function: FunctionType) -> list[dict[str, Any]]:
+    """Return the global variables of ``function``, and those of the script's modules that it names."""
+    named = [value for _, value in _cells_of(function)]
+    named += map(function.__globals__.get, function.__code__.co_names)
+    modules = [one for one in named if type(one) is ModuleType and not is_library(one.__name__)]
+    return [function.__globals__, *map(vars, modules)]
+
+
+def _named_by(function: FunctionType) -> list[Any]:
+    """Return the values that ``function`` names, also as attributes of a module of the script's."""
+    named = [value for _, value in _cells_of(function)]
+    return named + [scope.get(name) for scope in _scopes_of(function) for name in function.__code__.co_names]
+
+
+def _is_holder(value: object) -> bool:
+    return type(value) not in SCALARS and is_part(value) and not is_long(value)
+
+
+def _holders_in(value: object) -> Iterable[Any]:
+    return filter(_is_holder, list(contents(value).values()))
 
 
 def _is_helper(value: object) -> bool:

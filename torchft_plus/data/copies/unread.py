@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from torchft_plus.data.copies.loader_parts import contents, is_long, walk
+from torchft_plus.data.copies.loader_parts import contents, is_long, parts_near
 from torchft_plus.data.sources.closing import keeps_workers
 
 _MAX_UNCOPYABLE = 256
@@ -30,7 +30,7 @@ class Unread:
 
     def __init__(self, loader: Any, shared: Iterable[object]) -> None:
         self._shared = {id(part): part for part in shared}
-        for part in walk(loader, self._shared).values():
+        for part in parts_near(loader, self._shared).values():
             if not is_long(part):
                 self._shared |= {id(item): item for item in contents(part).values() if _is_handle(item)}
         self._kept: dict[int, Any] = {}

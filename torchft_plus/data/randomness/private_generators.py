@@ -13,8 +13,7 @@ import itertools
 import pickle
 import random
 import sys
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -24,6 +23,7 @@ import torch
 
 from torchft_plus.data.checks.batch_digest import digest_of
 from torchft_plus.data.randomness.seeding import seed_of
+from torchft_plus.process.walking import instance_dict, walk
 
 _KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _LEAVES = (str, bytes, int, float, type, ModuleType, torch.Tensor, np.ndarray, np.generic)
@@ -116,21 +116,31 @@ def private_generators_of(**roots: object) -> list[object]:
 def _search(roots: Mapping[str, object]) -> list[_Place]:
     """Return the places that hold a generator or None, which a script may replace by one. The nearest come first."""
     places: list[_Place] = []
-    queue = deque(_entries("", roots))
-    visited: dict[int, object] = {}
-    while queue:
-        path, get = queue.popleft()
-        value = get()
-        if value is None or issubclass(type(value), _KINDS):
-            places.append((path.removeprefix("."), get))
-        elif not (issubclass(type(value), _LEAVES) or id(value) in visited or len(visited) >= _MAX_OBJECTS):
-            visited[id(value)] = value
-            queue.extend(_parts(path, value))
-            for scope, names in _scopes(value):
-                if id(scope) not in visited:
-                    visited[id(scope)] = scope
-                    held = [name for name, part in list(names.items()) if issubclass(type(part), _KINDS)]
-                    queue.extend((f"{path}.<shared>.{name}", partial(names.get, name)) for name in held)
+    scopes: dict[int, object] = {}
+
+    def sort_out(found: Iterable[_Place]) -> Iterator[tuple[str, object]]:
+        """Add to ``places``, and yield the objects that may lead to more."""
+        for path, get in found:
+            value = get()
+            if value is None or issubclass(type(value), _KINDS):
+                places.append((path.removeprefix("."), get))
+            elif not issubclass(type(value), _LEAVES):
+                yield path, value
+
+    def below(path: str, value: object) -> Iterator[_Place]:
+        yield from _parts(path, value)
+        for scope, names in _scopes(value):
+            if id(scope) not in scopes:
+                scopes[id(scope)] = scope
+                held = [name for name, part in list(names.items()) if issubclass(type(part), _KINDS)]
+                yield from ((f"{path}.<shared>.{name}", partial(names.get, name)) for name in held)
+
+    objects = walk(
+        sort_out(_entries("", roots)), lambda one: sort_out(below(*one)), key=lambda one: id(one[1])
+    )
+    for count, _ in enumerate(objects):
+        if count + len(scopes) >= _MAX_OBJECTS:
+            break
     return places
 
 
@@ -154,11 +164,11 @@ def _parts(path: str, value: Any) -> Iterator[_Place]:
         if dict.__len__(value) <= _MAX_ITEMS:
             yield from _entries(path, dict(dict.items(value)))
     elif issubclass(kind, torch.nn.Module):
-        attributes = _attributes(value)
+        attributes = instance_dict(value)
         names = [name for name in attributes if name == "_modules" or name not in _MODULE_INTERNALS]
         yield from ((f"{path}.{name}", partial(attributes.get, name)) for name in names)
     else:
-        yield from _entries(path, _attributes(value))
+        yield from _entries(path, instance_dict(value))
 
 
 def _scopes(value: Any) -> Iterator[tuple[object, Mapping[str, object]]]:
@@ -169,19 +179,12 @@ def _scopes(value: Any) -> Iterator[tuple[object, Mapping[str, object]]]:
             yield owner, vars(owner)
         name = getattr(owner, "__module__", None)
         if isinstance(name, str) and (module := sys.modules.get(name)) is not None:
-            yield module, _attributes(module)
+            yield module, instance_dict(module)
 
 
 def _entries(path: str, holder: Mapping[Any, object]) -> Iterator[_Place]:
     names = [name for name in list(holder) if type(name) in (str, int)]
     return ((f"{path}.{name}", partial(holder.get, name)) for name in names)
-
-
-def _attributes(value: object) -> dict[str, object]:
-    try:
-        return object.__getattribute__(value, "__dict__")
-    except (AttributeError, TypeError):
-        return {}
 
 
 def _content(cell: Any) -> object:

@@ -33,6 +33,7 @@ from torchft_plus.data.sources.closing import close_reader
 from torchft_plus.data.sources.opening import Openings
 from torchft_plus.data.sources.source import Read
 from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.process.walking import walk
 
 USE_FUNCTION = (
     'pass a function (rank, world_size) -> loader to prepare(..., batch="constant"), or use CommittedStream'
@@ -378,8 +379,7 @@ def set_epoch(part: Any, epoch: int) -> None:
 
 def epoch_takers(part: Any) -> list[Any]:
     """Return those of a loader, its samplers and its dataset that have ``set_epoch``, outermost first."""
-    parts = [part]
-    for candidate in parts:
-        inner = [getattr(candidate, name, None) for name in ("batch_sampler", "sampler", "dataset")]
-        parts += {id(new): new for new in inner if all(new is not old for old in (None, *parts))}.values()
+    parts = walk(
+        [part], lambda outer: [getattr(outer, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+    )
     return [candidate for candidate in parts if callable(getattr(candidate, "set_epoch", None))]

@@ -13,6 +13,8 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader, Dataset
 
+from torchft_plus.process.walking import walk
+
 _MAX_DEPTH = 6
 _MAX_ITEMS = 1024
 
@@ -89,17 +91,8 @@ class _InWorker:
 
 
 def _find(loader: object, kind: type) -> list[Any]:
-    found: dict[int, Any] = {}
-    level: dict[int, object] = {id(loader): loader}
-    for _ in range(_MAX_DEPTH):
-        found |= {key: candidate for key, candidate in level.items() if isinstance(candidate, kind)}
-        level = {
-            id(part): part
-            for key, candidate in level.items()
-            if key not in found
-            for part in _parts(candidate)
-        }
-    return list(found.values())
+    near = walk([loader], lambda part: () if isinstance(part, kind) else _parts(part), levels=_MAX_DEPTH)
+    return [part for part in near if isinstance(part, kind)]
 
 
 def _parts(value: object) -> Iterable[object]:

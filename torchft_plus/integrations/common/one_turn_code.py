@@ -8,20 +8,13 @@ changes the gradients within a batch, or calls the Manager there, the step in wh
 from __future__ import annotations
 
 import dis
-import inspect
+import functools
 from collections.abc import Container, Iterable, Iterator
 from types import CodeType, FunctionType
-from typing import Any
 
-_LIBRARIES = {
-    "torchft_plus",
-    "torch",
-    "transformers",
-    "accelerate",
-    "lightning",
-    "lightning_fabric",
-    "pytorch_lightning",
-}
+from torchft_plus.process.code_origin import runs_the_loop, script_functions
+from torchft_plus.process.walking import walk
+
 _USE_GRADIENTS = {"grad", "clip_grad_norm_", "clip_grad_value_"}
 
 
@@ -55,20 +48,21 @@ def _names(owner: object, methods: Iterable[str], after: Container[str] = ()) ->
 
     If a method has one of the names ``after``, only the code from there on counts.
     """
-    found: set[str] = set()
-    pending = [function for method in methods for function in _versions(owner, method)]
-    roots, seen = set(pending), set(pending)
-    while pending:
-        function = pending.pop()
+    roots = [function for method in methods for function in _versions(owner, method)]
+
+    @functools.cache
+    def names_of(function: FunctionType) -> set[str]:
         names = list(_names_in(function.__code__))
         if function in roots:
             names = names[next((at for at, name in enumerate(names) if name in after), 0) :]
-        found.update(names)
-        for name in set(names):
-            called = {*_versions(owner, name), *_own_functions(_variable(function, name))} - seen
-            seen |= called
-            pending += called
-    return found
+        return set(names)
+
+    def called_by(function: FunctionType) -> Iterator[FunctionType]:
+        for name in names_of(function):
+            yield from _versions(owner, name)
+            yield from script_functions(_variable(function, name), runs_the_loop)
+
+    return {name for function in walk(roots, called_by) for name in names_of(function)}
 
 
 def _names_in(code: CodeType) -> Iterator[str]:
@@ -87,7 +81,7 @@ def _names_in(code: CodeType) -> Iterator[str]:
 def _versions(owner: object, method: str) -> list[FunctionType]:
     """Return the script's own versions of ``method``, including one on the instance, as in a ``LambdaCallback``."""
     scopes = (getattr(owner, "__dict__", {}), *map(vars, type(owner).__mro__))
-    return [function for scope in scopes for function in _own_functions(scope.get(method))]
+    return [function for scope in scopes for function in script_functions(scope.get(method), runs_the_loop)]
 
 
 def _variable(function: FunctionType, name: str) -> object:
@@ -96,15 +90,3 @@ def _variable(function: FunctionType, name: str) -> object:
         return cells[name].cell_contents if name in cells else function.__globals__.get(name)
     except ValueError:  # The enclosing function has not assigned it yet.
         return None
-
-
-def _own_functions(value: Any) -> list[FunctionType]:
-    """Return ``value`` without its decorators if it is a function outside the libraries, and otherwise nothing."""
-    if type(value) not in (FunctionType, staticmethod, classmethod):
-        return []
-    function = inspect.unwrap(value)
-    is_own = (
-        type(function) is FunctionType
-        and function.__globals__.get("__name__", "").partition(".")[0] not in _LIBRARIES
-    )
-    return [function] if is_own else []

@@ -20,18 +20,10 @@ import torch
 
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
+from torchft_plus.process.code_origin import FRAMEWORKS
 
-_FRAMEWORKS = frozenset(
-    (
-        "accelerate",
-        "lightning",
-        "lightning_fabric",
-        "pytorch_lightning",
-        "transformers",
-        "trl",
-        "torchft_plus",
-    )
-)
+_SEE_THE_GROUP = FRAMEWORKS | {"trl"}
+"""TRL is no library, since we know only some of its trainers. But they all pair these sizes with collectives."""
 _PROPERTIES = ("world_size", "num_processes", "num_nodes", "num_devices", "global_rank", "process_index")
 """The frameworks' functions with these names pass the number on to their caller."""
 _WRAPPERS = (__name__, "torchft_plus.data.copies.identity", "torchft_plus.integrations.hf.world_size_factor")
@@ -181,7 +173,7 @@ def reader() -> FrameType:
 
 
 def _is_framework(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] in _FRAMEWORKS
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in _SEE_THE_GROUP
 
 
 @functools.cache

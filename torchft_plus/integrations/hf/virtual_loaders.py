@@ -21,7 +21,7 @@ from torch.utils.data import (
 )
 
 from torchft_plus.data.copies.identity import Answer, Identity, attribute
-from torchft_plus.data.copies.loader_parts import walk
+from torchft_plus.data.copies.loader_parts import parts_near
 from torchft_plus.data.copies.rank_loaders import Builder
 from torchft_plus.data.copies.unread import Unread
 from torchft_plus.data.indexed.by_index import options_of
@@ -220,7 +220,7 @@ class VirtualLoaders(Builder):
 
 def _shared_parts(loader: Any) -> list[object]:
     """Return the collators and map-style datasets of ``loader``, which may wrap torch's."""
-    inner = [part for part in walk(loader, ()).values() if isinstance(part, DataLoader)]
+    inner = [part for part in parts_near(loader, ()).values() if isinstance(part, DataLoader)]
     datasets = [one.dataset for one in inner if not isinstance(one.dataset, IterableDataset)]
     return [*datasets, *(getattr(one, name, None) for one in inner for name in _SHARED_OPTIONS)]
 

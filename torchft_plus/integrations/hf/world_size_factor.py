@@ -17,10 +17,11 @@ from torchft_plus.config.stock_size import ONE_GROUP
 from torchft_plus.data.copies.identity import current
 from torchft_plus.integrations.common.public_sizes import SIZES, reader
 from torchft_plus.manager.settings import SettingsError
+from torchft_plus.process.code_origin import runs_the_loop
 from torchft_plus.process.patching import replaced
+from torchft_plus.process.walking import autograd_inputs, walk
 from torchft_plus.script.value_flow import constant_of
 
-_LIBRARIES = ("torch", "torchft_plus", "accelerate", "transformers")
 _TRAINERS_LOSS = "transformers.trainer.compute_loss"
 
 
@@ -103,7 +104,7 @@ class WorldSizeFactor:
             name = f"{caller.f_globals.get('__name__')}.{caller.f_code.co_name}"
             if SIZES.reads != reads:
                 self._reads_job_size = True
-            elif name == _TRAINERS_LOSS or name.partition(".")[0] not in _LIBRARIES:
+            elif name == _TRAINERS_LOSS or not runs_the_loop(name):
                 self._readers.add(name)
             return size
 
@@ -112,10 +113,12 @@ class WorldSizeFactor:
 
 def _constant_factors(loss: torch.Tensor) -> Iterator[float]:
     """Yield the Python numbers by which the scalar terms of ``loss`` were multiplied."""
-    nodes: list[Any] = [loss.grad_fn]
+    roots = filter(_is_scalar, [loss.grad_fn])
+    nodes: Iterator[Any] = walk(roots, lambda node: filter(_is_scalar, autograd_inputs(node)))
     for node in nodes:
-        if node is None or any(size != 1 for output in node._input_metadata for size in output.shape):
-            continue
-        nodes += [successor for successor, _ in node.next_functions if successor not in nodes]
         if node.name() == "MulBackward0" and (factor := constant_of(node)) is not None:
             yield factor
+
+
+def _is_scalar(node: Any) -> bool:
+    return node is not None and all(size == 1 for output in node._input_metadata for size in output.shape)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import lighthouse
 from torchft_plus.launch.updates.version_site import CONFIGURATION, SUFFIXES, located
+from torchft_plus.process.code_origin import INSTALL_FOLDERS
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ _MOST_FOLDERS = 10_000
 _MOST_CONFIGURATION_FILES = 5_000
 _ROOT_MARKS = (".git", "pyproject.toml", "setup.py")
 _WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp")
-_NOT_SOURCE = ("__pycache__", "site-packages", "dist-packages", "node_modules")
+_NOT_SOURCE = ("__pycache__", "node_modules", *INSTALL_FOLDERS)
 _INSTALLED = (
     Path(__file__).resolve().parents[2],
     Path(lighthouse.__file__).resolve().parent,

@@ -9,11 +9,10 @@ from __future__ import annotations
 import dataclasses
 import enum
 import functools
+import os
 import sys
-import sysconfig
 from argparse import Namespace
 from collections.abc import Collection, Iterator
-from pathlib import Path
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
 
@@ -21,6 +20,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from torchft_plus.process.code_origin import is_in_project
 from torchft_plus.state.errors import StateError
 
 _found: dict[str, type] = {}
@@ -111,12 +111,8 @@ def _is_script(module: str) -> bool:
     file = getattr(sys.modules.get(module), "__file__", None)
     if module == "__main__" or file is None:
         return module == "__main__"
-    path = Path(file)
-    return not (
-        module.partition(".")[0] in ("torch", "torchft_plus", "lighthouse")
-        or {"site-packages", "dist-packages"} & set(path.parts)
-        or path.is_relative_to(sysconfig.get_path("stdlib"))
-    )
+    # torch may run from a checkout, and a peer must not name its classes.
+    return is_in_project(module, os.fspath(file)) and module.partition(".")[0] != "torch"
 
 
 def blank(kind: type) -> Any:
