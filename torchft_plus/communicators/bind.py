@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
+from torch.distributed import PrefixStore, Store, TCPStore
 
 from lighthouse.common.addresses import BIND_VARIABLE
 from lighthouse.common.addresses import numeric as numeric

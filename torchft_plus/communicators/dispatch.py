@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import HashStore
-from torch.distributed import ProcessGroup
+from torch.distributed import HashStore, ProcessGroup
 
 
 def as_process_group(backend: Any, kind: str, device_type: str) -> Any:

@@ -26,8 +26,8 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import AllgatherOptions, AllToAllOptions, HashStore, Store
-from torch.distributed import AllreduceOptions, ProcessGroupGloo, ReduceOp
+from torch._C._distributed_c10d import AllgatherOptions
+from torch.distributed import AllreduceOptions, AllToAllOptions, HashStore, ProcessGroupGloo, ReduceOp, Store
 
 from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
@@ -399,7 +399,7 @@ def gloo_options(spec: CommunicatorSpec, host: str) -> Any:
 
 def _connect(store: Store, spec: CommunicatorSpec, host: str) -> Any:
     group: Any = ProcessGroupGloo(store, spec.rank, spec.world_size, gloo_options(spec, host))
-    group._set_default_timeout(timedelta(milliseconds=spec.timeout_ms))
+    group.set_timeout(timedelta(milliseconds=spec.timeout_ms))
     return group
 
 

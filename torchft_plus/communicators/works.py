@@ -9,8 +9,7 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 import torch
-from torch._C._distributed_c10d import Work
-from torch.distributed import ReduceOp
+from torch.distributed import ReduceOp, Work
 
 from torchft_plus.communicators.base import Operation
 from torchft_plus.communicators.errors import CommunicatorError

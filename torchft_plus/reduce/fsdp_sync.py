@@ -7,7 +7,6 @@ the last, and the sum in ``.grad`` is rescaled or dropped between two batches, w
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 
 from torchft_plus.process.patching import replaced
+from torchft_plus.state.joiner.fsdp import fsdp_modules
 from torchft_plus.state.model.fsdp import parameter_groups
 
 
@@ -68,9 +68,4 @@ class FsdpSync:
 
 def _fsdp_states() -> list[Any]:
     """Return the state of each ``fully_shard`` call of this process."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")
-    if fsdp is None:
-        return []
-    states = sys.modules["torch.distributed._composable_state"]._module_state_mapping
-    modules = [module for module in list(states) if isinstance(module, fsdp.FSDPModule)]
-    return list(dict.fromkeys(module._get_fsdp_state() for module in modules))
+    return list(dict.fromkeys(module._get_fsdp_state() for module in fsdp_modules()))

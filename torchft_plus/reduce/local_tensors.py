@@ -12,15 +12,12 @@ from torch.distributed.tensor import DTensor
 from torch.nn import Parameter
 
 from torchft_plus.reduce.layout import TensorSpec
+from torchft_plus.state.model.composite import local_of
 
 REDUCIBLE = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
 _DENSE = {torch.strided}
 _layout_of, _shape_of = attrgetter("layout"), attrgetter("shape")
-
-
-def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the local shard of a DTensor, or else the tensor itself. Involves no collective and no autograd."""
-    return tensor._local_tensor if isinstance(tensor, DTensor) else tensor  # pyright: ignore[reportPrivateUsage]
+local_part = local_of
 
 
 def gradient_entry(name: str, parameter: Parameter) -> TensorSpec:

@@ -11,8 +11,7 @@ from functools import partial
 from typing import Any, Protocol
 
 import torch
-from torch._C._distributed_c10d import Work
-from torch.distributed import ReduceOp
+from torch.distributed import ReduceOp, Work
 
 from torchft_plus.communicators.base import Communicator, Operation
 from torchft_plus.communicators.errors import CommunicatorError

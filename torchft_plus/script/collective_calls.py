@@ -12,7 +12,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -22,6 +22,13 @@ Listener = Callable[[str, tuple[Any, ...]], None]
 """Takes the operator's name and arguments. It runs on the caller's thread."""
 _OPERATIONS = ("send", "recv", "alltoall", "reduce", "gather", "scatter", "broadcast")
 _torch_c: Any = torch._C
+
+
+def tensors_in(argument: Any) -> list[torch.Tensor]:
+    """Return the tensors in one or more arguments of an operator, which nests them only in lists."""
+    if isinstance(argument, list | tuple):
+        return [tensor for item in cast("list[object]", argument) for tensor in tensors_in(item)]
+    return [argument] if isinstance(argument, torch.Tensor) else []
 
 
 class _CollectiveCalls:

@@ -8,10 +8,9 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
 from torchft_plus.reduce.backward import current_task
-from torchft_plus.script.collective_calls import COLLECTIVE_CALLS
+from torchft_plus.script.collective_calls import COLLECTIVE_CALLS, tensors_in
 
 _MOVES_DATA = ("send", "recv", "alltoall")
 _KNOWN_LAYOUTS = (
@@ -62,7 +61,7 @@ def _is_exchange(name: str, arguments: tuple[Any, ...], ignored: tuple[str, ...]
         if _calls_through(frame, ignored):
             return False
         frame = frame.f_back
-    tensors = [leaf for leaf in tree_leaves(arguments) if isinstance(leaf, torch.Tensor)]
+    tensors = tensors_in(arguments)
     if name.startswith("scatter") and not any(tensor.requires_grad for tensor in tensors):
         return False  # One rank scatters the batch.
     return name.startswith(_MOVES_DATA) or any(map(_is_activation, tensors))

@@ -24,7 +24,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_leaves
 
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
@@ -37,7 +36,7 @@ from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.process.patching import replaced
 from torchft_plus.reduce.backward import untraced
 from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.script.collective_calls import COLLECTIVE_CALLS
+from torchft_plus.script.collective_calls import COLLECTIVE_CALLS, tensors_in
 from torchft_plus.script.holdings import Declarations
 from torchft_plus.script.skipped_collectives import collectives_after, guarded_gather
 from torchft_plus.script.value_flow import ValueFlow, divisors_in, graph_of, sources_in
@@ -190,7 +189,7 @@ class LossCollectives(StepObserver):
         self._followed.add(kind)
         source = f"the {kind} in {_place(frame)}"
         if "gather" in name and self.refuses:
-            room, given = (sum(tensor.numel() for tensor in tree_leaves(part)) for part in arguments[:2])
+            room, given = (sum(tensor.numel() for tensor in tensors_in(part)) for part in arguments[:2])
             if given and room == given * self._manager.ranks.size * stock_groups():
                 self.stop()
                 raise SettingsError(
@@ -198,8 +197,8 @@ class LossCollectives(StepObserver):
                     f"its result is only logged, size it with torch.distributed.get_world_size(). Otherwise {ONE_GROUP}"
                 )
         if name == "allgather_" and self._manager.ranks.size == 1:
-            self._flow.follow_into_lists(tree_leaves(arguments[1]), source)
-        for tensor in tree_leaves(arguments[0]):
+            self._flow.follow_into_lists(tensors_in(arguments[1]), source)
+        for tensor in tensors_in(arguments[0]):
             if tensor.requires_grad and tensor.numel() == 1:
                 continue  # A loss that is reduced in place for a log keeps its gradient.
             if "gather" in name and tensor._base is not None:

@@ -21,8 +21,9 @@ from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.reduce.backward import current_task
 from torchft_plus.reduce.model_buffers import BufferPlace
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.composite import version_of
 from torchft_plus.state.model.memory import contiguous_local, is_expanded, local_tensor, memory_of
-from torchft_plus.state.model.transient_source import NAME, TransientSource, writes
+from torchft_plus.state.model.transient_source import NAME, TransientSource
 
 logger = logging.getLogger(__name__)
 
@@ -103,7 +104,7 @@ class TransientBuffers(StepObserver):
         job_of(self._manager).emit("warning", **warning_fields(text, _RESERVATION))
 
     def _look(self) -> list[tuple[int, int]]:
-        return [(tensor.data_ptr(), writes(tensor)) for tensor in self._present().values()]
+        return [(tensor.data_ptr(), version_of(tensor)) for tensor in self._present().values()]
 
     def _present(self) -> dict[int, torch.Tensor]:
         """Return the compared buffers. One that has changed its shape is a cache, and is left alone from then on."""

@@ -7,7 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 
-from torchft_plus.sentinel.shared import Bytes, version_of
+from torchft_plus.sentinel.shared import Bytes
+from torchft_plus.state.model.composite import version_of
 from torchft_plus.state.model.digest import host_digest
 
 Result = Callable[[int | None, float], None]

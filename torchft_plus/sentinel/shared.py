@@ -163,8 +163,3 @@ def _part(name: str, local: torch.Tensor, whole: bool, steady: bool) -> Part:
 
 def _kind(local: torch.Tensor) -> str:
     return f"{dtype_name(local.dtype)} {list(local.shape)} {local.device.type}"
-
-
-def version_of(tensor: torch.Tensor) -> int:
-    """Return a tensor's version counter, or 0 for an inference tensor, which has none."""
-    return 0 if tensor.is_inference() else tensor._version

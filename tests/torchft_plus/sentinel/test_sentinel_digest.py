@@ -10,8 +10,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.sentinel.shared import _kind, version_of
+from torchft_plus.sentinel.shared import _kind
 from torchft_plus.state.model import digest as digests
+from torchft_plus.state.model.composite import version_of
 from torchft_plus.state.model.digest import combine, device_digest, host_digest, mix, plain, unsigned
 from torchft_plus.state.model.memory import _DTYPES
 

@@ -28,7 +28,7 @@ class TorchGlooBackend(GlooBackend):
         options.enable_reconfigure = True
         group: Any = ProcessGroupGloo(store.underlying_store, spec.rank, spec.world_size, options)
         connect(group, spec)
-        group._set_default_timeout(timedelta(milliseconds=spec.timeout_ms))
+        group.set_timeout(timedelta(milliseconds=spec.timeout_ms))
         return group
 
 

@@ -18,8 +18,8 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import AllgatherOptions, AllreduceOptions, AllToAllOptions
-from torch.distributed import ReduceOp
+from torch._C._distributed_c10d import AllgatherOptions
+from torch.distributed import AllreduceOptions, AllToAllOptions, ReduceOp
 
 from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec

@@ -21,6 +21,7 @@ import torch
 from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.device.threads import training_stream
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.composite import version_of
 from torchft_plus.state.model.copies import batches, copy_on_device, copy_on_host, has_headroom, written
 from torchft_plus.state.model.load_plan import parts_between
 from torchft_plus.state.model.memory import is_plain_memory, lies_on_host
@@ -91,7 +92,7 @@ class VersionMemory:
         """Names of tensors that a reader needed and that were modified before they were copied."""
         for segment in segments:
             entry = entries[segment.first][1]
-            self._guards.append((entry.local, _counter(entry.local)))
+            self._guards.append((entry.local, version_of(entry.local)))
             data = gather([segment_entry.local for _, segment_entry in entries[segment.first : segment.last]])
             copied = segment.is_batch or not is_plain_memory(entry.local)
             if entry.changes_in_forward and not copied:
@@ -165,7 +166,7 @@ class VersionMemory:
 
     def _has_moved(self, index: int) -> bool:
         tensor, before = self._guards[index]
-        return _counter(tensor) != before
+        return version_of(tensor) != before
 
     def _is_lost(self, index: int) -> bool:
         """Return whether a tensor was modified before it was copied."""
@@ -342,8 +343,3 @@ class VersionMemory:
             else:
                 self._memory[index], self._copied[index] = Bytes(kept), True
                 self._copied_bytes += len(kept)
-
-
-def _counter(tensor: torch.Tensor) -> int:
-    """Return autograd's version counter, which all views of a tensor share."""
-    return 0 if tensor.is_inference() else tensor._version

@@ -27,6 +27,7 @@ from torch import nn
 
 from torchft_plus.process.code_origin import is_library_code
 from torchft_plus.state.errors import StateError
+from torchft_plus.state.model.composite import version_of
 from torchft_plus.state.model.flags import BOOLEANS, Flags
 from torchft_plus.state.model.forward_values import ForwardValues, Rows
 from torchft_plus.state.model.hooks import hooks_of_module, hooks_of_tensor
@@ -679,6 +680,4 @@ def _contents(value: object, depth: int = 2) -> Iterator[object]:
 
 
 def _mark(held: object) -> tuple[int, int]:
-    if isinstance(held, torch.Tensor) and not held.is_inference():
-        return id(held), held._version  # pyright: ignore[reportPrivateUsage]
-    return id(held), 0
+    return id(held), version_of(held) if isinstance(held, torch.Tensor) else 0

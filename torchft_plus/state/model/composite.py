@@ -17,6 +17,11 @@ def local_of(tensor: torch.Tensor) -> torch.Tensor:
     return tensor._local_tensor if isinstance(tensor, DTensor) else tensor  # pyright: ignore[reportPrivateUsage]
 
 
+def version_of(tensor: torch.Tensor) -> int:
+    """Return autograd's version counter, which all views of a tensor share, or 0 for an inference tensor, which has none."""
+    return 0 if tensor.is_inference() else tensor._version  # pyright: ignore[reportPrivateUsage]
+
+
 def parts_of(tensor: torch.Tensor) -> dict[str, torch.Tensor] | None:
     """Return the tensors that hold the data of ``tensor`` on this rank, or None if it has memory of its own."""
     if type(tensor) not in _PLAIN:

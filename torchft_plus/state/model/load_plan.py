@@ -16,7 +16,7 @@ from torchft_plus.state.model.checksums import (
     shared_indices,
     state_digest,
 )
-from torchft_plus.state.model.composite import local_of
+from torchft_plus.state.model.composite import local_of, version_of
 from torchft_plus.state.model.copies import written
 from torchft_plus.state.model.manifest import Manifest
 from torchft_plus.state.model.memory import bytes_of, is_expanded, is_plain_memory, local_tensor
@@ -176,7 +176,7 @@ def _probed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def _touched(target: torch.Tensor) -> tuple[int, int]:
     local = local_of(target.detach()) if isinstance(target, DTensor) else target
-    return (0 if local.is_inference() else local._version), local.data_ptr()
+    return version_of(local), local.data_ptr()
 
 
 def parts_between(

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from torchft_plus.process.code_origin import is_library
-from torchft_plus.state.model.composite import local_of
+from torchft_plus.state.model.composite import local_of, version_of
 
 OF_DEEPSPEED = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn")
 """ZeRO-3 keeps these on the script's modules."""
@@ -88,7 +88,7 @@ def _marks(key: str, value: Any, is_script: bool) -> Iterator[tuple[str, object]
         if not item.requires_grad or (is_script and _is_activation(item))
     ]
     if tensors:
-        versions = [(id(one), 0 if one.is_inference() else one._version) for one in tensors]  # pyright: ignore[reportPrivateUsage]
+        versions = [(id(one), version_of(one)) for one in tensors]
         yield key, _Tensors(versions, tensors)
 
 

@@ -13,7 +13,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-from torchft_plus.state.model.composite import leaves
+from torchft_plus.state.model.composite import leaves, version_of
 
 EXTRA_STATE = "_extra_state"
 _STOCK = ("torch.", "torchtitan.", "torchft_plus.")
@@ -126,7 +126,7 @@ class _Same:
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._tensor = weakref.ref(tensor)
-        self._mark = tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version  # pyright: ignore[reportPrivateUsage]
+        self._mark = tensor.data_ptr(), version_of(tensor)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Same) and self._tensor() is other._tensor() and self._mark == other._mark

@@ -11,6 +11,7 @@ from dataclasses import replace
 import torch
 
 from torchft_plus.state.model.allocate import allocate
+from torchft_plus.state.model.composite import version_of
 from torchft_plus.state.model.manifest import TensorSpec
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.snapshot import Snapshot, manifest_order
@@ -31,7 +32,7 @@ class TransientSource(Source):
 
     def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
         super().__init__(NAME, shared=False)
-        self._tensors = {f"{NAME}/{name}": (tensor, writes(tensor)) for name, tensor in tensors.items()}
+        self._tensors = {f"{NAME}/{name}": (tensor, version_of(tensor)) for name, tensor in tensors.items()}
 
     def capture(self) -> Captured:
         return Captured()
@@ -58,7 +59,7 @@ class TransientSource(Source):
         if tensor is None or name not in self._tensors:
             return
         own, at_start = self._tensors[name]
-        if writes(own) == at_start and (own.shape, own.dtype) == (tensor.shape, tensor.dtype):
+        if version_of(own) == at_start and (own.shape, own.dtype) == (tensor.shape, tensor.dtype):
             with torch.inference_mode(own.is_inference()):
                 own.data.copy_(tensor)
 
@@ -70,8 +71,3 @@ def with_transient_buffers(snapshot: Snapshot, registry: StateRegistry) -> Snaps
         return snapshot
     entries = sorted([*snapshot.entries, *source.for_joiner().items()], key=manifest_order)
     return replace(snapshot, entries=tuple(entries))
-
-
-def writes(tensor: torch.Tensor) -> int:
-    """Return the version counter, which an inference tensor lacks."""
-    return 0 if tensor.is_inference() else tensor._version  # pyright: ignore[reportPrivateUsage]

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 import torch
-from torch._C._distributed_c10d import AllreduceOptions
-from torch.distributed import ReduceOp
+from torch.distributed import AllreduceOptions, ReduceOp
 
 from torchft_plus.communicators.works import InnerWork, SwallowingWork, reduce_op
 from torchft_plus.torchft_api.process_group.registered import Registrable

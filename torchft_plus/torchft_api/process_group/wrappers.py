@@ -12,8 +12,8 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import (
-    AllgatherOptions,
+from torch._C._distributed_c10d import AllgatherOptions
+from torch.distributed import (
     AllreduceCoalescedOptions,
     AllreduceOptions,
     AllToAllOptions,
@@ -21,10 +21,10 @@ from torch._C._distributed_c10d import (
     BroadcastOptions,
     HashStore,
     PrefixStore,
+    ReduceOp,
     ReduceScatterOptions,
     TCPStore,
 )
-from torch.distributed import ReduceOp
 
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.deadlines import state as deadlines

@@ -16,6 +16,7 @@ import torch
 
 from lighthouse.common.messages import Head
 from torchft_plus.state.errors import DisplacedError
+from torchft_plus.state.model.composite import version_of
 from torchft_plus.state.model.memory import local_tensor
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.sources import (
@@ -51,7 +52,7 @@ class Moment:
             name: entry for name, entry in whole.entries if name.partition("/")[0] not in omitted
         }
         self.snapshot = replace(whole, entries=tuple(self._entries.items()))
-        self._versions = {name: _version(entry.local) for name, entry in self._entries.items()}
+        self._versions = {name: version_of(entry.local) for name, entry in self._entries.items()}
         self._copies = {
             name: entry.local.clone()
             for name, entry in self._entries.items()
@@ -62,7 +63,7 @@ class Moment:
 
     def has_changed_tensors(self) -> bool:
         """Return whether a tensor has been written to since, other than through ``.data``."""
-        return any(_version(entry.local) != self._versions[name] for name, entry in self._entries.items())
+        return any(version_of(entry.local) != self._versions[name] for name, entry in self._entries.items())
 
     @contextmanager
     def tensors_restored(self) -> Generator[None]:
@@ -132,7 +133,7 @@ class Moment:
             return self._copies[name]
         if _place(tensor) in kept:
             return local_tensor(kept[_place(tensor)], name)
-        if _version(tensor) != self._versions[name]:
+        if version_of(tensor) != self._versions[name]:
             raise DisplacedError(f"tensor {name!r} has changed")
         return tensor
 
@@ -142,7 +143,3 @@ class Moment:
 
 def _place(tensor: torch.Tensor) -> tuple[int, torch.Size]:
     return tensor.data_ptr(), tensor.shape
-
-
-def _version(tensor: torch.Tensor) -> int:
-    return 0 if tensor.is_inference() else tensor._version  # pyright: ignore[reportPrivateUsage]
