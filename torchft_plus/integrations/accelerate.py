@@ -278,7 +278,7 @@ class Accelerator(_Accelerator):
             place=place,
             before_draw=self._before_draw,
             too_many=self._too_many,
-            set_applies=self.gradient_state._set_sync_gradients,
+            set_applies=lambda applies: setattr(self, "sync_gradients", applies),
             without_effect=self._without_effect,
         )
         self._loader = TrainingLoader(self._job, self._guard, loader, hooks)

@@ -522,8 +522,7 @@ class FaultTolerantMixin(HubUploads):
         if step != self._counted_step:
             if self._running_loss.received_at != step:
                 self._initial_global_step += step - self._counted_step
-                self._total_loss_scalar += self._tr_loss.item()
-                self._tr_loss.zero_()
+                self._add_unlogged_loss()
                 self._globalstep_last_logged = step
             self._counted_step = step
             self.state.epoch = self.callback_handler.epochs_done()
@@ -578,8 +577,11 @@ class FaultTolerantMixin(HubUploads):
     def _extend_loss_to_all_steps(self) -> None:
         """Older versions of Trainer divide the sum of this process's losses by the steps of the whole run."""
         steps = self.state.global_step
-        total = self._total_loss_scalar + self._tr_loss.item()
-        self._total_loss_scalar = total * steps / max(steps - self._initial_global_step, 1)
+        self._add_unlogged_loss()
+        self._total_loss_scalar = self._total_loss_scalar * steps / max(steps - self._initial_global_step, 1)
+
+    def _add_unlogged_loss(self) -> None:
+        self._total_loss_scalar += self._tr_loss.item()
         self._tr_loss.zero_()
 
     def _load_best_model(self) -> None:

@@ -25,6 +25,17 @@ class CountedOnce:
         return self._last[1]
 
 
+def take_over_counts(trainer: Any) -> Callable[[Any], None]:
+    """Stop ``trainer`` from counting tokens and operations, and return its function that counts the tokens of a batch.
+
+    Trainer would count a batch after its step has been committed, and would miss the batches of other virtual ranks.
+    """
+    count_tokens = trainer._track_num_input_tokens
+    trainer._track_num_input_tokens = lambda _: None
+    trainer.store_flos = lambda: setattr(trainer, "current_flos", 0)
+    return count_tokens
+
+
 class JobTotals:
     """Adds up what the contributing groups have counted in each step, also what a subclass adds to the trainer's state.
 
@@ -35,10 +46,8 @@ class JobTotals:
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
         self._manager, self._state, self._ranks = manager, trainer.state, trainer.args.world_size
-        self._count_tokens, self._count_flos = trainer._track_num_input_tokens, trainer.floating_point_ops
-        # Trainer counts a batch after its backward, when the step has already been committed.
-        trainer._track_num_input_tokens = lambda _: None
-        trainer.store_flos = lambda: setattr(trainer, "current_flos", 0)
+        self._count_tokens = take_over_counts(trainer)
+        self._count_flos = trainer.floating_point_ops
         state = trainer.state
         totals = self._totals = {name: getattr(state, name) for name in (_TOKENS, _FLOS)}
         """The job's counts at the last step boundary. Within a step, the trainer's state also has this group's."""

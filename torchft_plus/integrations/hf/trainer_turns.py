@@ -12,6 +12,7 @@ from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep
 from torchft_plus.integrations.hf.gradient_reads import noting_gradient_reads
+from torchft_plus.integrations.hf.trainer_totals import take_over_counts
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 _FIX = (
@@ -37,10 +38,8 @@ class TrainerTurns:
         scale: Callable[[], tuple[float | None, int]],
     ) -> None:
         self._trainer, self._job, self._train_on, self._scale = trainer, job, train_on, scale
-        self._collect, self._count_tokens = trainer.get_batch_samples, trainer._track_num_input_tokens
-        # Trainer's own counts would cover only the first turn.
-        trainer._track_num_input_tokens = lambda _: None
-        trainer.store_flos = lambda: setattr(trainer, "current_flos", 0)
+        self._collect = trainer.get_batch_samples
+        self._count_tokens = take_over_counts(trainer)
         self._steps: Iterator[FrameworkStep] = iter(())
         self.step: FrameworkStep | None = None
         """The step whose batches are running."""
@@ -140,7 +139,7 @@ class TrainerTurns:
     def _compute_further(self, step: FrameworkStep, model: Any) -> None:
         batches, items = self._begin_turn(step) if step.begins_turn else self._turn
         accelerator = self._trainer.accelerator
-        accelerator.gradient_state._set_sync_gradients(step.ends_turn)
+        accelerator.sync_gradients = step.ends_turn
         syncs = step.ends_turn or accelerator.gradient_state.plugin_kwargs.get("sync_each_batch", False)
         with nullcontext() if syncs else accelerator.no_sync(model):
             self._compute(step, model, batches[step.index], items)

@@ -294,7 +294,7 @@ class Checkpointing(_Base):
             lambda: own or newer or ([path] if path else _last_checkpoints(savers)), load, folder
         )
         if chosen is None:
-            connector._ckpt_path, connector._loaded_checkpoint = None, {}
+            _forget_checkpoint(connector)
             if not (storage.from_peers or any(saver.save_last for saver in savers)):
                 storage.warn(
                     'ckpt_path is "last", but no ModelCheckpoint has save_last, so training starts from step 0'
@@ -312,8 +312,8 @@ class Checkpointing(_Base):
         if not (self._fitting and checkpoint):
             restore()
             return
-        if not self._job.storage.load_more(connector._ckpt_path, restore):
-            connector._ckpt_path, connector._loaded_checkpoint = None, {}
+        if not self._job.storage.load_more(self._trainer.ckpt_path, restore):
+            _forget_checkpoint(connector)
             return
         if loops := checkpoint.get("loops"):
             self._closed_epochs = loops["fit_loop"]["epoch_progress"]["current"]["processed"]
@@ -385,6 +385,11 @@ def _last_checkpoints(savers: list[Any]) -> list[str]:
                     with suppress(FileNotFoundError):  # The writer has removed it.
                         found[url] = is_last, filesystem.modified(path)
     return sorted(found, key=found.__getitem__, reverse=True)
+
+
+def _forget_checkpoint(connector: Any) -> None:
+    connector._ckpt_path = None
+    connector._loaded_checkpoint = {}
 
 
 def _after_uploads(io: Any, function: Callable[[], object]) -> Future[Any]:

@@ -11,7 +11,6 @@ import torch
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.pl.package import package_of
-from torchft_plus.manager.job.exits.evaluation import evaluations_of
 from torchft_plus.manager.job.saves.storage_errors import cause_of
 from torchft_plus.process.patching import replaced
 
@@ -23,17 +22,9 @@ def make_interruptible(trainer: Any, job: Job) -> None:
     """Let the group leave between two batches of the validations in ``fit``."""
     loop = trainer.fit_loop.epoch_loop.val_loop
     stock_run = loop.run
-    stock_step = trainer.strategy.validation_step
-
-    def validation_step(*args: Any, **kwargs: Any) -> Any:
-        evaluations_of(job.manager).between_batches()
-        return stock_step(*args, **kwargs)
 
     def run() -> Any:
-        with (
-            job.evaluating(partial(_place, trainer)),
-            replaced(trainer.strategy, validation_step=validation_step),
-        ):
+        with job.evaluating(partial(_place, trainer)):
             return stock_run()
 
     loop.run = run
@@ -41,7 +32,7 @@ def make_interruptible(trainer: Any, job: Job) -> None:
 
 def _place(trainer: Any) -> dict[str, Any]:
     loop = trainer.fit_loop.epoch_loop
-    ends_epoch = bool(loop._is_training_done)
+    ends_epoch = 0 <= trainer.max_steps <= trainer.global_step or bool(loop._num_ready_batches_reached())
     metrics = dict(trainer._logger_connector._callback_metrics)
     if ends_epoch:
         metrics |= loop._results.metrics(on_step=False)["callback"]

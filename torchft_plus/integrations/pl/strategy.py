@@ -32,6 +32,7 @@ from torchft_plus.integrations.pl.package import Launcher, Package, environment_
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.integrations.pl.progress import TrainingLoader
 from torchft_plus.integrations.pl.turns import Turns, can_split_turns, obstacle_in, takes_iterator
+from torchft_plus.manager.job.exits.evaluation import evaluations_of
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
@@ -490,6 +491,11 @@ class FaultTolerant(Checkpointing):
             attributes_of(self.manager.state).set_modes_aside(
                 {module: modes[name] for name, module in modules if name in modes}
             )
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        if self._fitting:
+            evaluations_of(self.manager).between_batches()
+        return super().validation_step(*args, **kwargs)
 
     def on_validation_end(self) -> None:
         if self._fitting and self.manager.started:

@@ -19,6 +19,7 @@ from torchft_plus.integrations.pl.logs import JobLogs
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.state.joiner.fsdp import reshard_all
+from torchft_plus.state.model.composite import version_of
 
 _ONE_TURN_FIX = (
     "Under Lightning that loop is training_step and the backward, which a group runs for other groups' batches too. Move "
@@ -175,7 +176,7 @@ class Turns:
         loop, call = trainer.fit_loop.epoch_loop, package_of(trainer).calls
         batch = trainer.precision_plugin.convert_input(batch)
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
-        batch = call._call_strategy_hook(trainer, "batch_to_device", batch, dataloader_idx=0)
+        batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
         if self._hooks_change_batch:
             if not self._has_repeated_hooks:
                 self._has_repeated_hooks = True
@@ -222,7 +223,4 @@ def takes_iterator(module: Any) -> bool:
 def _contents(batch: Any) -> list[tuple[Any, int]]:
     """Return the values in ``batch``, each with the number of writes to it."""
     leaves = tree_leaves(dict(batch) if hasattr(batch, "keys") and hasattr(batch, "items") else batch)
-    return [
-        (leaf, leaf._version if isinstance(leaf, torch.Tensor) and not leaf.is_inference() else 0)  # pyright: ignore[reportPrivateUsage]
-        for leaf in leaves
-    ]
+    return [(leaf, version_of(leaf) if isinstance(leaf, torch.Tensor) else 0) for leaf in leaves]
