@@ -14,6 +14,8 @@ Traits = Mapping[str, str]
 OPTIMIZER = "optimizer settings"
 GROUPS = "number of groups"
 INNER_OPTIMIZER = "inner optimizer settings"
+RATE = "given learning rate"
+"""From the command, its files or a variable. With an inner optimizer, each group may have its own."""
 SEED = "seed"
 COMMAND = "command or folders"
 LAUNCHER = "launcher"
@@ -30,7 +32,7 @@ def _share_launcher(one: Traits, other: Traits) -> bool:
 
 def restart_key(replica_id: str, traits: Traits) -> str:
     """Return what a group knows about itself before it has built anything, and a scheduler's restart keeps."""
-    return f"{replica_id} {traits.get(COMMAND)} {traits.get(SEED)}"
+    return f"{replica_id} {traits.get(COMMAND)} {traits.get(SEED)} {traits.get(RATE)}"
 
 
 def differences(new: Traits, run: Collection[Traits]) -> list[str]:
@@ -47,7 +49,7 @@ def surprises(new: Traits, run: Collection[Traits]) -> list[str]:
 
 def signs_of_another_run(new: Traits, run: Collection[Traits]) -> list[str]:
     """Return the differences if they show that ``new`` does not belong to ``run``, and otherwise nothing."""
-    signs = surprises(new, run)
+    signs = [name for name in surprises(new, run) if name != RATE]
     if not any(len(run) >= _LEAST_GROUPS[name] for name in signs if name in _LEAST_GROUPS):
         return []
     if OPTIMIZER in signs:

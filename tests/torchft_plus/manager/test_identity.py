@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from lighthouse.core.kinship import COMMAND, OPTIMIZER, SEED, differences
+from lighthouse.core.kinship import COMMAND, OPTIMIZER, RATE, SEED, differences, signs_of_another_run
 from torchft_plus.manager.settings import Settings
 from torchft_plus.manager.start.identity import describe
 from torchft_plus.process.launch_id import launch_id, new_incarnation
@@ -18,7 +18,7 @@ from torchft_plus.process.launch_id import launch_id, new_incarnation
         ("--out a", "--out=a", []),
         ("--out a", "--out b", [COMMAND]),
         ("", "--debug.seed 7", [SEED]),
-        ("optim.lr=0.1", "optim.lr=0.2", [COMMAND, OPTIMIZER]),
+        ("optim.lr=0.1", "optim.lr=0.2", [RATE, OPTIMIZER]),
     ],
 )
 def test_flags(monkeypatch, one, other, expected):
@@ -29,6 +29,20 @@ def test_flags(monkeypatch, one, other, expected):
         return describe(settings, [], 2, windowed=False).traits
 
     assert differences(traits(one), [traits(other)]) == expected
+
+
+@pytest.mark.parametrize(
+    ("windowed", "flags", "is_refused"),
+    [(True, "--lr 0.2", False), (True, "--lr 0.2 --out b", True), (False, "--lr 0.2", True)],
+)
+def test_only_a_group_with_an_inner_optimizer_may_have_its_own_rate(monkeypatch, windowed, flags, is_refused):
+    settings = Settings.resolve(min_replica_size=1, lighthouse_address="127.0.0.1:1", environment={})
+
+    def traits(flags):
+        monkeypatch.setattr(sys, "argv", ["train.py", *flags.split()])
+        return describe(settings, [], 3, windowed).traits
+
+    assert bool(signs_of_another_run(traits(flags), [traits("--lr 0.1")] * 2)) == is_refused
 
 
 def test_a_launch_keeps_its_id_after_a_group_was_given_up(monkeypatch):

@@ -41,9 +41,8 @@ def describe(
     """Return this group's identity. ``groups`` is the number of groups that share the data, if it is known."""
     given = _given()
     traits = _traits_of_command(given)
-    rates = [value for name, value in given if _RATE.search(name)]
     traits[kinship.INNER_OPTIMIZER if windowed else kinship.OPTIMIZER] = _digest(
-        (rates, [*map(_options, optimizers)])
+        (traits[kinship.RATE], [*map(_options, optimizers)])
     )
     if groups is not None:
         traits[kinship.GROUPS] = _digest(groups)
@@ -73,8 +72,13 @@ def _given() -> list[tuple[str, str]]:
 
 
 def _traits_of_command(given: Sequence[tuple[str, str]]) -> dict[str, str]:
-    command = [(name, value) for name, value in given if not (_SEED.search(name) or _PLACE.search(name))]
+    command = [
+        (name, value)
+        for name, value in given
+        if not any(kind.search(name) for kind in (_SEED, _RATE, _PLACE))
+    ]
     return {
+        kinship.RATE: _digest([value for name, value in given if _RATE.search(name)]),
         kinship.SEED: _digest([value for name, value in given if _SEED.search(name)]),
         kinship.COMMAND: _digest((sys.argv[:1], command, _working_folder(), os.environ.get(EVENTS_VARIABLE))),
     }
