@@ -67,6 +67,14 @@ def test_the_best_model_stays_the_newest_checkpoint_for_other_commands(tmp_path,
         assert loaded_step(tmp_path) == step, text
 
 
+def test_another_script_loads_the_save_if_the_folder_has_no_checkpoint(tmp_path, command):
+    with lone_job() as job:
+        job.manager.load_checkpoint(tmp_path)
+        left = leave(job)
+    command("export.py")
+    assert loaded_step(tmp_path) == left
+
+
 def test_the_next_experiment_branches_from_the_same_checkpoint(tmp_path, command):
     with lone_job() as job:
         job.train(2, tmp_path / "base")

@@ -2,7 +2,8 @@
 
 The script has not asked for that save, so it is kept apart from its checkpoints, in ``FOLDER/.torchft_plus/left-KEY``. The
 key covers the script and the newest checkpoint in ``FOLDER``. So another script never loads the save, and nobody does once
-that checkpoint has been removed or followed by another.
+that checkpoint has been removed or followed by another. If ``FOLDER`` has no checkpoint, the save displaces nothing, so the
+key leaves the script out.
 """
 
 from __future__ import annotations
@@ -72,7 +73,8 @@ def without_resume_options(words: Sequence[str]) -> list[str]:
 
 def _name_for_script(folder: RankFolder) -> str:
     newest = max((head.order for head in folder.committed(folder.listing())), default=None)
-    return f"left-{_digest([os.path.basename(sys.argv[0]), newest])}"
+    script = "" if newest is None else os.path.basename(sys.argv[0])
+    return f"left-{_digest([script, newest])}"
 
 
 def command_digest() -> str:
