@@ -25,6 +25,7 @@ from torchft_plus import GracefulExit, Manager, SettingsError, StateError
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.common.staging import Staging
 from torchft_plus.integrations.common.storage import Storage
+from torchft_plus.integrations.fabric import FaultTolerantStrategy as FabricStrategy
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.transformers import Trainer
 from torchft_plus.manager.job.resuming import loading
@@ -362,6 +363,19 @@ def test_lightning_finds_its_last_checkpoint_in_the_loggers_folder(fit, new_mana
     fit_in(tmp_path, FaultTolerantStrategy(new_manager()), 4, "last", version)
     assert fit_in(tmp_path, FaultTolerantStrategy(new_manager()), 6, "last") == 2
     assert [path.parts[-3] for path in tmp_path.rglob("last*.ckpt")] == [version or "version_0"]
+
+
+def test_fabric_names_the_version_in_which_the_same_command_has_saved(fit, new_manager, tmp_path, caplog):
+    for number in range(2):
+        assert "version=0" not in caplog.text
+        logger = lightning.fabric.loggers.CSVLogger(tmp_path)
+        fabric = lightning.Fabric(
+            accelerator="cpu", strategy=FabricStrategy(manager=new_manager()), loggers=logger
+        )
+        fabric.launch()
+        assert logger.version == number
+        torch.save({}, f"{logger.log_dir}/last.ckpt")
+    assert "give the logger version=0" in caplog.text
 
 
 def test_each_task_of_a_lightning_sweep_resumes_its_own_version(fit, new_manager, tmp_path, monkeypatch):

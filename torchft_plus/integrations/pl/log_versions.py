@@ -120,14 +120,23 @@ class _Versions:
                     "command has saved: give the logger a version to start a new run"
                 )
                 return number
-        has_saves = not all(map(_LOGS.fullmatch, self._names(SHARED_VERSION)))
-        if has_saves and (resumes_autosave or continues is not Continues.NONE):
+        if self._has_saves(SHARED_VERSION) and (resumes_autosave or continues is not Continues.NONE):
             self._job.storage.warn(
                 f"this run continues in {self._root}/{SHARED_VERSION}, where an earlier release has saved: rename "
                 "that folder to start a new run"
             )
             return SHARED_VERSION
+        for number, owner in owners.items() if continues is Continues.SHARED else ():
+            if owner.command == self._own.command and self._has_saves(f"version_{number}"):
+                self._job.storage.warn(
+                    f"this run gets a new version, as in the stock job, although the same command has saved in "
+                    f"{self._root}/version_{number}: to continue there, give the logger version={number}"
+                )
+                break
         return None
+
+    def _has_saves(self, folder: str) -> bool:
+        return not all(map(_LOGS.fullmatch, self._names(folder)))
 
     def _take_next(self) -> int | str:
         vars(self._logger)["_version"] = None
