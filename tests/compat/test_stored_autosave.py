@@ -1,6 +1,9 @@
 """A job resumes from the autosave that a release has written."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,3 +20,18 @@ def test_a_job_continues_from_the_autosave(tmp_path, release):
     observed = json.loads((tmp_path / "observed.json").read_text())
     assert observed["steps"] == list(range(SAVED_STEP, STEPS))
     assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+    assert not list(tmp_path.rglob("job.json"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("ending", "status"), [("sys.exit()", 0), ("sys.exit(1)", 1), ("raise SystemExit(1)", 1), ("1 / 0", 1)]
+)
+def test_without_a_launcher_only_a_failed_job_can_resume(tmp_path, ending, status):
+    unpack(Path(__file__).with_name("fixtures") / "0.4.0/autosave.tar.xz", tmp_path)
+    code = f"import sys, stored_autosave; stored_autosave.job(); {ending}"
+    variables = {"NUM_REPLICA_GROUPS": "1", "TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}
+    environment = os.environ | variables | {"PYTHONPATH": str(Path(__file__).parent)}
+    assert subprocess.call([sys.executable, "-c", code], cwd=tmp_path, env=environment, timeout=200) == status
+    assert (tmp_path / "observed.json").exists()
+    assert (tmp_path / "autosave/job.json").exists() == bool(status)

@@ -1,4 +1,4 @@
-"""Removes a run's autosaves when it has ended. Only the launcher knows whether the job has succeeded."""
+"""Removes a run's autosaves when it has ended. Without a launcher, the ranks do that."""
 
 from __future__ import annotations
 

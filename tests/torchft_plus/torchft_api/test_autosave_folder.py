@@ -20,7 +20,7 @@ from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
 from torchft_plus.config.options import Options
 from torchft_plus.launch.autosaves import clean_up
-from torchft_plus.manager.job.autosaves import autosave
+from torchft_plus.manager.job.autosaves import autosave, removal
 from torchft_plus.manager.job.autosaves import guards as autosave_guards
 from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.saves import folder_save
@@ -119,6 +119,20 @@ def test_a_run_that_has_lost_its_claim_changes_nothing_and_says_so(folder, apart
         assert steps_in(folder) == [2, 4]
         finish(second)
     assert not folder.exists()
+
+
+@pytest.mark.parametrize("layout", [{"groups": 2}, {"ranks": 2}], ids=str)
+def test_without_a_launcher_the_last_rank_to_succeed_removes_the_autosaves(folder, monkeypatch, layout):
+    ranks = []
+    monkeypatch.setattr(removal.Removal, "run_at_exit", lambda rank: ranks.append(rank))
+    monkeypatch.setattr(removal.exit_report, "has_succeeded", lambda: True)
+    run_all(lambda job: autosave_step(job, 2), **layout)
+    (folder.parent / "job.json").write_text("the script's")
+    ranks[0].end(None)
+    ranks[1].end("OSError: the export has failed")
+    assert steps_in(folder) == [2]
+    ranks[1].end(None)
+    assert list(folder.parent.iterdir()) == [folder.parent / "job.json"]
 
 
 def test_a_run_that_loses_its_claim_within_a_write_does_not_prune(folder, monkeypatch):

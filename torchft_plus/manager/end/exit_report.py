@@ -10,13 +10,16 @@ launcher sees the status itself, so its ranks keep Python's own ``sys.exit``.
 
 from __future__ import annotations
 
+import dis
 import functools
 import inspect
 import logging
+import multiprocessing
 import os
 import signal
 import sys
 import threading
+from types import FrameType
 from typing import Any, NoReturn
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, tell_events_of
@@ -38,7 +41,9 @@ class _Reporter:
         self.settings: Settings | None = None
         self.pid = 0
         self.exit_code: object = None
-        """The argument of the ``sys.exit`` that ends the process."""
+        """The argument of the ``sys.exit`` that ends the process, with 0 for None."""
+        self.script: FrameType | None = None
+        """The outermost frame of the main thread."""
 
     def end(self, reason: str | None) -> None:
         """See ``process_end.Ending``."""
@@ -84,6 +89,10 @@ def watch(settings: Settings) -> None:
     """Report for this rank if the process fails, before or after ``Manager.shutdown``."""
     _reporter.settings, _reporter.pid = settings, os.getpid()
     process_end.end_with_process(_reporter)
+    frame = inspect.currentframe() if threading.current_thread() is threading.main_thread() else None
+    while frame is not None:
+        _reporter.script = frame
+        frame = frame.f_back
 
 
 def _status_after(error: BaseException) -> int:
@@ -100,7 +109,7 @@ class _Exit(SystemExit):
         if name == "code" and (frame := inspect.currentframe()) is not None:
             reader = frame.f_back
             if reader is None or reader.f_globals.get("__name__") == "multiprocessing.process":
-                _reporter.exit_code = value
+                _reporter.exit_code = 0 if value is None else value
         return value
 
 
@@ -109,7 +118,7 @@ _python_exit = sys.exit
 
 @functools.wraps(_python_exit)
 def _exit(status: Any = None, /) -> NoReturn:
-    if _reporter.pid == os.getpid() and threading.current_thread() is threading.main_thread() and status:
+    if _reporter.pid == os.getpid() and threading.current_thread() is threading.main_thread():
         raise _Exit(status)
     _python_exit(status)
 
@@ -117,6 +126,19 @@ def _exit(status: Any = None, /) -> NoReturn:
 def exit_code() -> object:
     """Return the argument of a ``sys.exit`` with an error that is ending this process, if that was noticed."""
     return _reporter.exit_code
+
+
+def has_succeeded() -> bool:
+    """Return whether this process is certain to exit with status 0. Call from an ``Ending``.
+
+    ``raise SystemExit(1)`` leaves no trace, so the script must have called ``sys.exit`` or have run to its end.
+    """
+    if multiprocessing.parent_process() is not None:
+        return False  # The script continues in the parent.
+    if _reporter.exit_code is not None:
+        return _reporter.exit_code == 0
+    script = _reporter.script
+    return script is not None and dis.opname[script.f_code.co_code[script.f_lasti]].startswith("RETURN_")
 
 
 if not os.environ.get("TORCHFT_PLUS_LAUNCHED"):

@@ -13,6 +13,7 @@ import logging
 import math
 import os
 import shutil
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -32,6 +33,7 @@ from torchft_plus.manager.job.autosaves.claim import Claim, ClaimLost
 from torchft_plus.manager.job.autosaves.evidence import Sample
 from torchft_plus.manager.job.autosaves.proof import ResumeProof
 from torchft_plus.manager.job.autosaves.record import Record
+from torchft_plus.manager.job.autosaves.removal import Removal
 from torchft_plus.manager.job.autosaves.sharing import Sharing
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.resuming.folder_load import Search
@@ -90,7 +92,7 @@ class Autosave(StepObserver):
     """The autosaves of one rank. All ranks of a group make the same calls, on the training thread.
 
     A folder that the user has named carries the job across launches, and its problems are errors. The launcher's default
-    folder serves one run, which its problems must not end. Only the launcher removes a folder.
+    folder serves one run, which its problems must not end. The launcher removes a folder, or else ``Removal``.
 
     Args:
         job, runtime: the Manager's.
@@ -497,6 +499,20 @@ class Autosave(StepObserver):
 
     def before_shutdown(self) -> None:
         self._sharing.stop()
+        settings = self._settings
+        role = self._job.role
+        if settings.has_watchdog or self._runtime.loop.core.ended or sys.exception() is not None:
+            return
+        if role.head is None or settings.replica_id not in role.members:
+            return
+        Removal(
+            self._folder,
+            self._given if self._continues_earlier else None,
+            role.head,
+            rank=role.members.index(settings.replica_id) * settings.group_world_size + settings.group_rank,
+            ranks=len(role.members) * settings.group_world_size,
+            timeout_s=settings.timeout_ms / 1000,
+        ).run_at_exit()
 
 
 def autosave_of(manager: Any) -> Autosave | None:
