@@ -10,11 +10,17 @@ PROTOCOL = 5
 UNVERSIONED = 0
 """Protocols 1 and 2 send no version. ``lighthouse.server.legacy`` tells them apart."""
 
-_RELEASES = {1: "0.1.0, commit 5e2441e", 2: "0.1.0, commit bf1a26e", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
+_RELEASES = {
+    1: "0.1.0, commit 5e2441e",
+    2: "0.1.0, commit bf1a26e",
+    3: "0.2.0",
+    4: "0.3.0",
+    5: "0.4.0 or 0.5.0",
+}
 
 
 def describe_protocol(protocol: int) -> str:
-    """Name a protocol and the release that introduced it."""
+    """Name a protocol and the releases that speak it."""
     if protocol == UNVERSIONED:
         return "protocol 1 or 2 (torchft-plus 0.1.0)"
     release = f"torchft-plus {_RELEASES[protocol]}" if protocol in _RELEASES else "a later release"
