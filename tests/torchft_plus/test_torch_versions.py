@@ -1,5 +1,6 @@
 """What differs between the supported versions of torch. The long tier also runs this on the older ones."""
 
+import contextlib
 import math
 import os
 from unittest import mock
@@ -10,12 +11,15 @@ import torch.distributed as dist
 from rank_processes import run_ranks
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, debug, distribute_tensor
+from torch.optim import SGD, lr_scheduler, swa_utils
 
 from lighthouse.common import exit_status
 from torchft_plus import ProcessGroupGloo
 from torchft_plus.manager import survivor
 from torchft_plus.process import standby
 from torchft_plus.reduce.ordered_norms import ordered_norms
+from torchft_plus.script.schedulers import register_schedulers
+from torchft_plus.state import StateError, StateRegistry
 
 VALUES = torch.tensor([1.0, -7.0, 2.0, 3.0, 0.5, 4.0])
 ORDERS = (1, 2, math.inf, -math.inf)
@@ -60,3 +64,35 @@ def test_restarting_one_rank_is_refused_before_training_if_torch_cannot_clear_it
         survivor.run(lambda: pytest.fail("the program was started"))
     end.assert_called_once_with(exit_status.REFUSED)
     assert 'launch.restart = "rank"' in capfd.readouterr().err
+
+
+def refused_by_torch_2_9(advice):
+    return pytest.raises(StateError, match=advice) if torch.__version__ < "2.10" else contextlib.nullcontext()
+
+
+def test_a_sequence_of_schedules_for_a_tensor_is_refused_only_where_torch_corrupts_it():
+    optimizer = SGD([torch.zeros(1)], lr=torch.tensor(1.0))
+    parts = [lr_scheduler.LinearLR(optimizer, 0.5), lr_scheduler.StepLR(optimizer, 2)]
+    register_schedulers(StateRegistry(), [optimizer], parts)
+    sequence = lr_scheduler.SequentialLR(optimizer, parts, [4])
+    with refused_by_torch_2_9("pass lr as a float") as refusal:
+        register_schedulers(StateRegistry(), [optimizer], [sequence])
+    assert (refusal is None) == (parts[1].base_lrs[0].item() == 1.0)
+
+
+def test_the_advice_for_a_scheduler_that_saves_a_function_works():
+    def registered(steps):
+        optimizer, registry = SGD([torch.zeros(1)], lr=1.0), StateRegistry()
+        schedule = swa_utils.SWALR(optimizer, 0.1)
+        with refused_by_torch_2_9("register_values"):
+            register_schedulers(StateRegistry(), [optimizer])
+        registry.register_values("scheduler", schedule.state_dict, schedule.load_state_dict)
+        register_schedulers(registry, [optimizer])
+        for _ in range(steps):
+            optimizer.step()
+            schedule.step()
+        return registry, schedule
+
+    (donor, schedule), (joiner, joining) = registered(3), registered(0)
+    joiner.apply_values(donor.snapshot().values)
+    assert joining.state_dict() == schedule.state_dict()

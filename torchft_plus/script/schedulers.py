@@ -19,7 +19,7 @@ from torchft_plus.process.heap import instances_of
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.probing import is_saved_directly
 from torchft_plus.state.model.registry import StateRegistry, register_for_script
-from torchft_plus.state.model.schedulers import children_of, refuse_what_is_not_plain
+from torchft_plus.state.model.schedulers import children_of, refuse_aliased_rate, refuse_what_is_not_plain
 
 
 def schedulers_of(optimizers: Collection[Optimizer]) -> list[LRScheduler]:
@@ -74,7 +74,7 @@ def register_schedulers(
         declared: Schedulers to register in any case. Stored names do not depend on whether a scheduler was declared.
 
     Raises:
-        StateError: A scheduler holds something that is not a plain value.
+        StateError: A scheduler holds something that is not a plain value, or a joiner could not continue it.
     """
     found = schedulers_of(optimizers)
     known = {id(candidate) for candidate in found} | {
@@ -82,6 +82,7 @@ def register_schedulers(
     }
     missed = {id(candidate): candidate for candidate in declared if id(candidate) not in known}
     for index, scheduler in enumerate([*found, *missed.values()]):
+        refuse_aliased_rate(scheduler)
         if is_saved_directly(registry.sources.values(), scheduler):
             continue
         try:

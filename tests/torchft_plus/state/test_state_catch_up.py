@@ -50,6 +50,8 @@ def _make(seed: int, name: str) -> Replica:
 
 @pytest.fixture(name="donor_and_joiner", params=list(OPTIMIZERS))
 def _donor_and_joiner(request: pytest.FixtureRequest) -> Iterator[tuple[Replica, StateServer, Replica]]:
+    if request.param == "adamw tensor lr" and torch.__version__ < "2.10":
+        pytest.skip("refused with SequentialLR: see test_torch_versions.py")
     donor, joiner = _make(1, request.param), _make(2, request.param)
     donor.train(1, 6)
     server = StateServer(donor.registry)

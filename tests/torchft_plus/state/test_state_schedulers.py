@@ -75,6 +75,8 @@ def options(optimizer: Optimizer) -> list[dict[str, object]]:
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.*", "ignore:.*epoch.*")
 @pytest.mark.parametrize("kind", list(SCHEDULERS))
 def test_a_joiner_continues_the_schedule_like_plain_torch(kind: str) -> None:
+    if kind == "swa" and torch.__version__ < "2.10":
+        pytest.skip("refused unless the script registers it: see test_torch_versions.py")
     donor, schedule = make(kind)
     joiner, joining = make(kind)
     registries = []

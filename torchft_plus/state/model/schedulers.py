@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchft_plus.state.errors import StateError
@@ -29,3 +30,18 @@ def refuse_what_is_not_plain(scheduler: LRScheduler) -> None:
                 f"the learning-rate schedule of a restarted group would be wrong, since {error}; or register this "
                 'scheduler with your own getter and setter: manager.state.register_values("scheduler", get, set)'
             ) from error
+
+
+def refuse_aliased_rate(scheduler: LRScheduler) -> None:
+    """Raise StateError if torch 2.9's ``SequentialLR`` has made one tensor of the current and the initial learning rate.
+
+    Each step then overwrites the schedule's base rates, but not those of a joiner, which are copies.
+    """
+    if torch.__version__ >= "2.10":
+        return
+    for group in getattr(getattr(scheduler, "optimizer", None), "param_groups", ()):
+        if isinstance(rate := group.get("lr"), torch.Tensor) and rate is group.get("initial_lr"):
+            raise StateError(
+                f"SequentialLR of torch {torch.__version__} overwrites its initial learning rate if lr is a tensor, so"
+                " a restarted group would follow another schedule: pass lr as a float, or use torch 2.10 or newer"
+            )
