@@ -66,7 +66,7 @@ ABANDONED_CALLS = Deadline(
 )
 DESTRUCTORS = Deadline(
     300,
-    "C++ destructors after Python has ended, if such a call is still blocked",
+    "C++ destructors after Python has ended, if an abandoned library call is still blocked",
     "SIGALRM ends the process.",
     Cost.PROCESS,
 )

@@ -154,7 +154,7 @@ UNACCEPTED_POD = Deadline(
     60.0, "A Kubernetes node to take a host's new pod", "The launcher deletes the pod.", Cost.PROCESS
 )
 SERVICE_POD = Deadline(
-    15.0, "The unreachable node of any other pod", "Kubernetes replaces the pod.", Cost.PROCESS
+    15.0, "The unreachable node of a pod that runs no host", "Kubernetes replaces the pod.", Cost.PROCESS
 )
 
 # --- stacks -------------------------------------------------------------------------------------------------

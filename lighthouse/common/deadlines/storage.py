@@ -36,7 +36,8 @@ FIRST_WRITER = Deadline(
 RETURNING_WRITER = Configured(
     "`timeout_ms`",
     60,
-    "Group 0 in such a barrier, if it has failed to start, has died in a run with no step left, or the job has trained before",
+    "Group 0 in a barrier before the first step, if it has failed to start, "
+    "has died in a run with no step left, or the job has trained before",
     "The group warns, and passes the barrier.",
     Cost.NOTHING,
 )
@@ -58,7 +59,7 @@ OTHER_PARTS = Deadline(
 OTHER_GROUPS = Configured(
     "`busy_timeout_ms`",
     1800,
-    "A live group, in a later barrier or the last save",
+    "A live group, in a barrier after the first step, or in the last save",
     "The group warns, and continues its script.",
     Cost.NOTHING,
 )
