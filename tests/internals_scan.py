@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 OURS = ("torchft_plus", "lighthouse")
-_SKIPPED = re.compile(r"/pb/|/simulator/|/internals/table/|/v04/contract.py")
+_SKIPPED = re.compile(r"/pb/|/simulator/|/internals/table/")
 """Generated code, code that never meets a user's process, and the table itself."""
 
 METHODS = {
@@ -24,9 +24,9 @@ METHODS = {
     "source": "getsource getsourcelines",
     "heap": "get_objects get_referrers get_referents getrefcount __subclasses__",
     "closures": "__closure__ __globals__ cell_contents getclosurevars",
-    "autograd": "next_functions",
+    "autograd": "next_functions autograd_inputs",
     "tensors": "__torch_function__ __torch_dispatch__",
-    "walk": "getmembers",
+    "walk": "getmembers walking.walk instance_dict",
 }
 """The names that reveal each kind of introspection. A loop over an object's attributes is a walk too."""
 _METHOD_OF = {name: method for method, names in METHODS.items() for name in names.split()}
@@ -49,8 +49,10 @@ _ALSO_OURS = {
     "_optimizers",
     "_error",
     "_results",
+    "_total_loss_scalar",
+    "_initial_global_step",
 }
-"""Our classes have attributes of these names too, but read them only through ``self``."""
+"""Our classes set attributes of these names too. A use that is not through ``self`` means another package's."""
 
 NOT_FOREIGN = {
     "autopatch/lightning_trainer.py": "patch() _shows_job",
@@ -58,6 +60,9 @@ NOT_FOREIGN = {
     "changes.py": "_is_recorded",
     "commands/rendering.py": "walk",
     "communicators/gloo.py": "watcher",
+    "communicators/nccl/api.py": "restype",
+    "device/runtime.py": "restype",
+    "communicators/operation.py": "_tensors",
     "compat/old_names.py": "is_full record _early",
     "data/step.py": "loss",
     "data/step_loader.py": "leave _accumulate_across_epochs",
@@ -68,6 +73,7 @@ NOT_FOREIGN = {
     "hf/trainer_loss.py": "_set()",
     "hf/virtual_loaders.py": "prepare() _is_prepared_for_virtual_rank",
     "injected/faults.py": "trailer",
+    "integrations/accelerate.py": "_accumulate_across_epochs",
     "integrations/common/job.py": "capture _terms",
     "integrations/lightning.py": "_is_over _savers",
     "integrations/transformers.py": "_marks _staged_in _set_attributes()",
@@ -81,6 +87,8 @@ NOT_FOREIGN = {
     "manager/agent/mesh.py": "on_frame on_lost",
     "manager/agent/tls_handshake.py": "sslobject_class",
     "manager/job/checkpoints.py": "committed",
+    "manager/job/observers.py": "_AtEachStep _Closer _Follower _Replica _SeedProposal _VerifyObserver",
+    "manager/runtime.py": "_communicator_store",
     "manager/manager.py": "identity _between_inner_steps",
     "manager/training/warm_up.py": "without_trace()",
     "pl/checkpoints.py": "background",
@@ -89,6 +97,7 @@ NOT_FOREIGN = {
     "process/patching.py": "replaced()",
     "process_group/__init__.py": "_ErrorSwallowingWork",
     "ranks.py": "without_communicator",
+    "recording/loops.py": "turn_begins",
     "recording/trainers.py": "_dir",
     "saved_files.py": "exists",
     "script/loss_collectives.py": "_thread",
@@ -96,7 +105,7 @@ NOT_FOREIGN = {
     "state/donor/session.py": "start",
     "state/joiner/siblings.py": "_answer _stall_s",
     "state/model/registry.py": "tensors",
-    "state/model/sources.py": "tree",
+    "state/model/sources.py": "tree _parameters",
     "stream_rank.py": "saver",
     "titan/conversion.py": "_flex _flex_attn _varlen _varlen_attn",
     "titan/export.py": "_copy()",
@@ -104,12 +113,19 @@ NOT_FOREIGN = {
     "titan/training/constant_batch.py": "is_repeatable",
     "titan/v03/function.py": "call()",
     "titan/v04/config.py": "_convert()",
+    "titan/v04/contract.py": "_HostLRScheduler _create_checkpoint_id _group_counts _is_valid_checkpoint "
+    "_maybe_wait_pending _reset_accumulators _should_save",
     "titan/v04/function.py": "_for_group()",
     "torchft_api/local_sgd.py": "windows _add",
+    "torchft_api/manager.py": "_timeout",
+    "verify/readers.py": "_step",
     "witness.py": "_dir",
     "work.py": "_DummyWork",
 }
-"""For the end of a file's path: what looks like a finding, but concerns our own objects or merely sets a value."""
+"""For the end of a file's path: what looks like a finding, but concerns our own objects or merely sets a value.
+
+Some lines apply only to 0.4.0, so that its counts stay comparable.
+"""
 
 
 class Finding(NamedTuple):
@@ -199,7 +215,7 @@ class _Module:
             case ast.Lambda():
                 return True
             case ast.Name():
-                return value.id in self.code
+                return value.id in self.code or (value.id in self.imports and value.id.islower())
             case ast.Attribute():
                 return _is_self(value.value) and value.attr in self.methods
             case ast.IfExp():
@@ -210,7 +226,7 @@ class _Module:
                     _last(value.func) in _MAKE_CODE
                     or any(self.is_code(one, name) for one in arguments)
                     or (
-                        self.is_code(value.func, name)
+                        _last(value.func) in self.code | self.methods
                         and any(getattr(one, "attr", 0) == name for one in arguments)
                     )
                 )
@@ -244,7 +260,10 @@ class _Module:
             function = _last(call.func)
             if hook := _HOOKS.fullmatch(self.path(call.func)):
                 yield hook[hook.lastindex]
-            elif function == "replaced":
+            elif function in ("around", "attribute") and len(call.args) > 1:
+                name = call.args[1]
+                yield name.value if isinstance(name, ast.Constant) else self.function_around(call)
+            elif function in ("replaced", "_replace_methods"):
                 yield from (keyword.arg or self.function_around(call) for keyword in call.keywords)
             elif function in ("setattr", "Answer") and len(call.args) == 3:
                 owner, name, value = call.args
@@ -259,6 +278,8 @@ class _Module:
         names = {node.attr for node in self.nodes[ast.Attribute]} | self.methods
         names |= {self.path(call.func) for call in self.nodes[ast.Call]}
         names |= {path.rpartition(".")[2] for path in self.imports.values()}
+        names |= {".".join(path.split(".")[-2:]) for path in self.imports.values()}
+        names |= {f"{_last(node.value)}.walk" for node in self.nodes[ast.Attribute] if node.attr == "walk"}
         names |= {node.value for node in self.nodes[ast.Constant]}
         yield from (_METHOD_OF[name] for name in names & _METHOD_OF.keys())
         listed = [node.iter for node in self.nodes[ast.For] + self.nodes[ast.comprehension]]

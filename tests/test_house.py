@@ -19,6 +19,7 @@ PRODUCT = [path for top in ("lighthouse", "torchft_plus") for path in (ROOT / to
 FLOORS = [
     "lighthouse",
     "pb compat device process",
+    "internals",
     "communicators state",
     "config",
     "reduce sentinel weights",

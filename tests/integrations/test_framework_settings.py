@@ -149,27 +149,9 @@ def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
         torch.distributed.destroy_process_group()
 
 
-@pytest.mark.parametrize(
-    "hook", ["_run_epoch", "_save_checkpoint", "get_batch_samples", "_track_num_input_tokens"]
-)
-def test_a_trainer_without_a_hook_is_refused(tmp_path, monkeypatch, hook):
-    monkeypatch.delattr(transformers.Trainer, hook)
-    with pytest.raises(SettingsError, match=rf"Trainer\.{hook}, .*transformers>=5\.6,<"):
-        make_trainer(None, tmp_path)
-
-
-def test_a_hook_that_the_framework_does_not_call_is_refused():
-    class Framework:
-        def _unused(self):
-            pass
-
-    with pytest.raises(SettingsError, match=r"Framework\._unused"):
-        support.check_hooks("transformers", Framework, uses=["_unused"])
-
-
 def test_an_older_version_with_all_hooks_gives_a_warning(monkeypatch, caplog):
     monkeypatch.setitem(support.OLDEST, "accelerate", (99, 0))
-    support.check_hooks("accelerate", accelerate.Accelerator, Accelerator)
+    support.warn_if_untested("accelerate")
     assert "older than 99.0" in caplog.text
 
 
@@ -182,8 +164,8 @@ def test_a_subclass_with_its_own_loop_is_refused(manager, tmp_path):
 def test_an_older_framework_is_refused_and_a_newer_one_gives_a_warning(monkeypatch, caplog):
     with caplog.at_level(logging.WARNING):
         support.check_version("lightning")
-        support.check_hooks("transformers", transformers.Trainer, FaultTolerantMixin)
-        support.check_hooks("accelerate", accelerate.Accelerator, Accelerator)
+        support.warn_if_untested("transformers")
+        support.warn_if_untested("accelerate")
         assert caplog.messages == []
         monkeypatch.setitem(support.TESTED, "lightning", (1, 9))
         support.check_version("lightning")

@@ -9,7 +9,9 @@ from contextlib import AbstractContextManager
 from typing import Any, cast
 
 from torchft_plus.autopatch.training_process import announce, claim_rank, refuse_command
+from torchft_plus.config.stock_size import stock_groups
 from torchft_plus.integrations.common.public_sizes import SIZES
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job import single_use
 
 _Base: Any = object
@@ -59,6 +61,8 @@ class _AfterTraining(_Base):
 @functools.cache
 def _fault_tolerant(cls: type) -> type:
     claim_rank()
+    if stock_groups() > 1:
+        require(Feature.TOOLS)
     # These import transformers.trainer, which is still being imported when this module is.
     from torchft_plus.integrations.transformers import FaultTolerantMixin
 

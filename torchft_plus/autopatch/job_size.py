@@ -12,7 +12,10 @@ from torchft_plus.config.stock_size import stock_groups
 
 
 def patch(module: Any) -> None:
-    """Patch a module of ms-swift or of axolotl, if this version has the function."""
+    """Patch a module of ms-swift or of axolotl.
+
+    If this version lacks the function or the module, ``hf_trainer`` refuses to train. The tool's other commands still work.
+    """
     name, wrap = _FUNCTIONS[module.__name__]
     if hasattr(module, name):
         setattr(module, name, functools.wraps(getattr(module, name))(wrap(getattr(module, name))))

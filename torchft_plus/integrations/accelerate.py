@@ -28,12 +28,13 @@ from torchft_plus.integrations.common.sharding import failing_together, plain_op
 from torchft_plus.integrations.common.staging import Staging, files_in, local_path, move_files, remove
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.integrations.common.storage import unchanged
-from torchft_plus.integrations.common.support import check_hooks, refuse
+from torchft_plus.integrations.common.support import refuse, warn_if_untested
 from torchft_plus.integrations.hf import checkpoint_folder, deepspeed
 from torchft_plus.integrations.hf.accelerate_trackers import SilentTracker, TrackerArguments
 from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.hf.snapshot import snapshot
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.resuming.named_start import named_start_of
 from torchft_plus.manager.job.saves.storage_errors import is_failure
@@ -81,7 +82,8 @@ class Accelerator(_Accelerator):
         split_turns: bool = False,
         **kwargs: Any,
     ) -> None:
-        check_hooks("accelerate", accelerate.Accelerator, Accelerator, ("is_fsdp2", "parallelism_config"))
+        require(Feature.ACCELERATE)
+        warn_if_untested("accelerate")
         refuse({name: kwargs.get(name) for name in ("megatron_lm_plugin", "parallelism_config")})
         variable = "ACCELERATE_USE_MEGATRON_LM"
         refuse({variable: os.environ.get(variable, "").lower() == "true"})

@@ -29,6 +29,7 @@ from torchft_plus.integrations.pl.package import (
     environment_of_group,
     refuse_ddp_settings,
 )
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.peers.place import group_in_run
 from torchft_plus.manager.settings import SettingsError
@@ -54,6 +55,7 @@ class _Replicated(Convertible, Checkpointing):
         **kwargs: Any,
     ) -> None:
         check_version(self._package.name)
+        require(Feature.FABRIC, self._package.name)
         refuse_ddp_settings(kwargs)
         if not isinstance(accumulate, int) or accumulate < 1:  # pyright: ignore[reportUnnecessaryIsInstance]
             raise SettingsError(f"accumulate is {accumulate!r}: it must be a whole number from 1 up")

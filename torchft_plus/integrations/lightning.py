@@ -19,6 +19,7 @@ from torchft_plus.integrations.pl.package import (
     refuse_ddp_settings,
 )
 from torchft_plus.integrations.pl.strategy import FaultTolerant
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.torchft_api.manager import Manager
 
 _PACKAGE = default_package()
@@ -74,6 +75,7 @@ class _Sharded(Convertible, FaultTolerant):
         return _strategy_of(ROOTS[root], mixin, "ModelParallelStrategy", "FaultTolerantModelParallelStrategy")
 
     def setup_optimizers(self, trainer: Any) -> None:
+        require(Feature.MODEL_PARALLEL, self._package.name)
         refuse(
             {"tensor_parallel_size above 1 (its default is devices)": self._tensor_parallel_size != 1},
             "Pass tensor_parallel_size=1",

@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-import accelerate
 import torch
 import transformers
 import transformers.trainer
@@ -30,7 +29,7 @@ from torchft_plus.integrations.common.known_code import split_rule
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, complete_update, local_path, standing_in
-from torchft_plus.integrations.common.support import check_hooks, refuse
+from torchft_plus.integrations.common.support import refuse, warn_if_untested
 from torchft_plus.integrations.hf import checkpoint_folder, deepspeed, short_steps, trainer_interruption
 from torchft_plus.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.integrations.hf.evaluation_loss import evaluating
@@ -45,6 +44,7 @@ from torchft_plus.integrations.hf.trainer_schedule import SharedSchedule
 from torchft_plus.integrations.hf.trainer_totals import CountedOnce, JobTotals
 from torchft_plus.integrations.hf.trainer_turns import TrainerTurns
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.autosaves.proof import seeding_now
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
@@ -58,13 +58,6 @@ logger = logging.getLogger(__name__)
 
 _STATE_FILE = "trainer_state.json"
 _PREFIX = "checkpoint-"
-_REPLACED_ON_INSTANCE = (
-    "_get_num_items_in_batch",
-    "_track_num_input_tokens",
-    "store_flos",
-    "get_tp_size",
-    "is_world_process_zero",
-)
 _INSTEAD = {
     "model_init": "Create the model yourself, and pass it as model",
     "device_map with several devices": "Load the model without it, and shard it with FSDP2",
@@ -125,8 +118,9 @@ class FaultTolerantMixin(HubUploads):
         share_evaluation: bool | None = None,
         **kwargs: Any,
     ) -> None:
-        check_hooks("transformers", transformers.Trainer, FaultTolerantMixin, _REPLACED_ON_INSTANCE)
-        check_hooks("accelerate", accelerate.Accelerator, uses=("is_fsdp2", "parallelism_config"))
+        require(Feature.TRAINER)
+        warn_if_untested("transformers")
+        warn_if_untested("accelerate")
         self._given_manager, self._given_batch = manager, batch
         self._split_turns = split_turns
         self._share_evaluation = share_evaluation
@@ -154,6 +148,10 @@ class FaultTolerantMixin(HubUploads):
             },
             _INSTEAD,
         )
+        if self.args.push_to_hub:
+            require(Feature.HUB)
+        if self.is_deepspeed_enabled:
+            require(Feature.TRAINER_DEEPSPEED)
         self.callback_handler = Callbacks(self.callback_handler, self._job, self._role)
         self._token_weights = TokenWeights(self, self._job.storage.warn)
         self._backward, self.accelerator.backward = self.accelerator.backward, self._backward_in_step

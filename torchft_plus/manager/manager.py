@@ -20,6 +20,7 @@ from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.communicators.base import Backend
 from torchft_plus.device.threads import note_training_thread
 from torchft_plus.device.usage import peak_usage
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.agent.leader import LeaderAgent
 from torchft_plus.manager.core.border import MAX_WEIGHT
 from torchft_plus.manager.core.shards import common_policy
@@ -96,6 +97,7 @@ class Manager:
     """
 
     def __init__(self, backend: Backend, settings: Settings, handle_sigterm: bool = True) -> None:
+        require(Feature.MANAGER)
         standby.wait_before_building()
         single_use.refuse_second_manager(settings)
         if settings.version:

@@ -31,14 +31,11 @@ from torchft_plus.config.options import (
 from torchft_plus.config.paths import Expander
 from torchft_plus.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
 from torchft_plus.process import succession, version
+from torchft_plus.process.settings_error import SettingsError as SettingsError
 
 logger = logging.getLogger(__name__)
 
 _LOOK_UP_S = 0.5
-
-
-class SettingsError(ValueError):
-    """A setting is missing or wrong. The message names the setting and the fix."""
 
 
 @dataclass(slots=True)

@@ -34,6 +34,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.communicators.gloo_sockets import break_connections, open_descriptors
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.end import process_end
 from torchft_plus.manager.injected import faults
 from torchft_plus.process import last_words, standby
@@ -81,6 +82,7 @@ def run(program: Callable[[], T]) -> T:
     """
     if not os.environ.get(standby.SURVIVOR_VARIABLE):
         return program()
+    require(Feature.RANK_RESTART)
     clear_dtensor_caches = _find_cache_clearing()
     while True:
         _present[:] = [incarnation := _Incarnation()]

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.process.patching import replaced
 from torchft_plus.state.joiner.fsdp import fsdp_modules
 from torchft_plus.state.model.fsdp import parameter_groups
@@ -68,4 +69,6 @@ class FsdpSync:
 
 def _fsdp_states() -> list[Any]:
     """Return the state of each ``fully_shard`` call of this process."""
-    return list(dict.fromkeys(module._get_fsdp_state() for module in fsdp_modules()))
+    if modules := fsdp_modules():
+        require(Feature.FSDP)
+    return list(dict.fromkeys(module._get_fsdp_state() for module in modules))

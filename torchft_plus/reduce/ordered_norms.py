@@ -15,11 +15,13 @@ from typing import Any
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.process.patching import replaced
 
 
 def ordered_norms() -> AbstractContextManager[None]:
     """Within the block, add the ranks' parts of a DTensor's norm in a fixed order. Enter it on all ranks of the group."""
+    require(Feature.ORDERED_NORMS)
     from torch.distributed.tensor import Partial
     from torch.distributed.tensor._ops._math_ops import _NormPartial
 

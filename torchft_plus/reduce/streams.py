@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import torch
 
 from torchft_plus.device.threads import side_stream
+from torchft_plus.internals.check import Feature, require
 
 
 class Streams(Protocol):
@@ -85,6 +86,7 @@ class CudaStreams:
     def __init__(self, device: torch.device) -> None:
         self._stream = side_stream(device, "packing")
         self._producers: dict[int, torch.cuda.Stream] = {}
+        require(Feature.CUDA)
         raw_stream: Callable[[int], int] = torch._C._cuda_getCurrentRawStream  # pyright: ignore[reportPrivateUsage]
         self.current: Callable[[], int] = partial(raw_stream, self._stream.device.index)
 

@@ -17,6 +17,7 @@ from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.integrations.common.support import check_version
 from torchft_plus.integrations.hf.zero_partitions import ZeroPartitions
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.torchft_api.manager import Manager
@@ -51,6 +52,7 @@ class ReplicatedEngine:
 
     def __init__(self, manager: Manager, engine: Any) -> None:
         check_version("deepspeed")
+        require(Feature.DEEPSPEED)
         zero = engine.optimizer
         _refuse(
             {f"ZeRO stage {int(engine.zero_optimization_stage())}": engine.zero_optimization_stage() != 2}
@@ -173,6 +175,7 @@ class PublishingTrainer:
     vllm_engines: Sequence[Any] | None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        require(Feature.OPENRLHF)
         super().__init__(*args, **kwargs)
         replicated: ReplicatedEngine = self.strategy.replicated
         replicated.generates = True

@@ -13,6 +13,7 @@ from trl.trainer.utils import RepeatSampler
 
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.transformers import FaultTolerantMixin
+from torchft_plus.internals.check import Feature, require
 
 _GRPOTrainer: Any = trl.GRPOTrainer
 _RepeatSampler: Any = RepeatSampler
@@ -43,6 +44,7 @@ class GRPOTrainer(FaultTolerantMixin, _GRPOTrainer):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         check_version("trl")
+        require(Feature.GRPO)
         super().__init__(*args, **kwargs)
         self._buffered_round: int | None = None
         """The generation batch, counted over all epochs, whose completions TRL has buffered."""

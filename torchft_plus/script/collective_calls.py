@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import torch
 
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.reduce.backward import untraced
 
 Listener = Callable[[str, tuple[Any, ...]], None]
@@ -42,6 +43,7 @@ class _CollectiveCalls:
 
     def add(self, listener: Listener) -> None:
         """Call ``listener`` from now on, after the earlier ones."""
+        require(Feature.COLLECTIVES)
         with self._lock:
             self._listeners = [*self._listeners, listener]
             if self._library is not None:

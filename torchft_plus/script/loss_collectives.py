@@ -27,6 +27,7 @@ from torch.distributed.tensor import DTensor
 
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
@@ -142,6 +143,8 @@ class LossCollectives(StepObserver):
             self._report("the model has a SyncBatchNorm", _CERTAIN)
         elif self._steps_left and dist.is_initialized():
             COLLECTIVE_CALLS.add(self._collective_begins)
+        if self._steps_left:
+            require(Feature.LOSS)
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         if not self._steps_left:

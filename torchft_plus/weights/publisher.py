@@ -17,6 +17,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.device.threads import become_helper, record_event
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.state.errors import StateError
 from torchft_plus.weights.link import Link, held
 from torchft_plus.weights.manifest import Manifest, Version, digest_of, identity
@@ -63,6 +64,7 @@ class Publisher:
         before_step: Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]] = tuple,
         first_quorum_id: Callable[[], int] = int,
     ) -> None:
+        require(Feature.PUBLISHING)
         if not (type(name) is str and is_name(name)):
             raise ValueError(f"the name of published weights is {name!r:.60}: give {NAME_RULE}")
         if every is not None and (type(every) is not int or every < 1):

@@ -12,12 +12,12 @@ from torch.nn.attention.flex_attention import create_block_mask, flex_attention
 
 from torchft_plus.cli import main
 from torchft_plus.config import ConfigError
+from torchft_plus.internals.check import require
 from torchft_plus.titan import __main__ as entry
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read
 from torchft_plus.titan.schema import SECTIONS
-from torchft_plus.titan.v04 import contract
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4")]
 PAGE = (Path(__file__).parents[3] / "docs" / "torchtitan.md").read_text()
@@ -266,11 +266,11 @@ def test_an_override_that_cannot_apply_is_refused(flags, named):
 
 @pytest.fixture
 def unknown_version(monkeypatch):
+    require.cache_clear()
     monkeypatch.setattr(versions, "installed", {"torchtitan": "0.5.0", "torch": "2.16.0"}.get)
 
 
 def test_an_unknown_version_that_fits_gets_a_warning(unknown_version, capsys):
-    assert list(contract.mismatches()) == []
     assert main(["check", "my_run.toml"]) == 0
     assert "torchtitan 0.5.0 is newer than 0.4" in capsys.readouterr().err
 

@@ -96,6 +96,11 @@ def _apply(name: str, module: ModuleType) -> None:
             file=sys.stderr,
         )
         raise SystemExit(2) from error
+    if name != "recording":
+        from torchft_plus.internals.check import Feature, require
+
+        lightning = "pytorch_lightning" if module.__name__.startswith("pytorch_lightning.") else "lightning"
+        require(Feature.PATCH_TRAINERS, lightning, only_module=module.__name__)
     patches.patch(module)
 
 

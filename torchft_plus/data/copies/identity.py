@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.process.patching import replaced
 
 _INHERITED = object()
@@ -43,6 +44,7 @@ class Identity:
     """
 
     def __init__(self, rank: int, world_size: int, answers: Sequence[Answer] = ()) -> None:
+        require(Feature.LOADERS)
         self._rank = rank
         self._world_size = world_size
         self._answers = (*_COMMON_ANSWERS, *answers)

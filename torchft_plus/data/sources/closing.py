@@ -14,6 +14,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from torchft_plus.data.copies.identity import passed_to_workers
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.observers import StepObserver
 
 
@@ -52,6 +53,7 @@ def stop_workers(loader: Any) -> None:
 
 def close_with(manager: object, close: Callable[[], None]) -> None:
     """Call ``close`` when ``manager`` has left the run. A script's own ``FollowedManager`` does not announce that."""
+    require(Feature.LOADERS)
     if observe := getattr(manager, "_observe", None):
         observe(_Closer(close))
 

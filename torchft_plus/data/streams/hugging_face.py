@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader, Dataset
 
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.process.walking import walk
 
 _MAX_DEPTH = 6
@@ -26,13 +27,14 @@ class HuggingFaceStreams:
         self._loader = loader
         kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)
         self._streams = [] if kind is None else _find(loader, kind)
+        self._can_be_exact = bool(self._streams) and require(Feature.HF_STREAMS)
         self._first_epochs = [stream.epoch for stream in self._streams]
         self._unread: list[tuple[Any, object]] = []
         """Streams that have not started from the loaded state yet, each with its previous state."""
 
     def make_exact(self) -> None:
         """Make the states of the streams cover their shuffle buffers. Call before the first pass."""
-        if self._streams:
+        if self._can_be_exact:
             from torchft_plus.data.streams.exact_shuffle import make_exact  # It imports datasets.
 
             for stream in self._streams:

@@ -24,6 +24,7 @@ from torchft_plus.integrations.common.step_counter import only_stops
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.deepspeed_config import for_one_group
 from torchft_plus.integrations.hf.zero_partitions import partitions_of
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
@@ -43,6 +44,7 @@ def replicating(job: Job, accelerator: Any) -> Generator[None]:
     """
     check_version("deepspeed")
     deepspeed: Any = importlib.import_module("deepspeed")
+    require(Feature.DEEPSPEED)
     initialize = deepspeed.initialize
     # Accelerate adopts this number only after it has prepared the loader.
     if isinstance(

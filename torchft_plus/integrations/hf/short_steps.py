@@ -11,7 +11,7 @@ from transformers.trainer_utils import has_length
 
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.integrations.common.job import Job
-from torchft_plus.integrations.common.support import TESTED
+from torchft_plus.internals.versions import TESTED
 from torchft_plus.titan.versions import numbers
 
 

@@ -24,6 +24,7 @@ from torchft_plus.integrations.common.state_copy import copy_state, restore_stat
 from torchft_plus.integrations.common.support import refuse
 from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl.progress import TrainingLoader
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.training.outcome import ManagerError
 from torchft_plus.process.patching import replaced
 from torchft_plus.torchft_api.manager import GracefulExit
@@ -90,6 +91,7 @@ class ManualLoop(TrainingLoader):
     """
 
     def __init__(self, trainer: Any, job: Job, loader: BatchLoader) -> None:
+        require(Feature.MANUAL_OPTIMIZATION)
         super().__init__(trainer, job, loader, None)
         self._data, self._manager, self._model = loader, job.manager, job.models[0]
         self._reducer, self._loop = self._model.reducer, trainer.fit_loop.epoch_loop

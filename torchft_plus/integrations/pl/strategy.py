@@ -32,6 +32,7 @@ from torchft_plus.integrations.pl.package import Launcher, Package, environment_
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.integrations.pl.progress import TrainingLoader
 from torchft_plus.integrations.pl.turns import Turns, can_split_turns, obstacle_in, takes_iterator
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.exits.evaluation import evaluations_of
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
@@ -73,6 +74,7 @@ class FaultTolerant(Checkpointing):
         self, manager: Manager | None, batch: BatchMode | None, split_turns: bool, **kwargs: Any
     ) -> None:
         check_version(self._package.name)
+        require(Feature.LIGHTNING, self._package.name)
         self._batch: BatchMode | None = batch
         self._virtual: VirtualLoaders | None = None
         self._wants_split = split_turns
@@ -160,6 +162,8 @@ class FaultTolerant(Checkpointing):
 
     def _launch(self, run: Callable[[], Any], function: Any, trainer: Any) -> Any:
         """Take over the choice of the checkpoint and the requests for data, which strategies have no hooks for."""
+        if isinstance(self.checkpoint_io, self._package.pytorch("plugins.io.AsyncCheckpointIO")):
+            require(Feature.ASYNC_CHECKPOINTS, self._package.name)
         self._virtual = VirtualLoaders(trainer, lambda: self._job.storage.within_group())
         self._is_set_up = False
         checkpoints, data = trainer._checkpoint_connector, trainer._data_connector

@@ -8,6 +8,7 @@ from torchrl.collectors import Collector
 from torchrl.weight_update import WeightSyncScheme
 
 from lighthouse.common.deadlines import state as deadlines
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.rl.torchrl.moments import policy_tensors
 from torchft_plus.weights.manifest import Version
 from torchft_plus.weights.reader import WeightReader
@@ -32,6 +33,7 @@ class CommittedWeights(WeightSyncScheme):
     def __init__(
         self, name: str = "policy", *, first_wait_s: float = deadlines.WEIGHTS_NEEDED.s, **options: Any
     ) -> None:
+        require(Feature.TORCHRL_WEIGHTS)
         super().__init__()
         self.reader: WeightReader | None = None
         self._name, self._first_wait_s, self._options = name, first_wait_s, options

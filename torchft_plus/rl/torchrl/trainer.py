@@ -15,6 +15,7 @@ from torchrl.trainers import trainers as stock
 from torchrl.trainers.algorithms.offline_to_online import OfflineToOnlineTrainer
 from torchrl.trainers.algorithms.td3 import TD3OptimizationStepper
 
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.rl.torchrl.learner import Learner, Round
 from torchft_plus.torchft_api.manager import Manager
@@ -34,6 +35,7 @@ def replicate(trainer: stock.Trainer, manager: Manager) -> Learner:
     Raises:
         SettingsError: The trainer uses something that cannot be replicated. The message names it.
     """
+    require(Feature.TORCHRL_TRAINER)
     replicated = _Replicated(trainer, manager)
     trainer.collector = replicated  # pyright: ignore[reportAttributeAccessIssue]
     trainer.optimization_stepper = replicated  # pyright: ignore[reportAttributeAccessIssue]

@@ -23,6 +23,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.streams.reader_state import from_stored, stored_attributes, to_json, to_stored
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager import survivor
 from torchft_plus.manager.job.exits.evaluation import evaluations_of
 from torchft_plus.manager.job.saves.storage_errors import cause_of
@@ -72,6 +73,7 @@ class Session:
     """
 
     def __init__(self, plugin: TitanConfig, connect_manager: Callable[[], Manager] | None = None) -> None:
+        require(Feature.TITAN)
         self.plugin = plugin
         self.share = Share(plugin.replica_index, plugin.group_size)
         """This group's part of the data."""

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.state.donor.server import StateServer
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fetch import fetch_state
@@ -35,6 +36,7 @@ class HTTPTransport(CheckpointTransport[T]):
     """
 
     def __init__(self, timeout: timedelta, num_chunks: int, *, bind: str = "127.0.0.1:0") -> None:
+        require(Feature.TRANSPORTS)
         del num_chunks
         self._stall_ms = max(1, round(timeout.total_seconds() * 1000))
         self._security = Security.resolve()

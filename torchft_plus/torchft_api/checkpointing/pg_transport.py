@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from torchft_plus.internals.check import Feature, require
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.memory import dtype_by_name, dtype_name
 from torchft_plus.state.model.values import MAX_JSON_BYTES, Json, decode, encode
@@ -37,6 +38,7 @@ class PGTransport(CheckpointTransport[T]):
         device: torch.device | str,
         state_dict: Callable[[], T] | None = None,
     ) -> None:
+        require(Feature.TRANSPORTS)
         del timeout
         self._pg = pg
         self._device = torch.device(device)
