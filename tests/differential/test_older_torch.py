@@ -8,10 +8,10 @@ from differential.traits import parse
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800), pytest.mark.xdist_group("plain")]
 
 CASES = {
-    "one_rank": "front_end=plain workers=1 buffers=True",
-    "ddp": "front_end=plain ranks=2 data=stream",
-    "fsdp2": "front_end=plain ranks=2 parallel=fsdp2 accumulate=2",
-    "diloco": "front_end=diloco",
+    "one_rank": "front_end=plain fault=kill workers=1 buffers=True",
+    "ddp": "front_end=plain fault=kill ranks=2 data=stream",
+    "fsdp2": "front_end=plain fault=kill ranks=2 parallel=fsdp2 accumulate=2",
+    "diloco": "front_end=diloco fault=total_loss",
 }
 
 
@@ -22,4 +22,4 @@ def player(shared):
 
 @pytest.mark.parametrize("name", CASES)
 def test_a_plain_loop_survives_a_kill(name, player, tmp_path):
-    assert not player.compare(parse([*CASES[name].split(), "fault=kill"]), tmp_path), describe(tmp_path)
+    assert not player.compare(parse(CASES[name].split()), tmp_path), describe(tmp_path)
