@@ -34,7 +34,7 @@ from lighthouse.tls_probe import tls_mismatch
 
 _PAUSE_S = 0.1
 _SCALE_S = service.SCALE_CALL.s
-"""Longer than the Lighthouse waits for the launcher."""
+"""The timeout of a call that the Lighthouse forwards to the launcher. It exceeds the Lighthouse's own wait for the answer."""
 
 
 class LighthouseUnreachable(ConnectionError):
@@ -77,8 +77,8 @@ def report_exit(
 ) -> bool:
     """Report that ``process`` is certainly dead, because its exit (or PF_EXITING) was observed.
 
-    An empty incarnation means the one in the last quorum. ``wait`` is as for ``fetch_status``. A process that reports its
-    own end passes ``finish`` if its script has succeeded.
+    If ``process`` names no incarnation, the group's incarnation in the last quorum is meant. ``wait`` is as for
+    ``fetch_status``. A process that reports its own exit passes ``finish`` if its script has succeeded.
 
     Returns:
         True if the job knows the process.
@@ -131,9 +131,11 @@ def tell_events_of(
 ) -> None:
     """Send the events of a group whose stream has ended, or of a launcher if ``process`` is None.
 
-    ``repeated`` is a batch of earlier lines that accompanies them. The Lighthouse takes those that the stream lost.
+    ``repeated`` holds earlier lines that were sent on the stream, but may not have arrived. The Lighthouse skips the lines
+    that it has already received.
     """
-    sender, number = process and wire.process_out(process), events.first_line
+    sender = process and wire.process_out(process)
+    number = events.first_line
     left = deque(line for line in events.lines if len(line[1]) <= wire.MAX_EVENT_BYTES)
     earlier = repeated and wire.events_out(repeated)
     while batch := wire.take_batch(left):

@@ -11,7 +11,7 @@ from lighthouse.core.roster import LEFT, Roster
 
 
 def without_replaced(plan: Plan, roster: Roster) -> Plan:
-    """Drop each predecessor that would be a joiner beside its successor. Neither would compute their share of the data."""
+    """Drop each predecessor that would be a joiner beside its successor. Neither would compute their micro-batches."""
     replaced = [old for old, _ in _pairs(plan, roster) if old.process not in plan.holders]
     return _without(plan, replaced) if replaced else plan
 

@@ -1,4 +1,4 @@
-"""Tracks whether a run had fewer groups than its data has shares, with a loader that reads only its group's share."""
+"""Tracks whether a run had fewer groups than virtual groups, with a loader that reads only its own group's data."""
 
 from __future__ import annotations
 
@@ -55,4 +55,4 @@ class OwnShares:
         ]
 
     def _unread(self, groups: int) -> str:
-        return f"at a scale of {groups}, {self.loader} reads only {groups} of the data's {self.shares} shares"
+        return f"at a scale of {groups}, {self.loader} reads the data of only {groups} of {self.shares} virtual groups"

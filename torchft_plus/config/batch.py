@@ -10,7 +10,7 @@ from torchft_plus.config.options import variable_of
 from torchft_plus.config.strict_table import ConfigError, aliased, load_table, number, override_value
 
 BatchMode = Literal["elastic", "constant", "wait"]
-MAX_SHARDS = 65_536
+MAX_MICRO_BATCHES = 65_536
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,12 +24,12 @@ class ShardOptions:
     audit_every: int = number(0, 0)
     audit_tolerance: float = number(0.0, 0)
 
-    def unread_shards(self, shards: int, groups: int) -> str | None:
-        """Return a warning if ``max_micro_batches`` leaves shards unread even when all ``groups`` are training."""
+    def unread_micro_batches(self, shards: int, groups: int) -> str | None:
+        """Return a warning if ``max_micro_batches`` leaves data unread even when all ``groups`` are training."""
         most = (self.active_groups or groups) * self.max_micro_batches
         if not 0 < most < shards:
             return None
-        return f"only {most} of the {shards} shards of the data are ever read: raise fault_tolerance.max_micro_batches"
+        return f"only {most} of the {shards} micro-batches of a step are ever read: raise fault_tolerance.max_micro_batches"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,7 +38,7 @@ class LoaderOptions(ShardOptions):
 
     batch: BatchMode | None = None
     """None: the front end's default, which is "elastic" for ``prepare`` and TorchTitan."""
-    virtual_groups: int = number(0, 0, most=MAX_SHARDS)
+    virtual_groups: int = number(0, 0, most=MAX_MICRO_BATCHES)
     """0: as in the checkpoint, else the most groups that the launcher may run."""
 
     def variables(self) -> dict[str, str]:

@@ -19,17 +19,17 @@ from torchft_plus.config.strict_table import load_table
 from torchft_plus.data.positions.policy import batch_policy
 from torchft_plus.data.randomness.run_seed import SHARDS_SEED, propose_seed
 from torchft_plus.data.randomness.seeding import generators_kept, host_states, seed_all, seed_of
+from torchft_plus.data.sources.background_opener import BackgroundOpener
 from torchft_plus.data.sources.opening import Openings
-from torchft_plus.data.sources.shard_opener import ShardOpener
-from torchft_plus.data.step import Role, Step, Turns
+from torchft_plus.data.step import Role, Step, StepSetup
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
-from torchft_plus.manager.training.shard_step import TurnCalls
+from torchft_plus.manager.training.shard_step import StepCalls
+from torchft_plus.reduce.accumulation_sums import ModelSums
 from torchft_plus.reduce.model_buffers import persistent_buffers
 from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.reduce.turn_sums import ModelSums
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +42,11 @@ class ConstantBatch(Generic[B]):
     Use it instead of ``DistributedDataParallel``. Create it before the first step, with the same settings in all
     groups.
 
+    The data is split among ``shards`` virtual groups, numbered from 0. Each has its own position, and contributes one
+    micro-batch to every step.
+
     Register the model and the optimizer with ``manager.state``. If steps may be short, the buffers are averaged, and depend
-    on the assignment of shards. The run's seed is in ``Manager.progress`` and in all checkpoints, but not in
+    on the assignment of virtual groups. The run's seed is in ``Manager.progress`` and in all checkpoints, but not in
     ``Manager.positions``, so a run that resumes from those alone draws other random numbers.
 
     Example::
@@ -57,19 +60,19 @@ class ConstantBatch(Generic[B]):
 
     Args:
         manager: this rank's Manager.
-        model: the model whose gradients are averaged. Its persistent buffers become those of shard 0, as under DDP.
-        shards: micro-batches per step, over all groups. Each comes from its own shard of the data.
-        load: returns this rank's micro-batch for a shard and a position in it. Must give the same result in every
+        model: the model whose gradients are averaged. Its persistent buffers become those of virtual group 0, as under DDP.
+        shards: micro-batches per step, over all groups. This is also the number of virtual groups.
+        load: returns this rank's micro-batch for a virtual group and a position in its data. Must give the same result in every
             group.
         count: returns the number of tokens or samples in the given micro-batches, summed over the data-parallel ranks
             of the group unless ``per_rank`` is set.
         backward: runs the forward and backward for a micro-batch's summed loss divided by the given number, and returns
             this rank's part of that quotient.
-        open_shard: prepares ``load`` for a shard from about the given position on, for example by opening its files.
-            It is called on a helper thread, possibly several times, before a shard moves here from a live group.
-            ``load`` is not called for that shard meanwhile. It must not use collectives. If it is given, the other groups
-            also wait for the first ``load`` of a shard, and that is retried if it fails.
-        stride: how far one micro-batch advances the position of its shard.
+        open_shard: prepares ``load`` for a virtual group from about the given position on, for example by opening its files.
+            It is called on a helper thread, possibly several times, before a virtual group moves here from a live group.
+            ``load`` is not called for that virtual group meanwhile. It must not use collectives. If it is given, the other groups
+            also wait for the first ``load`` of a virtual group, and that is retried if it fails.
+        stride: how far one micro-batch advances the position of its virtual group.
         attach: False if the caller has already attached a gradient reduction.
         per_rank: how a group of several ranks combines its gradients. True: they are averaged, and ``count`` returns
             the mean of the ranks' tokens. Plain ranks, which this class then averages, may each return their own count.
@@ -115,9 +118,9 @@ class ConstantBatch(Generic[B]):
         manager.use_shards(policy)
         manager._observe(_SeedProposal(manager))
         self._openings = Openings(manager)
-        self._opener = ShardOpener(open_shard, stride, self._openings)
+        self._opener = BackgroundOpener(open_shard, stride, self._openings)
         self._read_from: dict[int, int] = {}
-        """Where the last turn of each shard began. It is the same on all ranks of the group."""
+        """Where the last accumulation of each virtual group began. It is the same on all ranks of the group."""
         if attach:
             parameters, buffers = list(model.named_parameters()), persistent_buffers(model)
             manager.attach(
@@ -130,12 +133,12 @@ class ConstantBatch(Generic[B]):
             for reducer in reducers:
                 reducer.contribution.leave_ranks_to_script()
         self._sums = ModelSums(reducers, model, first_buffers=policy.top_up and not policy.max_micro_batches)
-        self._turns = Turns(
+        self._setup = StepSetup(
             manager,
-            TurnCalls(manager._loop, manager._runtime.touch),
+            StepCalls(manager._loop, manager._runtime.touch),
             self._sums,
             seed=0,
-            virtual_rank=lambda shard: shard,
+            virtual_rank=lambda virtual_group: virtual_group,
             open=self._await_opener,
             read=self._read,
             filler=lambda: self._audited,
@@ -165,13 +168,16 @@ class ConstantBatch(Generic[B]):
 
     @property
     def opening(self) -> set[int]:
-        """The shards whose readers must stay open although this group does not hold them yet."""
-        return {*self._turns.by_shard([*self._turns.calls.coming, *self._compared]), *self._opener.running}
+        """The virtual groups whose readers must stay open although this group does not hold them yet."""
+        return {
+            *self._setup.by_virtual_group([*self._setup.calls.coming, *self._compared]),
+            *self._opener.running,
+        }
 
     @property
     def _compared(self) -> list[int]:
-        """The quorum's number of the shard that this group compares with another in the running step, if any."""
-        order = self._turns.calls.proof
+        """The index of the micro-batch that this group compares with another in the running step, if any."""
+        order = self._setup.calls.proof
         return [] if order is None else [order.shard]
 
     def run(
@@ -183,7 +189,7 @@ class ConstantBatch(Generic[B]):
 
         Args:
             plan: the result of ``start_step``.
-            scalars: takes the new positions of this group's shards, and returns additional scalars for
+            scalars: takes the new positions of this group's virtual groups, and returns additional scalars for
                 ``Manager.finish_step``. It is called again after a top-up.
 
         Raises:
@@ -213,60 +219,60 @@ class ConstantBatch(Generic[B]):
         if step.counts:
             self._counted.append(batch)
 
-    def _open_ahead(self, dealt: Sequence[int]) -> list[int]:
-        """Open the readers of the coming shards in the background. Return the quorum's numbers of those that are ready.
+    def _open_ahead(self, assigned: Sequence[int]) -> list[int]:
+        """Open the readers of the coming virtual groups in the background. Return the micro-batch indices that are ready.
 
-        The readers of ``dealt`` are in use, and opening them again would rewind them.
+        The readers of ``assigned`` are in use, and opening them again would rewind them.
         """
-        turns = self._turns
-        used = turns.by_shard(dealt).keys()
+        setup = self._setup
+        used = setup.by_virtual_group(assigned).keys()
         ready = used | self._opener.advance(
-            sorted(turns.by_shard(turns.calls.coming).keys() - used), self._starts
+            sorted(setup.by_virtual_group(setup.calls.coming).keys() - used), self._starts
         )
-        return [number for number in turns.calls.coming if number // turns.parts in ready]
+        return [index for index in setup.calls.coming if index // setup.splits in ready]
 
-    def _await_opener(self, shard: int) -> None:
-        """Wait for the helper thread if it opens ``shard``, or if it could take random numbers that a result depends on."""
-        calls = self._turns.calls
-        if shard in self._opener.running:
+    def _await_opener(self, virtual_group: int) -> None:
+        """Wait for the helper thread if it opens ``virtual_group``, or if it could take random numbers that a result depends on."""
+        calls = self._setup.calls
+        if virtual_group in self._opener.running:
             self._opener.wait()
         elif self._draws_on_host or calls.exact is not None or calls.proof is not None:
             self._opener.join()
 
-    def _read(self, shard: int) -> list[B]:
-        start = self._starts.get(str(shard), 0)
-        is_open = self._read_from.get(shard) in (start, start - self._turns.parts * self._stride)
-        self._read_from[shard] = start
+    def _read(self, virtual_group: int) -> list[B]:
+        start = self._starts.get(str(virtual_group), 0)
+        is_open = self._read_from.get(virtual_group) in (start, start - self._setup.splits * self._stride)
+        self._read_from[virtual_group] = start
         if is_open or not self._policy.opens_ahead:
-            return self._read_turn(shard, start)
+            return self._read_accumulation(virtual_group, start)
         with self._openings.awaited():
-            batches = self._read_first_turn(shard, start)
+            batches = self._read_first_accumulation(virtual_group, start)
             # A rank that went ahead would wait in a collective, whose timeout ends the process.
             job_of(self._manager).exchange(None)
         return batches
 
-    def _read_first_turn(self, shard: int, start: int) -> list[B]:
-        return self._openings.retried(lambda: self._read_turn(shard, start))
+    def _read_first_accumulation(self, virtual_group: int, start: int) -> list[B]:
+        return self._openings.retried(lambda: self._read_accumulation(virtual_group, start))
 
-    def _read_turn(self, shard: int, start: int) -> list[B]:
-        with self._seeded(shard, start):
-            return self._load_turn(shard, start)
+    def _read_accumulation(self, virtual_group: int, start: int) -> list[B]:
+        with self._seeded(virtual_group, start):
+            return self._load_accumulation(virtual_group, start)
 
     @contextmanager
-    def _seeded(self, shard: int, position: int) -> Generator[None]:
+    def _seeded(self, virtual_group: int, position: int) -> Generator[None]:
         with generators_kept():
-            self._seed(shard, position)
+            self._seed(virtual_group, position)
             yield
 
-    def _load_turn(self, shard: int, start: int) -> list[B]:
-        """Return the micro-batches that a step takes from a shard: one for each of ``Turns.parts``."""
-        return [self._load(shard, start)]
+    def _load_accumulation(self, virtual_group: int, start: int) -> list[B]:
+        """Return the micro-batches that a step takes from a virtual group: one for each of ``StepSetup.splits``."""
+        return [self._load(virtual_group, start)]
 
-    def _seed(self, shard: int, position: int, *purpose: str) -> None:
+    def _seed(self, virtual_group: int, position: int, *purpose: str) -> None:
         """Seed the global generators. A run that began in release 0.3.0 or earlier has no seed of its own."""
         of_run = self._manager._data.positions.get(SHARDS_SEED)
         rank = self._seed_rank if purpose else self._reading_seed_rank
-        seed_all(seed_of(shard, position, rank, *purpose, *([] if of_run is None else [of_run])))
+        seed_all(seed_of(virtual_group, position, rank, *purpose, *([] if of_run is None else [of_run])))
 
 
 class _MicroBatches(Step, Generic[B]):
@@ -278,13 +284,13 @@ class _MicroBatches(Step, Generic[B]):
         shards: Sequence[int],
         scalars: Callable[[Mapping[str, int]], Mapping[str, float]],
     ) -> None:
-        super().__init__(owner._turns, shards, epoch=0, first_batch=0)
+        super().__init__(owner._setup, shards, epoch=0, first_batch=0)
         self._owner, self._scalars = owner, scalars
         self._uncounted: list[B] | None = None
         """The micro-batches of the running round, until they are counted. None while each is counted by itself."""
         self._tokens = 0.0
         self._ends: dict[str, int] = {}
-        """The positions after this step of the shards that this group has computed."""
+        """The positions after this step of the virtual groups that this group has computed."""
 
     @property
     def counts(self) -> bool:
@@ -310,16 +316,20 @@ class _MicroBatches(Step, Generic[B]):
         self._note_loss(loss_sum)
         self.add(loss_sum=loss_sum)
 
-    def _pieces(self, shards: Mapping[int, Collection[int]]) -> list[tuple[int, Collection[int]]]:
-        if self._turns.calls.exact is not None:
+    def _accumulations(self, work: Mapping[int, Collection[int]]) -> list[tuple[int, Collection[int]]]:
+        if self._setup.calls.exact is not None:
             # Each micro-batch is computed as if it were this group's only one.
-            return [(shard, (part,)) for shard, parts in shards.items() for part in sorted(parts)]
+            return [
+                (virtual_group, (offset,))
+                for virtual_group, offsets in work.items()
+                for offset in sorted(offsets)
+            ]
         self._uncounted = []
-        for shard, parts in shards.items():
-            if shard not in self._read_turns:
-                self._read_turns[shard] = self._turns.read(shard)
-            self._uncounted += [self._read_turns[shard][part] for part in sorted(parts)]
-        return super()._pieces(shards)
+        for virtual_group, offsets in work.items():
+            if virtual_group not in self._read_batches:
+                self._read_batches[virtual_group] = self._setup.read(virtual_group)
+            self._uncounted += [self._read_batches[virtual_group][offset] for offset in sorted(offsets)]
+        return super()._accumulations(work)
 
     def _fill(self) -> Iterator[Any]:
         """A group without work computes nothing."""
@@ -329,39 +339,44 @@ class _MicroBatches(Step, Generic[B]):
         self._owner._opener.join()
         return super()._audit()
 
-    def _count_turn(self, shard: int) -> None:
-        super()._count_turn(shard)
-        self._ends[str(shard)] = self._end_of(shard)
+    def _count_accumulation(self, virtual_group: int) -> None:
+        super()._count_accumulation(virtual_group)
+        self._ends[str(virtual_group)] = self._end_of(virtual_group)
 
-    def _end_of(self, shard: int) -> int:
-        return self._owner._starts.get(str(shard), 0) + self._turns.parts * self._owner._stride
+    def _end_of(self, virtual_group: int) -> int:
+        return self._owner._starts.get(str(virtual_group), 0) + self._setup.splits * self._owner._stride
 
     def _seed_batch(self, *purpose: str) -> None:
         owner = self._owner
         if self._role is Role.FILLS:
             owner._seed(0, self.number, "audit")
         else:
-            start = owner._starts.get(str(self._shard), 0)
-            owner._seed(self._shard, start + self._index * owner._stride, "backward")
+            start = owner._starts.get(str(self._virtual_group), 0)
+            owner._seed(self._virtual_group, start + self._index * owner._stride, "backward")
 
     def _check_batch(self) -> None:
-        self._turns.sums.batch_ended()
+        self._setup.sums.batch_ended()
 
     def _finish(self) -> StepOutcome:
-        owner, turns = self._owner, self._turns
-        turns.sums.vote_begins()
+        owner, setup = self._owner, self._setup
+        setup.sums.vote_begins()
         if not self._ends:
             owner._opener.linger()
-        turns.calls.opened(
-            owner._open_ahead([*(int(shard) * turns.parts for shard in self._ends), *owner._compared])
+        setup.calls.opened(
+            owner._open_ahead(
+                [*(int(virtual_group) * setup.splits for virtual_group in self._ends), *owner._compared]
+            )
         )
         loss_sum = self._totals().get("loss_sum", 0.0)
         own = {"loss": loss_sum / (self._tokens or 1), "loss_sum": loss_sum}
         ends = self._ends
-        if turns.calls.exact is not None and ends:
-            # A step that is skipped must advance all shards, also those of a group that has died in it.
-            ends = {str(shard): self._end_of(shard) for shard in range(owner._policy.shards // turns.parts)}
-        return turns.manager.finish_step({**self._scalars(dict(self._ends)), **own}, ends)
+        if setup.calls.exact is not None and ends:
+            # A step that is skipped must advance all virtual groups, also those of a group that has died in it.
+            ends = {
+                str(virtual_group): self._end_of(virtual_group)
+                for virtual_group in range(owner._policy.shards // setup.splits)
+            }
+        return setup.manager.finish_step({**self._scalars(dict(self._ends)), **own}, ends)
 
 
 class _SeedProposal(StepObserver):

@@ -8,10 +8,10 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from torchft_plus.data.indexed.by_index import IndexLoader
+from torchft_plus.data.positions.claims import Claim, ReadProgress, virtual_group_of
 from torchft_plus.data.positions.committed import CommittedData, FollowedManager
+from torchft_plus.data.positions.group_samples import GroupSamples
 from torchft_plus.data.positions.place import declare_fixed_split, rank_in_group
-from torchft_plus.data.positions.share_deal import Claim, ShareState, share_of
-from torchft_plus.data.positions.shares import Share
 from torchft_plus.data.sources.source import Read
 from torchft_plus.manager.job.peers.place import group_in_run
 from torchft_plus.manager.training.step_data import NOT_DATA
@@ -33,7 +33,7 @@ class NamedManager(FollowedManager, Protocol):
 
 
 class CommittedDataLoader(CommittedData):
-    """A ``DataLoader`` for one group's share of a map-style dataset, which commits each sample exactly once.
+    """A ``DataLoader`` for a map-style dataset that is split by group, which commits each sample exactly once.
 
     Its position is the number of *committed* samples. Samples that were only prefetched, used in a refused step, or
     used while this group was catching up are yielded again. The position is committed with each step
@@ -50,11 +50,11 @@ class CommittedDataLoader(CommittedData):
             loss_of(replicated(inputs), targets).backward()
             optimizer.step()
 
-    With ``epochs``, all groups stop after the same step, once every share is finished. If a step advances the data
+    With ``epochs``, all groups stop after the same step, once all have read their data. If a step advances the data
     without being applied (a gradient was not finite), the event ``samples_skipped`` records the skipped positions.
 
-    If the run file sets ``launch.max_replicas``, there are that many shares, and the running groups read all of them:
-    at the end of a share's epoch, a group continues with the share that is furthest behind.
+    If the run file sets ``launch.max_replicas``, the data is split among that many virtual groups. The running groups read
+    all of them: a group that has finished an epoch of one continues with the one that is furthest behind.
 
     Args:
         manager: this rank's Manager, before its first step.
@@ -106,14 +106,14 @@ class CommittedDataLoader(CommittedData):
                 )
         group, groups = group_in_run(group, groups, manager.replica_id())
         rank, ranks = rank_in_group(rank, ranks)
-        share = Share(len(dataset), group, groups, ranks, seed, shuffle)
+        own = GroupSamples(len(dataset), group, groups, ranks, seed, shuffle)
         order = f"seed {seed}" if shuffle else "in order"
-        names = [f"{name}: group {i} of {groups}, {share.samples} samples, {order}" for i in range(groups)]
-        self._share = share
-        self._samples = _Samples(dataset, share, batch_size, rank, epochs, options)
+        names = [f"{name}: group {i} of {groups}, {own.samples} samples, {order}" for i in range(groups)]
+        self._group_samples = own
+        self._samples = _Samples(dataset, own, batch_size, rank, epochs, options)
         self._current_step = lambda: manager.current_step()
         self._claims: list[str] = []
-        """The names under which the groups commit their claims. Empty if each group keeps its own share."""
+        """The names under which the groups commit their claims. Empty if each group keeps its own virtual group."""
         if starting_groups() is None:
             advice = "set launch.max_replicas before the run starts"
             declare_fixed_split(manager.events, "CommittedDataLoader", groups, advice)
@@ -123,16 +123,16 @@ class CommittedDataLoader(CommittedData):
 
     @property
     def epoch(self) -> int:
-        """Epoch of this share's next uncommitted sample, counted from 0."""
-        share, position = self._place(self._manager.positions)
-        return position // self._share.size(share)
+        """Epoch of this virtual group's next uncommitted sample, counted from 0."""
+        virtual_group, position = self._place(self._manager.positions)
+        return position // self._group_samples.size(virtual_group)
 
     def positions(self) -> Mapping[str, int]:
         """See ``DataOfSteps``."""
         positions = super().positions()
         if not (self._claims and positions and self._draw):
             return positions
-        claim = (self._current_step() + 1) * len(self._claims) + self._draw.share
+        claim = (self._current_step() + 1) * len(self._claims) + self._draw.virtual_group
         return {**positions, self._claims[self._group]: claim}
 
     def plan_seek(self) -> Callable[[], None] | None:
@@ -143,14 +143,16 @@ class CommittedDataLoader(CommittedData):
         if not self._claims:
             return super()._place(positions)
         places = [positions.get(name, 0) for name in self._names]
-        shares = [self._samples.state_of(share, position) for share, position in enumerate(places)]
+        virtual_groups = [
+            self._samples.state_of(virtual_group, position) for virtual_group, position in enumerate(places)
+        ]
         claims = {
-            group: Claim(*divmod(positions[name], len(shares)))
+            group: Claim(*divmod(positions[name], len(virtual_groups)))
             for group, name in enumerate(self._claims)
             if name in positions
         }
-        share = share_of(self._group, shares, claims, self._current_step())
-        return share, places[share]
+        virtual_group = virtual_group_of(self._group, virtual_groups, claims, self._current_step())
+        return virtual_group, places[virtual_group]
 
 
 class _Samples:
@@ -159,22 +161,25 @@ class _Samples:
     def __init__(
         self,
         dataset: Any,
-        share: Share,
+        own: GroupSamples,
         batch_size: int,
         rank: int,
         epochs: int | None,
         options: dict[str, Any],
     ) -> None:
         self._dataset = dataset
-        self._share = share
+        self._group_samples = own
         self._batch_size = batch_size
         self._rank = rank
         self._epochs = epochs
         self._options = options
 
-    def read(self, share: int, position: int) -> Iterator[Read]:
+    def read(self, virtual_group: int, position: int) -> Iterator[Read]:
         """See ``Source``. Samples before ``position`` are not read."""
-        own, rest = replace(self._share, group=share), (position, self._batch_size, self._epochs)
+        own, rest = (
+            replace(self._group_samples, group=virtual_group),
+            (position, self._batch_size, self._epochs),
+        )
         with (
             closing(IndexLoader(self._dataset, self._options)) as loader,
             closing(loader.load(own.batches(*rest, self._rank), own.seed + position)) as loaded,
@@ -184,10 +189,10 @@ class _Samples:
 
     def is_over(self, group: int, position: int) -> bool:
         """See ``OwnShares``."""
-        return self._epochs is not None and position >= self._epochs * self._share.size(group)
+        return self._epochs is not None and position >= self._epochs * self._group_samples.size(group)
 
-    def state_of(self, group: int, position: int) -> ShareState:
-        """Describe the share of ``group`` at ``position``."""
-        epoch, offset = divmod(position, self._share.size(group))
+    def state_of(self, group: int, position: int) -> ReadProgress:
+        """Describe how far virtual group ``group`` has been read at ``position``."""
+        epoch, offset = divmod(position, self._group_samples.size(group))
         is_over = self.is_over(group, position)
-        return ShareState(is_over, epoch, offset > 0 and not is_over)
+        return ReadProgress(is_over, epoch, offset > 0 and not is_over)

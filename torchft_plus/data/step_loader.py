@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.config.batch import MAX_SHARDS, BatchMode, resolve_batch
+from torchft_plus.config.batch import MAX_MICRO_BATCHES, BatchMode, resolve_batch
 from torchft_plus.data.checks.comparisons import Comparisons
 from torchft_plus.data.checks.resume_sample import ResumeSample
 from torchft_plus.data.checks.same_batches import SameBatches
@@ -40,7 +40,7 @@ from torchft_plus.data.sources.epoch_source import (
 from torchft_plus.data.sources.function_source import FunctionSource, LoaderFunction
 from torchft_plus.data.sources.opening import Openings
 from torchft_plus.data.sources.source import Cursors, Read
-from torchft_plus.data.step import Step, Turns
+from torchft_plus.data.step import Step, StepSetup
 from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.peers.place import group_in_run
@@ -49,23 +49,23 @@ from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
 from torchft_plus.manager.training.readers import ReaderState
-from torchft_plus.manager.training.shard_step import TurnCalls
+from torchft_plus.manager.training.shard_step import StepCalls
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.reduce.accumulation_sums import ScriptSums
 from torchft_plus.reduce.contribution import BufferRole
 from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.reduce.turn_sums import ScriptSums
 from torchft_plus.state.model.registry import attributes_of
 
 logger = logging.getLogger(__name__)
 
-_MAX_PARTS = 16
-"""A turn is dealt in at most this many parts, because each adds to the messages of every step."""
+_MAX_SPLITS = 16
+"""An accumulation has at most this many micro-batch indices, because each adds to the messages of every step."""
 
 
 class StepLoader(EpochLoop):
     """Yields the steps of a DDP job of ``virtual_groups`` groups. See docs/data.md.
 
-    In groups of R ranks, rank r of the group that computes shard s plays the *virtual rank* ``s * R + r``. All virtual
+    In groups of R ranks, rank r of the group that computes virtual group g acts as *virtual rank* ``g * R + r``. All virtual
     ranks share one position, which advances with each committed step, so a restarted group resumes at the run's epoch
     and batch. Drawing a batch or a step begins a step. Use an ordinary ``DataLoader`` for evaluation.
 
@@ -152,7 +152,7 @@ class StepLoader(EpochLoop):
         """Under "elastic", the seed of this process."""
         self._rank, self._ranks = rank_in_group(rank, ranks)
         self._group: int | None = None
-        """The shard that this group always computes. None if the quorum assigns the shards."""
+        """The virtual group that this group always computes. None if the quorum assigns the virtual groups."""
         if self.batch == "constant":
             self._groups = self._options.virtual_groups or group_in_run(0, groups, manager.replica_id())[1]
         else:
@@ -166,7 +166,7 @@ class StepLoader(EpochLoop):
                 self.batch == "wait",
             )
         self._manager, self._name = manager, name
-        self._calls = TurnCalls(manager._loop, manager._runtime.touch)  # pyright: ignore[reportPrivateUsage]
+        self._calls = StepCalls(manager._loop, manager._runtime.touch)  # pyright: ignore[reportPrivateUsage]
         self._chosen = self._make_source(data)
         if self._chosen.is_stream and self.batch == "elastic":
             raise TypeError(
@@ -177,9 +177,9 @@ class StepLoader(EpochLoop):
         self._length_is_known = False
         """The script has asked for the length, so its schedule may depend on the layout."""
         self._is_settled = False
-        self._parts = 1
-        """See ``Turns.parts``. It is fixed at the first step."""
-        self._turns: Turns | None = None
+        self._splits = 1
+        """See ``StepSetup.splits``. It is fixed at the first step."""
+        self._setup: StepSetup | None = None
         self._filler: list[Any] = []
         self._filler_is_early = False
         """Its loader was built before this group had the run's state, so other groups may have another batch."""
@@ -252,7 +252,7 @@ class StepLoader(EpochLoop):
 
         Use it in place of ``enumerate(loader)``, which counts from 0 in a group that restarts within an epoch.
         """
-        drawn = self._draw.count if self._draw and self._turns is None else 0
+        drawn = self._draw.count if self._draw and self._setup is None else 0
         return self._source.batches_before(self._position()) + drawn
 
     @property
@@ -289,7 +289,7 @@ class StepLoader(EpochLoop):
                 of a job that resumes from a checkpoint starts at an earlier epoch.
             ValueError: the committed position belongs to a different dataset length or seed.
         """
-        if self._group is None or self._turns is not None:
+        if self._group is None or self._setup is not None:
             raise DataLoopError(
                 'with batch="constant", or after loader.steps(), a step has a varying number of batches: write the loop as '
                 '`for step in loader.steps(): for batch in step: ...`, or keep this loop and pass batch="wait"'
@@ -311,22 +311,24 @@ class StepLoader(EpochLoop):
             if not reads:
                 raise self._no_batch(self._group, draw.end)
             if not number:  # It may be a peek.
-                self._cursors.may_repeat(self._share(self._group), draw.end, reads[0])
+                self._cursors.may_repeat(self._virtual_rank_of(self._group), draw.end, reads[0])
             if self.batch == "wait":
                 self._seeded.enter_context(generators_kept())
-                seed_all(seed_of(self._seed, self._share(self._group), self.epoch, self.batches_done))
+                seed_all(
+                    seed_of(self._seed, self._virtual_rank_of(self._group), self.epoch, self.batches_done)
+                )
             if not draw.count:
                 self._compare(self._group, reads)
             draw.count, draw.end, draw.ends_epoch = draw.count + 1, reads[0].end, reads[0].ends_epoch
             yield reads[0].batch
 
-    def _take_one(self, shard: int, position: int, begins_step: bool) -> list[Read]:
-        self._open(shard, position)
+    def _take_one(self, virtual_group: int, position: int, begins_step: bool) -> list[Read]:
+        self._open(virtual_group, position)
         if self._sample is None or not begins_step or self.batch != "wait":
-            return self._cursors.take(self._share(shard), position, 1)
-        reads = self._take_first(shard, position, 1)
-        if self._sample.watches(shard):
-            self._sample.computed(shard)
+            return self._cursors.take(self._virtual_rank_of(virtual_group), position, 1)
+        reads = self._take_first(virtual_group, position, 1)
+        if self._sample.watches(virtual_group):
+            self._sample.computed(virtual_group)
         return reads
 
     # --- for the Manager (DataOfSteps) ---
@@ -462,7 +464,7 @@ class StepLoader(EpochLoop):
         return isinstance(self._source, FunctionSource)
 
     def _first_start(self) -> None:
-        """Fix the layout, and tell the Manager how the shards are assigned."""
+        """Fix the layout, and tell the Manager how the micro-batches are assigned."""
         self._adopt_checkpoint()
         self._is_settled = True
         if change := self._layout_change():
@@ -494,9 +496,9 @@ class StepLoader(EpochLoop):
             job_of(self._manager).warn(cost)
         self._choose_seed()
         if self.batch == "constant":
-            self._parts = self._count_parts()
-            policy = batch_policy(self._options, self._groups * self._parts)
-            if self._parts > 1:  # Further groups remain spares.
+            self._splits = self._count_splits()
+            policy = batch_policy(self._options, self._groups * self._splits)
+            if self._splits > 1:  # Further groups remain spares.
                 policy.active_groups = min(policy.active_groups or self._groups, self._groups)
             self._calls.use(policy, None)
         elif self.batch == "wait":
@@ -505,35 +507,35 @@ class StepLoader(EpochLoop):
             for reducer in self._reducers():
                 reducer.contribution.take_buffers_of_one_group(self._group == 0)
         if self.batch == "constant":
-            self._begin_turns()
+            self._set_up_steps()
             self._prepare_filler()
 
     def _prepare_filler(self) -> None:
         """A returning group's first steps have no work. It builds a loader for them before the others wait for it."""
         job = job_of(self._manager)
         if isinstance(self._chosen, FunctionSource) and job.from_leader(job.peers_hold_state):
-            self._chosen.prepare_first_batch(self._share(0))
+            self._chosen.prepare_first_batch(self._virtual_rank_of(0))
             self._filler_is_early = True
 
-    def _count_parts(self) -> int:
-        """Return into how many parts the groups may split a turn without changing the result."""
+    def _count_splits(self) -> int:
+        """Return among how many groups an accumulation may be split without changing the result."""
         options = self._options
         if (
-            self._needs_whole_turns()
-            or self._calls.exact  # A turn's batches are added in floating point.
-            or options.max_micro_batches  # These two count whole turns.
+            self._needs_whole_accumulations()
+            or self._calls.exact  # An accumulation's batches are added in floating point.
+            or options.max_micro_batches  # These two count whole accumulations.
             or options.on_death != "top_up"
         ):
             return 1
-        if shards := self._calls.policy.shards:  # Another loader of this Manager has decided.
-            return max(1, shards // self._groups)
+        if micro_batches := self._calls.policy.shards:  # Another loader of this Manager has decided.
+            return max(1, micro_batches // self._groups)
         # Every group with a part opens the virtual rank's loader, which can take long for a stream.
         if self._chosen.is_stream and not self._chosen.is_read_once:
             return 1
-        return min(self.accumulate, _MAX_PARTS, MAX_SHARDS // self._groups)
+        return min(self.accumulate, _MAX_SPLITS, MAX_MICRO_BATCHES // self._groups)
 
-    def _needs_whole_turns(self) -> bool:
-        """Return whether a batch can depend on those before it in its turn, as it does through BatchNorm's buffers."""
+    def _needs_whole_accumulations(self) -> bool:
+        """Return whether a batch can depend on those before it in its accumulation, as it does through BatchNorm's buffers."""
         may_split = self._is_known_code() if self._split_turns is None else self._split_turns
         return not may_split or any(reducer.kept_buffers() for reducer in self._reducers())
 
@@ -563,8 +565,8 @@ class StepLoader(EpochLoop):
         if seed != self._script_seed:
             self._script_seed = seed
             self._close_readers()
-        if self._turns is not None:
-            self._turns.seed = self._seed
+        if self._setup is not None:
+            self._setup.seed = self._seed
 
     # --- steps ---
 
@@ -572,15 +574,15 @@ class StepLoader(EpochLoop):
         try:
             yield from self._steps_of_run(stop)
         except Left as left:
-            if self._turns is not None and self._owes_sample(left):
-                yield from self._step_after_leaving(self._turns, left)
+            if self._setup is not None and self._owes_sample(left):
+                yield from self._step_after_leaving(self._setup, left)
             raise
 
     def _owes_sample(self, left: Left) -> bool:
         """Return whether this group has saved the run's last state between two steps."""
         return left.save and not self._manager.in_step and self._sample is not None and self._sample.is_due
 
-    def _step_after_leaving(self, turns: Turns, left: Left) -> Iterator[Step]:
+    def _step_after_leaving(self, setup: StepSetup, left: Left) -> Iterator[Step]:
         """Yield a step that raises ``left`` after one batch. A job that resumes from the autosave must repeat its result."""
         manager = self._manager
         held = HeldValues()
@@ -588,16 +590,16 @@ class StepLoader(EpochLoop):
 
         def leave() -> NoReturn:
             self._draw = None
-            turns.sums.vote_begins()
+            setup.sums.vote_begins()
             manager._loop.drop_inputs()  # pyright: ignore[reportPrivateUsage]
             held.restore(manager.state)
             raise left
 
-        turns.leave = leave
+        setup.leave = leave
         start = self._position()
         self._draw = Draw(self._committed(), start, start, self.accumulate)
         yield self._new_step(
-            turns, [self._home // self._ranks * turns.parts], self._source.batches_before(start)
+            setup, [self._home // self._ranks * setup.splits], self._source.batches_before(start)
         )
 
     def _steps_of_run(self, stop: int | None) -> Iterator[Step]:
@@ -607,15 +609,20 @@ class StepLoader(EpochLoop):
                 self._draw = None  # A group that has caught up finds the run finished.
                 return
             manager.ensure_step()
-            turns, draw.count = self._turns or self._begin_turns(), self.accumulate
+            setup, draw.count = self._setup or self._set_up_steps(), self.accumulate
             self._follow_seed()
             pinned = () if self._group is None or not manager.is_participating() else (self._group,)
-            shards = self._calls.shards if self._group is None else pinned
-            if shards:
-                self._keep([self._share(shard) for shard in turns.by_shard(shards)])
+            assigned = self._calls.shards if self._group is None else pinned
+            if assigned:
+                self._keep(
+                    [
+                        self._virtual_rank_of(virtual_group)
+                        for virtual_group in setup.by_virtual_group(assigned)
+                    ]
+                )
             else:
                 self._stand_by(draw.start)
-            step = self._new_step(turns, shards, self._source.batches_before(draw.start))
+            step = self._new_step(setup, assigned, self._source.batches_before(draw.start))
             yield step
             if step.outcome is None:
                 raise UnsupportedLoopError(
@@ -625,40 +632,42 @@ class StepLoader(EpochLoop):
             if stop is not None and manager.current_step() >= stop:
                 return
 
-    def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> Step:
-        return Step(turns, shards, self.epoch, first_batch)
+    def _new_step(self, setup: StepSetup, assigned: Sequence[int], first_batch: int) -> Step:
+        return Step(setup, assigned, self.epoch, first_batch)
 
-    def _begin_turns(self) -> Turns:
+    def _set_up_steps(self) -> StepSetup:
         first_buffers = self.batch != "elastic" and not self._options.max_micro_batches
         sums = ScriptSums(self._reducers(), first_buffers, UnsupportedLoopError)
-        self._turns = Turns(
+        self._setup = StepSetup(
             self._manager,
             self._calls,
             sums,
             self._seed,
-            self._share,
+            self._virtual_rank_of,
             self._open,
             self._read,
             self._fill,
-            self._parts,
+            self._splits,
             self._chosen.is_stream,
             lambda: self._chosen.reservations.is_repeatable,
             sample=self._sample,
         )
-        return self._turns
+        return self._setup
 
     def _reducers(self) -> list[GradientReducer]:
         return [
             attachment for attachment in self._manager.attached if isinstance(attachment, GradientReducer)
         ]
 
-    def _share(self, shard: int) -> int:
-        return shard * self._ranks + self._rank
+    def _virtual_rank_of(self, virtual_group: int) -> int:
+        return virtual_group * self._ranks + self._rank
 
     @property
     def _home(self) -> int:
         """The virtual rank that this process plays while nothing has failed."""
-        return self._share(home_group(self._manager, self._groups) if self._group is None else self._group)
+        return self._virtual_rank_of(
+            home_group(self._manager, self._groups) if self._group is None else self._group
+        )
 
     @property
     def _carries_changes(self) -> bool:
@@ -669,22 +678,22 @@ class StepLoader(EpochLoop):
         self._chosen.close()
         self._filler = []
 
-    def _keep(self, shares: list[int]) -> None:
-        self._cursors.keep(shares)
-        self._chosen.keep(shares)
+    def _keep(self, virtual_ranks: list[int]) -> None:
+        self._cursors.keep(virtual_ranks)
+        self._chosen.keep(virtual_ranks)
 
     @property
     def _near(self) -> int:
         """The number of batches that a group may read and drop while the others wait."""
         return 16 + 2 * self.accumulate
 
-    def _likely_share(self) -> int | None:
-        """Return the share that this group should have open while it has no work. A returning group mostly gets its own."""
-        return self._source.likely_share(self._home)
+    def _likely_rank(self) -> int | None:
+        """Return the virtual rank that this group should have open while it has no work. A returning group mostly gets its own."""
+        return self._source.likely_rank(self._home)
 
     def _stand_by(self, position: int) -> None:
         """Close the readers of a group without work, except for one that makes it ready to take over."""
-        likely = self._likely_share() if self.batch == "constant" else None
+        likely = self._likely_rank() if self.batch == "constant" else None
         if likely is None:
             self._keep([])
         elif self._manager.is_participating():  # Otherwise ``_plan_seek`` may be reading.
@@ -693,7 +702,7 @@ class StepLoader(EpochLoop):
 
     def _plan_seek(self) -> Callable[[], None] | None:
         """See ``Reader``."""
-        likely = self._likely_share() if self.batch == "constant" else None
+        likely = self._likely_rank() if self.batch == "constant" else None
         if likely is None or not self._manager._loop.core.catching_up:  # pyright: ignore[reportPrivateUsage]
             return None
         if self._source.batches_before(self._position()) <= self._near:
@@ -704,17 +713,20 @@ class StepLoader(EpochLoop):
         self._source.keep([likely])
         return self._source.plan_seek(likely, self._position(), self._near)
 
-    def _open(self, shard: int, position: int | None = None) -> None:
+    def _open(self, virtual_group: int, position: int | None = None) -> None:
         """Seek within a phase, so that a group which reads a stream again or starts further workers is not taken to hang."""
         self._follow_seed()
-        share, position = self._share(shard), self._position() if position is None else position
-        if not self._cursors.is_at(share, position):
+        virtual_rank, position = (
+            self._virtual_rank_of(virtual_group),
+            self._position() if position is None else position,
+        )
+        if not self._cursors.is_at(virtual_rank, position):
             is_within_epoch = self._source.batches_before(position) > 0
             is_slow = self._source.is_stream or (
-                self._has_workers and (is_within_epoch or share != self._home)
+                self._has_workers and (is_within_epoch or virtual_rank != self._home)
             )
             with Openings(self._manager).awaited() if is_slow else nullcontext():
-                self._cursors.seek(share, position)
+                self._cursors.seek(virtual_rank, position)
 
     @property
     def _has_workers(self) -> bool:
@@ -722,23 +734,25 @@ class StepLoader(EpochLoop):
             return bool(self._data.options.get("num_workers"))
         return bool(getattr(getattr(self._chosen, "own", None), "num_workers", 0))
 
-    def _read(self, shard: int) -> list[Any]:
+    def _read(self, virtual_group: int) -> list[Any]:
         draw = self._draw
         assert draw is not None
-        reads = self._take_first(shard, draw.start, self.accumulate)
+        reads = self._take_first(virtual_group, draw.start, self.accumulate)
         if not reads and not self._source.batches_before(draw.start):
-            raise self._no_batch(shard, draw.start)
+            raise self._no_batch(virtual_group, draw.start)
         draw.ends_epoch |= not reads or reads[-1].ends_epoch
-        self._compare(shard, reads)
+        self._compare(virtual_group, reads)
         return [read.batch for read in reads]
 
-    def _take_first(self, shard: int, position: int, count: int) -> list[Read]:
-        """Return the batches with which ``shard`` begins a step."""
+    def _take_first(self, virtual_group: int, position: int, count: int) -> list[Read]:
+        """Return the batches with which ``virtual_group`` begins a step."""
 
         def take() -> list[Read]:
-            return self._cursors.take(self._share(shard), position, count)
+            return self._cursors.take(self._virtual_rank_of(virtual_group), position, count)
 
-        return take() if self._sample is None else self._sample.read(shard, take, self._chosen.is_stream)
+        return (
+            take() if self._sample is None else self._sample.read(virtual_group, take, self._chosen.is_stream)
+        )
 
     def _data_may_vary(self) -> bool:
         """Reading a batch again does not show a private generator in a worker, because new workers all begin alike."""
@@ -755,10 +769,10 @@ class StepLoader(EpochLoop):
         of_order = private_generators_of(sampler=parts["sampler"], batches=parts.get("batch_sampler"))
         return not all(isinstance(generator, torch.Generator) for generator in of_order)
 
-    def _compare(self, shard: int, reads: Sequence[Read]) -> None:
-        """A ``Split`` needs no comparison, because its shares are disjoint."""
+    def _compare(self, virtual_group: int, reads: Sequence[Read]) -> None:
+        """A ``Split`` needs no comparison, because its virtual ranks have no sample in common."""
         if reads and not isinstance(self._data, Split) and self._manager.is_participating():
-            self._same_batches.read(shard, reads[0].batch)
+            self._same_batches.read(virtual_group, reads[0].batch)
             if self._chosen.is_read_once and not (self._calls.proof and self._calls.proof.repeats):
                 self._comparisons.rounds_count()
 
@@ -767,16 +781,16 @@ class StepLoader(EpochLoop):
             self._filler_is_early = False
             self._filler = []
             assert isinstance(self._chosen, FunctionSource)
-            self._chosen.prepare_first_batch(self._share(0))
+            self._chosen.prepare_first_batch(self._virtual_rank_of(0))
         if not self._filler:
             self._follow_seed()
             if self._source.is_stream:
                 with Openings(self._manager).awaited():
-                    self._filler = self._source.first_batch(self._share(0))
+                    self._filler = self._source.first_batch(self._virtual_rank_of(0))
             else:
                 self._keep([])  # The loaders may share a dataset, whose epoch changes here.
                 told = self._source.told_epochs.pop(0, 0)  # A restarted group does not know it.
-                self._filler = self._source.first_batch(self._share(0))
+                self._filler = self._source.first_batch(self._virtual_rank_of(0))
                 self._source.told_epochs[0] = told
                 self._keep([])
         if not self._filler:
@@ -790,9 +804,9 @@ class StepLoader(EpochLoop):
         yield batch
         self._loop_epoch += 1
 
-    def _no_batch(self, shard: int, position: int) -> DataLoopError:
+    def _no_batch(self, virtual_group: int, position: int) -> DataLoopError:
         return DataLoopError(
-            f"the loader of rank {self._share(shard)} of {self._source.ranks} has no batch "
+            f"the loader of rank {self._virtual_rank_of(virtual_group)} of {self._source.ranks} has no batch "
             f"{self._source.batches_before(position)} in epoch {position // self._source.period}: give every rank "
             "data, and return a loader that can be iterated in every epoch"
         )
@@ -800,11 +814,13 @@ class StepLoader(EpochLoop):
     def _step_finished(self, outcome: StepOutcome) -> None:
         if outcome.applied and not outcome.catching_up and 0 < outcome.micro_batches < self._groups:
             for reducer in self._reducers():
-                # The turn of virtual rank 0 may be the one that is missing.
+                # The accumulation of virtual rank 0 may be the one that is missing.
                 if reducer.contribution.buffers is not BufferRole.AVERAGED:
                     reducer.restore_buffers()
         if self._has_drawn and self._ended is not None and outcome.contributed and not self._rank:
-            present = outcome.contributors if self.batch == "elastic" else outcome.micro_batches / self._parts
+            present = (
+                outcome.contributors if self.batch == "elastic" else outcome.micro_batches / self._splits
+            )
             self._report_absent(max(0, self._groups - present), outcome.head.step, self._ended)
 
     def _report_absent(self, absent: float, step: int, draw: Draw) -> None:

@@ -37,8 +37,8 @@ class CommittedStream(CommittedData):
 
     Args:
         manager: this rank's Manager, before its first step.
-        batches: an iterable over this group's share. It must yield the same batches in the same order after every
-            restart, and may be iterated more than once. Each data-parallel rank needs its own part of the share, and
+        batches: an iterable over this group's data. It must yield the same batches in the same order after every
+            restart, and may be iterated more than once. Each data-parallel rank needs its own part of that data, and
             all ranks of a group must have the same number of batches.
         epochs: number of passes over ``batches``, or None to iterate forever. If ``batches`` has ``set_epoch``, it is
             called before each pass.
@@ -74,7 +74,7 @@ class CommittedStream(CommittedData):
         if note_every < 1:
             raise ValueError(f"note_every is {note_every}: it must be at least 1")
         group, groups = group_in_run(group, groups, manager.replica_id())
-        if epochs is not None:  # The run would wait for ever for the share of a group that is not running.
+        if epochs is not None:  # The run would wait for ever for the data of a group that is not running.
             advice = "pass epochs=None, or use CommittedDataLoader or ConstantBatch"
             declare_fixed_split(manager.events, "a CommittedStream with a number of epochs", groups, advice)
         else:
@@ -122,7 +122,7 @@ class _Stream:
         self._manager = manager
         self._reader = reader
 
-    def read(self, share: int, position: int) -> Iterator[Read]:
+    def read(self, virtual_group: int, position: int) -> Iterator[Read]:
         """See ``Source``. Reads one batch ahead, to detect the last batch."""
         reader = self._reader
         reader.adopt(self._manager.reader_states)

@@ -9,12 +9,12 @@
 - Steps continue while the Lighthouse is down, but membership changes wait for it. See ``--lighthouse-mtbf`` (default:
   never) and ``--lighthouse-restart-seconds`` (30).
 
-An elastic batch lacks the share of an absent group, which contributes again right after its replay. With a constant batch:
+An elastic batch lacks the micro-batches of an absent group, which contributes again right after its replay. With a constant batch:
 
 - A step lasts as long as its busiest group computes. The reduction (``--reduce-share``, 10 %) does not grow.
 - The survivors, or a hot spare, compute a dead group's micro-batches after their own.
 - After its replay, a group idles for one step (two under TorchTitan), and proves itself in the next.
-- Opening a share of the data takes no time, and there are no audits.
+- Opening a virtual rank's data takes no time, and there are no audits.
 """
 
 from __future__ import annotations

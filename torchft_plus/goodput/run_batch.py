@@ -51,7 +51,7 @@ def batch_of(run: RunFile, config: TitanConfig | None = None) -> RunBatch | None
         if in_global_batch is None:
             assumption = f"This assumes {shards} micro-batches, since the file does not give a group's ranks."
     elif batch == "constant":
-        assumption = f"This assumes that the script uses a constant batch of {shards} virtual groups, without split turns."
+        assumption = f"This assumes that the script uses a constant batch of {shards} virtual groups, without split_turns."
     sharing = Sharing(
         groups=groups,
         batch=batch,

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from torchft_plus.config import ConfigError
-from torchft_plus.config.batch import MAX_SHARDS
+from torchft_plus.config.batch import MAX_MICRO_BATCHES
 from torchft_plus.goodput.sharing import Sharing
 
 POLICIES = ("ours", "torchft", "torchft-tuned", "checkpoint", "elastic", "cloud-async", "controller")
@@ -91,7 +91,9 @@ class Scenario:
         for name in ("snapshot_s", "cloud_gbps"):
             self._check(name, 0 <= getattr(self, name) < math.inf, "give 0 or more")
         self._check("batch", self.batch in BATCHES, f"give one of {', '.join(BATCHES)}")
-        self._check("micro_batches", 1 <= self.micro_batches <= MAX_SHARDS, f"give 1 to {MAX_SHARDS}")
+        self._check(
+            "micro_batches", 1 <= self.micro_batches <= MAX_MICRO_BATCHES, f"give 1 to {MAX_MICRO_BATCHES}"
+        )
         self._check(
             "spares",
             0 <= self.spares < self.replicas,

@@ -41,8 +41,8 @@ from torchft_plus.integrations.hf.trainer_evaluation import sharing_evaluations
 from torchft_plus.integrations.hf.trainer_hub import HubUploads
 from torchft_plus.integrations.hf.trainer_loss import RunningLoss
 from torchft_plus.integrations.hf.trainer_schedule import SharedSchedule
+from torchft_plus.integrations.hf.trainer_steps import TrainerSteps
 from torchft_plus.integrations.hf.trainer_totals import CountedOnce, JobTotals
-from torchft_plus.integrations.hf.trainer_turns import TrainerTurns
 from torchft_plus.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
 from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.autosaves.proof import seeding_now
@@ -125,10 +125,10 @@ class FaultTolerantMixin(HubUploads):
         self._split_turns = split_turns
         self._share_evaluation = share_evaluation
         self._loaders: TrainerLoaders | None = None
-        self._turns: TrainerTurns | None = None
+        self._constant_steps: TrainerSteps | None = None
         """None unless the batch is constant."""
         self._job_totals: JobTotals | None = None
-        """None if the batch is constant, where the turns do the counting."""
+        """None if the batch is constant, where ``TrainerSteps`` does the counting."""
         self._script_seeding = seeding_now()
         """Trainer is about to set a seed of its own."""
         self._set_up = ExitStack()
@@ -292,7 +292,7 @@ class FaultTolerantMixin(HubUploads):
             )
 
     def _take_over_batches(self) -> None:
-        """Wrap methods on the instance, so that the versions of a subclass also run for the further turns."""
+        """Wrap methods on the instance, so that the versions of a subclass also run for further virtual ranks."""
         training_step, loader, weights = self.training_step, self._training_loader(), self._token_weights
         groups = loader.world_size // self.args.world_size
         self._replace_methods(floating_point_ops=CountedOnce(self.floating_point_ops))
@@ -303,8 +303,10 @@ class FaultTolerantMixin(HubUploads):
             return weights.run(partial(training_step, model, inputs), num_items_in_batch, groups)
 
         if loader.batch == "constant":
-            self._turns = TrainerTurns(self, self._job, train_on, weights.scale)
-            self._replace_methods(training_step=self._train_in_turns, get_batch_samples=self._draw_turn)
+            self._constant_steps = TrainerSteps(self, self._job, train_on, weights.scale)
+            self._replace_methods(
+                training_step=self._train_constant_batch, get_batch_samples=self._draw_batches
+            )
             return
         totals = self._job_totals = JobTotals(self.manager, self)
 
@@ -402,10 +404,10 @@ class FaultTolerantMixin(HubUploads):
                 self.control.should_training_stop = True
             if self.control.should_training_stop or loader.epoch > epoch:
                 return
-            if self._turns is None:
+            if self._constant_steps is None:
                 self._batches = job.batches()
             else:
-                self._turns.epoch_begins()
+                self._constant_steps.epoch_begins()
             self.control.should_epoch_stop = False
             length = _EpochLength(kwargs["steps_in_epoch"])
             with replaced(self, get_batch_samples=length.counting(self.get_batch_samples)):
@@ -415,26 +417,26 @@ class FaultTolerantMixin(HubUploads):
                 return
             kwargs["resume_from_checkpoint"] = None
 
-    def _draw_turn(self, *args: Any, **kwargs: Any) -> Any:
+    def _draw_batches(self, *args: Any, **kwargs: Any) -> Any:
         def step_begins() -> None:
             self._follow_run()
             self.control = self.callback_handler.begin_step(self.args, self.state, self.control)
 
-        assert self._turns is not None
-        batches, items = self._turns.draw(step_begins)
-        if self._turns.step is not None and self._turns.step.counts:
+        assert self._constant_steps is not None
+        batches, items = self._constant_steps.draw(step_begins)
+        if self._constant_steps.step is not None and self._constant_steps.step.counts:
             short_steps.note_step(self._job, len(batches))
         self.control.should_epoch_stop |= not batches
         return batches, items
 
-    def _train_in_turns(self, *args: Any, **kwargs: Any) -> torch.Tensor:
-        assert self._turns is not None
-        loss = self._turns.training_step(*args, **kwargs)
+    def _train_constant_batch(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        assert self._constant_steps is not None
+        loss = self._constant_steps.training_step(*args, **kwargs)
         self._counted_step = self.manager.current_step()
         return loss
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
-        if self._turns is not None:
+        if self._constant_steps is not None:
             return super().get_batch_samples(epoch_iterator, num_batches, device)
         loader, batches = self._training_loader(), []
         for batch in self._batches:
@@ -458,7 +460,7 @@ class FaultTolerantMixin(HubUploads):
         self.manager.set_weight(self._weight)
 
     def training_step(self, model: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._turns is not None:
+        if self._constant_steps is not None:
             return super().training_step(model, *args, **kwargs)
         last = model.require_backward_grad_sync = self.accelerator.sync_gradients
         super().training_step(model, *args, **kwargs)
@@ -491,8 +493,8 @@ class FaultTolerantMixin(HubUploads):
         self._token_weights.observe(loss)
         tokens, factor = self._token_weights.scale()
         loss = loss if factor == 1 else loss * factor
-        if self._turns is not None:
-            self._turns.backward(tokens, partial(self._backward, loss, **kwargs))
+        if self._constant_steps is not None:
+            self._constant_steps.backward(tokens, partial(self._backward, loss, **kwargs))
             return
         if tokens is not None and tokens != self._weight:
             self._set_weight(tokens)

@@ -56,7 +56,7 @@ class Contribution:
 
     @property
     def unit(self) -> float | None:
-        """None if ``.grad`` is this rank's mean. Otherwise it is a weighted sum divided by this number (see ``TurnSums``)."""
+        """None if ``.grad`` is this rank's mean. Otherwise it is a weighted sum divided by this (see ``AccumulationSums``)."""
         return self._unit
 
     def pause(self) -> None:

@@ -51,7 +51,7 @@ class ExactReduction(TwoStages):
 
 
 class ExactBucket(StagedBucket):
-    """Collects the weighted gradients of a step, turn by turn, and reduces their sums.
+    """Collects the weighted gradients of a step, one virtual rank at a time, and reduces their sums.
 
     Each tensor begins a block, so the result does not depend on the size of the buckets. The flags come last.
 
@@ -84,7 +84,7 @@ class ExactBucket(StagedBucket):
                 tensor.zero_()
 
     def note_norm(self, sample: bool, divisor: float) -> None:
-        """Do nothing, because the norm of a sum would depend on the turns of this replica."""
+        """Do nothing, because the norm of a sum would depend on which micro-batches this replica has."""
 
     def clear(self) -> None:
         """Drop the sums and the results. An abandoned reduction may still read the sums, but nothing reads its result."""
@@ -105,7 +105,7 @@ class ExactBucket(StagedBucket):
             )
 
     def note_extremes(self, sample: bool) -> None:
-        """Queue a number that is finite if all addends were. A sample would depend on the turns of this replica."""
+        """Queue a number that is finite if all addends were. A sample would depend on which micro-batches this replica has."""
         self.extremes = (torch.where(fixed_point.not_finite(self._rows).any(), math.inf, 0.0),)
 
     def post(self, communicator: Communicator, op: ReduceOp.RedOpType = ReduceOp.SUM) -> None:

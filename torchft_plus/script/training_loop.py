@@ -115,7 +115,7 @@ class TrainingLoop(StepObserver):
         return self._opening is not OpenedBy.CALL
 
     @property
-    def has_turns(self) -> bool:
+    def has_accumulations(self) -> bool:
         """Whether a loader's ``steps`` begins and ends the steps, so that nothing is inferred here."""
         return any(
             isinstance(attachment, GradientReducer) and attachment.contribution.unit is not None
@@ -149,7 +149,7 @@ class TrainingLoop(StepObserver):
             for reduction in self._manager.attached:
                 if reduction.has_posted():
                     reduction.inputs_changed()
-        elif not self.has_turns and (
+        elif not self.has_accumulations and (
             self._early is None or all(model.has_dropped_gradients() for model in self.models)
         ):
             self._discard_vote()
@@ -228,7 +228,7 @@ class TrainingLoop(StepObserver):
         Raises:
             UnsupportedLoopError: the gradients belong to the previous step.
         """
-        if self._manager.in_step and self.has_turns:
+        if self._manager.in_step and self.has_accumulations:
             raise UnsupportedLoopError(
                 "optimizer.step() was called before `for batch in step` had ended, when the gradients are not averaged "
                 "yet: call it after that loop, and do not leave that loop with break"

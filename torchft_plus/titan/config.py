@@ -46,7 +46,7 @@ class TitanConfig:
     batch_in_tokens: bool = False
     """The batch sizes in ``tables`` count tokens instead of sequences, as in a recipe of torchtitan 0.4."""
     replica_index: int = 0
-    """Which share of the data this group reads, 0 to ``group_size - 1``."""
+    """The virtual group whose data this group reads, 0 to ``group_size - 1``."""
     starting_groups: int = 0
     """``launch.replicas``, or 0 without a launcher."""
     lighthouse: str = ""
@@ -154,7 +154,7 @@ def for_group(config: TitanConfig) -> TitanConfig:
         return config
     if config.batch_groups < config.group_size and not config.fault_tolerance.batching.is_constant:
         warning = (
-            f"the data is split for launch.max_replicas = {config.group_size} groups, and the share of a group is read"
+            f"the data is split for launch.max_replicas = {config.group_size} groups, and the data of a group is read"
             ' only while that group runs. With fault_tolerance.batch = "constant" any number of groups read all of it'
         )
         config = replace(config, warnings=(*config.warnings, warning))
@@ -278,7 +278,7 @@ def _index(table: FaultTolerance) -> int:
     size = max(1, table.group_size)
     if index is None:
         raise ConfigError(
-            f"replica_id {table.replica_id!r} does not end in a number, so its share of the data is unknown:"
+            f"replica_id {table.replica_id!r} does not end in a number, so it is unknown which data it reads:"
             f" name it replica_0 to replica_{size - 1}."
         )
     if table.enable and index >= size:

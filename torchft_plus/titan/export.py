@@ -33,7 +33,7 @@ from torchft_plus.titan.adapters import StockLoaders, complete, load_adapter
 from torchft_plus.titan.config import read
 from torchft_plus.titan.training.checkpoint import KEY, OUTER, READERS, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import entry_in, saved_head_in
-from torchft_plus.titan.training.data import GroupPlace, Share
+from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
 
 _USAGE = "usage: python -m torchft_plus.titan.export CHECKPOINT OUT --job.config_file RUN_FILE [--section.key value]..."
 _ADDED = "exported"
@@ -81,7 +81,7 @@ def _export(checkpoint: Path, out: Path, arguments: Sequence[str]) -> int:
     # A rank of ours counts the tokens of all groups.
     tokens = entry_in(str(checkpoint), _TOKENS, 0) // _readers_in(str(checkpoint), 0)[0][0]
     _copy(checkpoint, out, {"dataloader": dataloader, "train_state": {"ntokens_seen": tokens}})
-    return saved.shares
+    return saved.virtual_ranks
 
 
 def _readers_in(path: str, rank: int) -> tuple[Any, dict[str, Any]]:
@@ -90,15 +90,15 @@ def _readers_in(path: str, rank: int) -> tuple[Any, dict[str, Any]]:
 
 def _states(path: str, saved: SavedHead, loaders: StockLoaders) -> Iterator[dict[str, Any]]:
     """Yield the state of each data-parallel rank's loader."""
-    shares, dp_replicate, dp_shard, cp, tp, pp, *_ = _readers_in(path, 0)[0]
+    virtual_groups, dp_replicate, dp_shard, cp, tp, pp, *_ = _readers_in(path, 0)[0]
     data_ranks = dp_replicate * dp_shard
     for data_rank in range(data_ranks):
         place = GroupPlace(data_rank * cp * tp, data_ranks * cp * tp * pp, pp)
         readers = _readers_in(path, place.rank)[1]
-        for index in range(shares):
-            share = Share(index, shares)
-            rank, ranks = share.shift(data_rank, data_ranks)
-            with Identity(*place.in_stock_job(share)):
+        for index in range(virtual_groups):
+            virtual_group = VirtualGroup(index, virtual_groups)
+            rank, ranks = virtual_group.shift(data_rank, data_ranks)
+            with Identity(*place.in_stock_job(virtual_group)):
                 loader = loaders.build(dp_rank=rank, dp_world_size=ranks)
                 state = _state_at(saved.positions.get(str(index), 0), loaders, loader, str(index), readers)
             print(f"found the position of data-parallel rank {rank}", flush=True)
@@ -122,13 +122,13 @@ def _state_at(
         reader.adopt(readers, bare=True)
         if reader.compared_seek(position) is Match.NONE or reader.position != position:
             raise ConfigError(
-                f"data share {name} does not give the batches that the run has trained on: use the run's file, flags and"
+                f"virtual group {name} does not give the batches that the run has trained on: use the run's file, flags and"
                 ' data. If the loader cannot repeat its batches, add "dataloader" to the stock job\'s exclude_from_loading'
                 " instead of exporting."
             )
         if _has_exact_shuffle(loaders.saver(loader).state_dict()):
             raise ConfigError(
-                f"data share {name} is a Hugging Face stream with a shuffle buffer, which the stock job cannot restore: add"
+                f"virtual group {name} reads a Hugging Face stream with a shuffle buffer, which the stock job cannot restore: add"
                 ' "dataloader" to its exclude_from_loading instead of exporting.'
             )
         return loaders.stock_state(loader)

@@ -68,7 +68,7 @@ class Optimizer(torch.optim.Optimizer):
     @untraced
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Request a step, and clear the gradients. Within a step of ``loader.steps()``, which does both, do nothing."""
-        if self.manager.in_step and self.manager.training_loop.has_turns:
+        if self.manager.in_step and self.manager.training_loop.has_accumulations:
             return
         self.manager.training_loop.zero_grad_begins(self.optim)
         self.optim.zero_grad(set_to_none)

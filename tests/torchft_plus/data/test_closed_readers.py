@@ -12,10 +12,10 @@ from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from torchft_plus import CommittedDataLoader, CommittedStream, prepare
-from torchft_plus.titan.training.constant_batch import ShardReaders
-from torchft_plus.titan.training.data import GroupPlace, Share
-from torchft_plus.titan.training.loaders import ShareLoaders
-from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.constant_batch import VirtualGroupReaders
+from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
+from torchft_plus.titan.training.loaders import VirtualGroupLoaders
+from torchft_plus.titan.training.reader import VirtualGroupReader
 
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}
 either_kind = pytest.mark.parametrize(
@@ -117,9 +117,12 @@ def test_loaders_that_the_script_keeps_stay_usable_with_the_workers_that_it_has_
 @either_kind
 def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, workers, options):
     table = SimpleNamespace(reader_state_every=16, batching=SimpleNamespace(is_constant=True))
-    share = Share(1, 2)
-    loaders = ShareLoaders(
-        lambda _: StatefulDataLoader(Stream(), 2, **options), share, GroupPlace(0, 1, 1), stands_in=True
+    virtual_group = VirtualGroup(1, 2)
+    loaders = VirtualGroupLoaders(
+        lambda _: StatefulDataLoader(Stream(), 2, **options),
+        virtual_group,
+        GroupPlace(0, 1, 1),
+        stands_in=True,
     )
     context = SimpleNamespace(
         manager=manager,
@@ -131,12 +134,12 @@ def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, worke
             close_loader=lambda loader: None,
             may_reuse_memory=lambda loader: False,
         ),
-        share=share,
+        virtual_group=virtual_group,
         loaders=loaders,
         batches_per_step=1,
     )
-    own = ShareReader(context, loaders.own, share)
-    readers = ShardReaders(context, lambda: 2, own)
+    own = VirtualGroupReader(context, loaders.own, virtual_group)
+    readers = VirtualGroupReaders(context, lambda: 2, own)
     for shard, position in (0, 2), (1, 0), (0, 0):
         assert readers.load(shard, position, 1)[0][0].tolist() == [2 * position, 2 * position + 1]
     assert len(workers()) == 2

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.data import CommittedDataLoader
-from torchft_plus.data.positions.shares import Share
+from torchft_plus.data.positions.group_samples import GroupSamples
 
 events = st.lists(
     st.one_of(
@@ -67,9 +67,9 @@ def test_shares_are_deterministic_and_partition_the_data(
 ) -> None:
     if samples < groups:
         with pytest.raises(ValueError, match="too few"):
-            Share(samples, 0, groups)
+            GroupSamples(samples, 0, groups)
         return
-    shares = [Share(samples, group, groups, 1, seed, shuffle) for group in range(groups)]
+    shares = [GroupSamples(samples, group, groups, 1, seed, shuffle) for group in range(groups)]
     indices = [share.indices(epoch).tolist() for share in shares]
     assert indices == [share.indices(epoch).tolist() for share in shares]
     assert sorted(index for part in indices for index in part) == list(range(samples))
@@ -82,7 +82,7 @@ def test_the_ranks_of_a_group_split_each_batch_and_none_is_empty(
 ) -> None:
     if samples < ranks:
         return
-    share = Share(samples, 0, 1, ranks, 7)
+    share = GroupSamples(samples, 0, 1, ranks, 7)
     parts = list(share.parts(0, batch_size, epochs))
     by_rank = [list(share.batches(0, batch_size, epochs, rank)) for rank in range(ranks)]
     for number, part in enumerate(parts):
@@ -96,10 +96,12 @@ def test_the_ranks_of_a_group_split_each_batch_and_none_is_empty(
 
 def test_each_epoch_and_seed_has_its_own_order() -> None:
     orders = [
-        tuple(Share(50, 0, 1, 1, seed).indices(epoch).tolist()) for seed in range(4) for epoch in range(4)
+        tuple(GroupSamples(50, 0, 1, 1, seed).indices(epoch).tolist())
+        for seed in range(4)
+        for epoch in range(4)
     ]
     assert len(set(orders)) == 16
-    assert Share(5, 0, 1, shuffle=False).indices(3).tolist() == [0, 1, 2, 3, 4]
+    assert GroupSamples(5, 0, 1, shuffle=False).indices(3).tolist() == [0, 1, 2, 3, 4]
 
 
 def test_batches_prefetched_by_workers_are_not_counted() -> None:

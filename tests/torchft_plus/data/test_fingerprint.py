@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from torchft_plus.data.checks.fingerprint import fingerprint, turn_result
+from torchft_plus.data.checks.fingerprint import fingerprint, gradient_result
 
 
 @pytest.mark.parametrize("error", [torch.ones(1_001), torch.eye(1_001)[7], torch.arange(1_001).cos()])
@@ -49,4 +49,4 @@ def test_float32_gradients_show_whether_they_were_computed_in_16_bits(
         *(one.grad for one in model.parameters()),
     ]
     assert fingerprint(gradients).low_precision == (dtype is not None)
-    assert turn_result(gradients, 0.3, (), 0).low_precision == (dtype is not None)
+    assert gradient_result(gradients, 0.3, (), 0).low_precision == (dtype is not None)

@@ -102,7 +102,7 @@ def test_groups_with_different_seeds_take_that_of_the_first(monkeypatch):
             for batch in step:
                 model(batch.float()).sum().backward()
             optimizer.step()
-        return manager.positions[SEED_POSITION], loader._turns.seed
+        return manager.positions[SEED_POSITION], loader._setup.seed
 
     with managers(2) as both, ThreadPoolExecutor(2) as pool:
         assert list(pool.map(run, both, (5, 6))) == [(5, seed_of(0, 5))] * 2

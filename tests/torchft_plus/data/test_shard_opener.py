@@ -12,11 +12,11 @@ import torch
 
 from lighthouse.common.messages import Head
 from torchft_plus.data.constant_batch import ConstantBatch
-from torchft_plus.data.sources.shard_opener import ShardOpener
+from torchft_plus.data.sources.background_opener import BackgroundOpener
 from torchft_plus.manager.training.outcome import StepOutcome
 
 
-def until_ready(opener: ShardOpener, coming: list[int], positions: dict[str, int]) -> None:
+def until_ready(opener: BackgroundOpener, coming: list[int], positions: dict[str, int]) -> None:
     deadline_s = time.monotonic() + 60
     while opener.advance(coming, positions) != coming:
         assert time.monotonic() < deadline_s
@@ -26,7 +26,7 @@ def until_ready(opener: ShardOpener, coming: list[int], positions: dict[str, int
 @pytest.mark.parametrize(("position", "calls"), [(14, [(3, 10)]), (90, [(3, 10), (3, 90)])])
 def test_a_reader_that_was_slow_to_open_catches_up_first(position: int, calls: list[tuple[int, int]]) -> None:
     gate, seen = queue.Queue(), []
-    opener = ShardOpener(lambda *given: seen.append(given) or gate.get(timeout=60), stride=1)
+    opener = BackgroundOpener(lambda *given: seen.append(given) or gate.get(timeout=60), stride=1)
     assert opener.advance([3], {"3": 10}) == opener.advance([3], {"3": 11}) == []
     assert opener.running == {3: 10}
     gate.put(None), gate.put(None)
@@ -36,7 +36,7 @@ def test_a_reader_that_was_slow_to_open_catches_up_first(position: int, calls: l
 
 def test_a_shard_that_is_announced_again_is_opened_again() -> None:
     seen = []
-    opener = ShardOpener(lambda *given: seen.append(given), stride=1)
+    opener = BackgroundOpener(lambda *given: seen.append(given), stride=1)
     until_ready(opener, [3], {})
     assert opener.advance([], {}) == []
     until_ready(opener, [3], {"3": 50})
@@ -45,7 +45,7 @@ def test_a_shard_that_is_announced_again_is_opened_again() -> None:
 
 def test_a_failed_opening_is_reported_and_tried_again(caplog) -> None:
     divisors = [1, 0]
-    until_ready(ShardOpener(lambda shard, position: shard / divisors.pop(), stride=1), [3], {})
+    until_ready(BackgroundOpener(lambda shard, position: shard / divisors.pop(), stride=1), [3], {})
     assert not divisors and "ZeroDivisionError" in caplog.text
 
 

@@ -79,9 +79,9 @@ def test_a_framework_computes_one_turn_and_its_last_backward_the_others(manager)
     step, seen = next(steps), []
 
     def compute(batch):
-        tokens = sum(map(len, step.turn))
-        seen.append((step.virtual_rank, step.index, step.is_first_turn))
-        step.weigh_turn(tokens)
+        tokens = sum(map(len, step.accumulation))
+        seen.append((step.virtual_rank, step.index, step.is_first_accumulation))
+        step.weigh_accumulation(tokens)
         (model(batch.float()[:, None] / 10).square().sum() / tokens).backward()
 
     compute(next(step))

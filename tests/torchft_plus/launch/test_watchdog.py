@@ -39,7 +39,7 @@ def killed_after_s(
 ) -> int | None:
     clocks = HangClocks(limits)
     for second in range(8_000):
-        both = {"a": replace(vitals, signs=min(second, moves_until_s)), "b": other}
+        both = {"a": replace(vitals, progress_count=min(second, moves_until_s)), "b": other}
         if any(one.incarnation == "a" for one in clocks.advance(both, False, 1000 * second)):
             return second
     return None

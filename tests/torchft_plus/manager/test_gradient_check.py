@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from torchft_plus.data.checks.fingerprint import turn_result
+from torchft_plus.data.checks.fingerprint import gradient_result
 from torchft_plus.manager.core.audit import judge
 from torchft_plus.manager.core.canary import Trial, try_canaries
 from torchft_plus.manager.core.gradient_check import Rules
@@ -120,7 +120,7 @@ def in_bf16(seed, block, scale=1.0):
         pairs = zip(values.float().split(block, 1), weight.float().split(block), strict=True)
         values = values + sum((left @ right).bfloat16() for left, right in pairs).tanh()
     loss = scale * torch.nn.functional.cross_entropy(values.float(), torch.arange(16))
-    found = turn_result(torch.autograd.grad(loss, weights), 1.0, (), 0)
+    found = gradient_result(torch.autograd.grad(loss, weights), 1.0, (), 0)
     found.MergeFrom(pb.TurnResult(batches=1, loss=loss.item(), on_accelerator=True))
     return found
 

@@ -29,7 +29,7 @@ def next_step(shares, opened, by_speed=True, opens_ahead=True, **options):
     findings = dict.fromkeys(opened, Finding(Outcome.PENDING))
     coverage = cover(policy, work, (), by_speed, opened)
     order = order_proof(policy, [Member(one, 0, 0, Trust.FULL) for one in work], findings, coverage.next_step)
-    coverage = replace(coverage, next_step=order.shares, proofs=findings, next_proof=order)
+    coverage = replace(coverage, next_step=order.assignment, proofs=findings, next_proof=order)
     return await_readers(policy, work, coverage)
 
 

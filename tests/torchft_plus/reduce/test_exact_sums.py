@@ -112,7 +112,7 @@ def test_a_nonfinite_gradient_skips_the_step_and_does_not_affect_the_next(exact)
     ("options", "message"),
     [
         ({"batch": "elastic"}, "needs a constant batch"),
-        ({"batch": "wait"}, "one shard at a time"),
+        ({"batch": "wait"}, "one micro-batch at a time"),
         ({"batch": "constant", "on_death": "skip"}, "every batch in every step"),
         ({"batch": "constant", "max_micro_batches": 1}, "every batch in every step"),
     ],

@@ -17,7 +17,7 @@ from titan_runs import Runs
 
 from torchft_plus.config.batch import BatchOptions
 from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.titan.training.constant_batch import shares_of_new_run
+from torchft_plus.titan.training.constant_batch import virtual_groups_of_new_run
 
 pytestmark = [pytest.mark.titan, pytest.mark.timeout(900)]
 
@@ -76,12 +76,12 @@ def assert_same_training(runs: Runs, one: str, other: str) -> None:
     ],
 )
 def test_the_data_of_a_new_run_is_split_as_in_the_stock_job_if_there_is_one(options, groups, shares) -> None:
-    assert shares_of_new_run(BatchOptions(**options), 12, groups) == shares
+    assert virtual_groups_of_new_run(BatchOptions(**options), 12, groups) == shares
 
 
 def test_virtual_groups_must_divide_the_batch() -> None:
     with pytest.raises(ConfigError, match="virtual_groups is 5, but the global batch has 12"):
-        shares_of_new_run(BatchOptions(virtual_groups=5), 12, 3)
+        virtual_groups_of_new_run(BatchOptions(virtual_groups=5), 12, 3)
 
 
 @pytest.mark.feature("Failures do not change the result", "titan")

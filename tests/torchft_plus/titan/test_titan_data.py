@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchft_plus.titan.training.data import Batch, CommittedBatches, Share
+from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup
 
 
 class Source:
@@ -74,6 +74,8 @@ def test_prefetched_batches_are_the_ones_of_the_step() -> None:
 
 @given(st.integers(1, 8), st.integers(1, 8))
 def test_shares_cover_the_data_once(groups: int, ranks: int) -> None:
-    places = [Share(index, groups).shift(rank, ranks) for index in range(groups) for rank in range(ranks)]
+    places = [
+        VirtualGroup(index, groups).shift(rank, ranks) for index in range(groups) for rank in range(ranks)
+    ]
     assert sorted(rank for rank, _ in places) == list(range(groups * ranks))
     assert {size for _, size in places} == {groups * ranks}

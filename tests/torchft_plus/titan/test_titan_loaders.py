@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from torchft_plus.titan.training.constant_batch import ShardReaders
-from torchft_plus.titan.training.data import GroupPlace, Share
-from torchft_plus.titan.training.loaders import ShareLoaders
-from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.constant_batch import VirtualGroupReaders
+from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
+from torchft_plus.titan.training.loaders import VirtualGroupLoaders
+from torchft_plus.titan.training.reader import VirtualGroupReader
 
 
 class Loader:
@@ -54,8 +54,8 @@ class Group:
     """One of two groups. ``states`` are the reader states of the run."""
 
     def __init__(self, index, states):
-        share = Share(index, 2)
-        loaders = ShareLoaders(lambda _: Loader(), share, GroupPlace(0, 1, 1), stands_in=True)
+        virtual_group = VirtualGroup(index, 2)
+        loaders = VirtualGroupLoaders(lambda _: Loader(), virtual_group, GroupPlace(0, 1, 1), stands_in=True)
         table = SimpleNamespace(reader_state_every=16, batching=SimpleNamespace(is_constant=True))
         self.events = []
         events = SimpleNamespace(emit=lambda kind, **fields: self.events.append(fields))
@@ -69,18 +69,24 @@ class Group:
                 close_loader=lambda loader: None,
                 may_reuse_memory=lambda loader: True,
             ),
-            share=share,
+            virtual_group=virtual_group,
             loaders=loaders,
             batches_per_step=1,
         )
-        self.readers = ShardReaders(self.context, lambda: 2, ShareReader(self.context, loaders.own, share))
+        self.readers = VirtualGroupReaders(
+            self.context, lambda: 2, VirtualGroupReader(self.context, loaders.own, virtual_group)
+        )
 
-    def step(self, step, shares):
+    def step(self, step, virtual_groups):
         self.context.all_positions = {"0": 2 * step, "1": 2 * step}
-        self.readers.step_begins(shares)
+        self.readers.step_begins(virtual_groups)
         curriculum(self.context.port.loader, step)
         self.readers.note_changes()
-        batches = [batch for share in shares for [batch] in self.readers.load(share, 2 * step, 2)]
+        batches = [
+            batch
+            for virtual_group in virtual_groups
+            for [batch] in self.readers.load(virtual_group, 2 * step, 2)
+        ]
         self.context.manager.reader_states.update(self.readers.states())
         self.readers.reservations.contributed()
         return [batch.tolist() for batch in batches]
@@ -116,14 +122,14 @@ def test_a_loader_that_does_not_repeat_its_batches_is_named_in_a_reservation(mon
     assert not survivor.readers.reservations.is_repeatable
 
 
-@pytest.mark.parametrize("share", [0, 1], ids=["own", "further"])
-def test_a_loader_that_has_failed_to_open_is_replaced(share, monkeypatch):
+@pytest.mark.parametrize("virtual_group", [0, 1], ids=["own", "further"])
+def test_a_loader_that_has_failed_to_open_is_replaced(virtual_group, monkeypatch):
     group = Group(0, {})
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
         patch.setattr(Loader, "__iter__", lambda self: (1 / at for at in (1, 0)))
-        group.readers.prepare(share, 4)
-    group.readers.prepare(share, 4)
-    assert [batch[0] for batch in group.step(2, [share])] == [10 + share, 12 + share]
+        group.readers.prepare(virtual_group, 4)
+    group.readers.prepare(virtual_group, 4)
+    assert [batch[0] for batch in group.step(2, [virtual_group])] == [10 + virtual_group, 12 + virtual_group]
 
 
 def test_the_helper_thread_leaves_the_trainers_loader_alone():
@@ -135,7 +141,7 @@ def test_the_helper_thread_leaves_the_trainers_loader_alone():
 
 def test_a_second_failure_of_a_group_builds_no_further_loader(monkeypatch):
     survivor, steps = run_with_a_death()
-    monkeypatch.delattr(ShareLoaders, "further")
+    monkeypatch.delattr(VirtualGroupLoaders, "further")
     survivor.step(8, [0])
     assert survivor.step(9, [0, 1])[-1][0] == steps[-1][-1][0] + 8
 
@@ -144,5 +150,5 @@ def test_a_second_failure_of_a_group_builds_no_further_loader(monkeypatch):
 def test_a_loader_sees_the_rank_that_torchtitans_mesh_gives_it(stages):
     mesh = torch.arange(3 * 4).reshape(stages, 3, -1)
     for group in range(3):
-        places = [GroupPlace(rank, 4, stages).in_stock_job(Share(group, 3)) for rank in range(4)]
+        places = [GroupPlace(rank, 4, stages).in_stock_job(VirtualGroup(group, 3)) for rank in range(4)]
         assert places == [(rank, 12) for rank in mesh[:, group].flatten().tolist()]

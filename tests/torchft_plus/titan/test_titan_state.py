@@ -21,10 +21,10 @@ def test_a_saved_head_round_trips_through_text() -> None:
 
 def test_another_number_of_shares_is_refused_unless_the_data_may_restart() -> None:
     saved = SavedHead(7, 5, 4, {"0": 7})
-    assert saved.for_shares(4) == saved
-    with pytest.raises(ConfigError, match=r"4 shares .* this run has 8"):
-        saved.for_shares(8)
-    assert saved.without_data(8).for_shares(8) == SavedHead(7, 5, 8, {})
+    assert saved.for_virtual_ranks(4) == saved
+    with pytest.raises(ConfigError, match=r"4 virtual ranks .* this run has 8"):
+        saved.for_virtual_ranks(8)
+    assert saved.without_data(8).for_virtual_ranks(8) == SavedHead(7, 5, 8, {})
 
 
 def test_a_head_converted_to_other_units_is_rounded_down() -> None:

@@ -17,8 +17,8 @@ def patch(module: Any) -> None:
             loops.watch_torch(_recorder)
         case "torchft_plus.manager.manager":
             loops.watch_manager(_recorder, module.Manager)
-        case "torchft_plus.reduce.turn_sums":
-            loops.watch_turns(_recorder, module.TurnSums)
+        case "torchft_plus.reduce.accumulation_sums":
+            loops.watch_accumulations(_recorder, module.AccumulationSums)
         case "transformers.trainer":
             trainers.watch_trainer(_recorder, module.Trainer)
         case name if name.startswith("torchtitan."):

@@ -56,13 +56,13 @@ def watch_manager(recorder: Recorder, owner: Any) -> None:
         recorder.manager = manager
 
 
-def watch_turns(recorder: Recorder, owner: Any) -> None:
-    """Tell ``recorder`` of each turn."""
+def watch_accumulations(recorder: Recorder, owner: Any) -> None:
+    """Tell ``recorder`` of each accumulation."""
 
-    @around(owner, "turn_begins")
+    @around(owner, "accumulation_begins")
     def _(stock: Any, sums: Any, counts: bool, *args: Any, **kwargs: Any) -> None:
-        recorder.turn_sums = sums
-        recorder.turn_counts = counts
+        recorder.accumulation_sums = sums
+        recorder.accumulation_counts = counts
         stock(sums, counts, *args, **kwargs)
 
 

@@ -1,7 +1,7 @@
 """Assembles a rank's forwards, backwards and updates into one note for each step.
 
 The job's loss is the one whose gradient the optimizer receives. In the stock job that is the mean over the ranks of what
-they pass to ``backward``. In ours, each backward has the weight that its gradient has, and dropped turns have none.
+they pass to ``backward``. In ours, each backward has the weight that its gradient has, and dropped accumulations have none.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class Recorder:
     def __init__(self) -> None:
         self.manager: Any = None
         """None in the stock job."""
-        self.turn_sums: Any = None
-        """The ``TurnSums`` of the last turn, if the loop has turns."""
-        self.turn_counts = True
+        self.accumulation_sums: Any = None
+        """The ``AccumulationSums`` of the last accumulation, if the loop has accumulations."""
+        self.accumulation_counts = True
         self.framework: Framework | None = None
         self.unseen: list[BatchPrint] = []
         """The batches that the next backward belongs to."""
@@ -175,12 +175,16 @@ class Recorder:
         """Add ``unseen`` and ``losses`` to the step, unless their gradients are dropped."""
         batches = self.unseen
         self.unseen = []
-        in_turn = getattr(self.turn_sums, "in_batch", False)
-        is_dropped = not self.turn_counts if in_turn else self.manager is not None and self.manager.warming_up
+        in_accumulation = getattr(self.accumulation_sums, "in_batch", False)
+        is_dropped = (
+            not self.accumulation_counts
+            if in_accumulation
+            else self.manager is not None and self.manager.warming_up
+        )
         if self._note is None or is_dropped:
             return
         self._note.batches += batches
-        weight = self.turn_sums.unit if in_turn else None
+        weight = self.accumulation_sums.unit if in_accumulation else None
         self._losses += [(weight, measures.local(loss).clone()) for loss in losses]
 
     def _look_for_draws(self) -> None:
@@ -243,8 +247,8 @@ class Recorder:
         else:
             outcome = self.manager.last_outcome
             ranks = self.manager._job.settings.group_world_size
-            # Without turns, nobody computes the batch of a group that has started late.
-            note.ranks = ranks * (outcome.contributors if self.turn_sums else self.brief.groups)
+            # Without accumulations, nobody computes the batch of a group that has started late.
+            note.ranks = ranks * (outcome.contributors if self.accumulation_sums else self.brief.groups)
             own_weight = self.manager._step_weight
             total_weight = outcome.total_weight
         if self._losses and total_weight:

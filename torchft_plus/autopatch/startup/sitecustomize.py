@@ -29,7 +29,7 @@ _NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
 _RECORDED = {
     "torch",
     "torchft_plus.manager.manager",
-    "torchft_plus.reduce.turn_sums",
+    "torchft_plus.reduce.accumulation_sums",
     *(name for name, patch in _PATCHES.items() if patch.endswith("_trainer")),
     *(f"torchtitan.{name}" for name in ("train", "trainer", "training_engine")),
 }

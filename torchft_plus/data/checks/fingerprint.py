@@ -40,7 +40,7 @@ def fingerprint(gradients: Sequence[torch.Tensor]) -> pb.Fingerprint:
 
 
 @torch.no_grad()
-def turn_result(
+def gradient_result(
     gradients: Sequence[torch.Tensor], unit: float, buffers: Sequence[torch.Tensor], group_rank: int
 ) -> pb.TurnResult:
     """Return sketches of ``unit`` times the gradients, and of the floating-point buffers."""

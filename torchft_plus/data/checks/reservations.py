@@ -34,10 +34,10 @@ class DataReservations:
         if self._withheld:
             self._after_failure(self._withheld)
 
-    def differs(self, share: int) -> None:
+    def differs(self, virtual_rank: int) -> None:
         """A batch is not the one that its rank has read, or would have."""
         self._after_failure(
-            f"{self.name} does not repeat the batches of virtual rank {share}. Its dataset, sampler or collator has a "
+            f"{self.name} does not repeat the batches of virtual rank {virtual_rank}. Its dataset, sampler or collator has a "
             "random generator or another state of its own, or has no seed, or the script has changed it. If it "
             "iterates over a set of strings, set PYTHONHASHSEED"
         )

@@ -14,7 +14,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from torchft_plus.data.checks.batch_digest import digest_of
-from torchft_plus.data.checks.fingerprint import turn_result
+from torchft_plus.data.checks.fingerprint import gradient_result
 from torchft_plus.data.randomness.seeding import seed_of
 from torchft_plus.data.sources.source import Read
 from torchft_plus.manager.core.proof import REPEATS, THOROUGH_REPEATS
@@ -51,11 +51,11 @@ class ResumeSample:
         self._data_may_vary = data_may_vary
         self._has_own_seed = has_own_seed
         self._digests: dict[int, int] = {}
-        """By shard, that of the first batch in a step that is recorded or compared. 0 if a rank has none."""
+        """By virtual group, that of the first batch in a step that is recorded or compared. 0 if a rank has none."""
         self._of_data = Finding()
         self._results: list[Result] = []
         self.wants_repeat = False
-        """The compared turn must be dropped, and computed again."""
+        """The compared accumulation must be dropped, and computed again."""
 
     @property
     def is_due(self) -> bool:
@@ -139,7 +139,7 @@ class ResumeSample:
         return 0 if None in digests else seed_of(*digests)
 
     def _result(self, gradients: Sequence[torch.Tensor], loss: float, ends_turn: bool) -> Result:
-        own = turn_result(gradients, 1.0, (), self._manager.ranks.rank).gradient
+        own = gradient_result(gradients, 1.0, (), self._manager.ranks.rank).gradient
         on_gpu = torch.cuda.is_initialized()
         kernels = f"{torch.cuda.get_device_name() if on_gpu else 'cpu'}, torch {torch.__version__}"
         processor = "" if on_gpu else f"{socket.gethostname()} {torch.get_num_threads()};"

@@ -22,7 +22,7 @@ _WATCHED_STEPS = 4
 
 
 class SameBatches(StepObserver):
-    """Compares the batches of the first two shards, and of those that this group computes, in the first steps of a process.
+    """Compares the batches of the first two virtual groups, and of those that this group computes, in the first steps of a process.
 
     The digests must be equal in two steps, and differ between those. Otherwise they may not show what the batches hold.
     """
@@ -32,14 +32,14 @@ class SameBatches(StepObserver):
         self._steps_left = _WATCHED_STEPS if job.settings.group_rank == 0 else 0
         self._common: set[int] = set()
         self._own: dict[int, int] = {}
-        """The digests of the running step, by shard."""
+        """The digests of the running step, by virtual group."""
 
-    def read(self, shard: int, batch: object) -> None:
-        """Call with the first batch of a shard in the running step."""
+    def read(self, virtual_group: int, batch: object) -> None:
+        """Call with the first batch of a virtual group in the running step."""
         if self._steps_left:
-            self._own[shard] = digest_of(batch)
-            if shard < 2:
-                self._job.notes.offer(self._key, [shard, self._own[shard]])
+            self._own[virtual_group] = digest_of(batch)
+            if virtual_group < 2:
+                self._job.notes.offer(self._key, [virtual_group, self._own[virtual_group]])
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         if not self._steps_left:

@@ -153,11 +153,11 @@ class RankLoaders:
         self.changes = ScriptChanges(self.own, unwatched, self._identity(self.home))
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
 
-    def open(self, share: int) -> RankLoader:
-        """Return an unread loader. It is the script's own if that belongs to ``share``, and was not handed out yet."""
-        if share != self.home or self._own_is_taken:
-            source = self.copy(share)
-            if share != self.home and stream_of(source.given) is stream_of(self.own) is not None:
+    def open(self, virtual_rank: int) -> RankLoader:
+        """Return an unread loader. It is the script's own if that belongs to ``virtual_rank``, and was not handed out yet."""
+        if virtual_rank != self.home or self._own_is_taken:
+            source = self.copy(virtual_rank)
+            if virtual_rank != self.home and stream_of(source.given) is stream_of(self.own) is not None:
                 self.reservations.is_shared()
             return source
         self._own_is_taken = True
@@ -169,37 +169,41 @@ class RankLoaders:
         is_ahead = not (starts_epoch or self.has_exact_length)
         self._own_is_taken |= self.changes.adopt(shared, position, starts_epoch, is_ahead)
 
-    def copy(self, share: int) -> RankLoader:
+    def copy(self, virtual_rank: int) -> RankLoader:
         """Return a new loader, which follows the script's own."""
-        loader = self._build_copy(share)
+        loader = self._build_copy(virtual_rank)
         return RankLoader(self, loader, Follower(self.changes, loader))
 
-    def build_ahead(self, share: int) -> None:
+    def build_ahead(self, virtual_rank: int) -> None:
         """Build the copy for the next call of ``with_unread_copy``."""
-        with self.using(share):
-            self._built_ahead[share] = self._build_copy(share)
+        with self.using(virtual_rank):
+            self._built_ahead[virtual_rank] = self._build_copy(virtual_rank)
 
-    def with_unread_copy(self, share: int, read: Callable[[RankLoader], list[Any]]) -> list[Any]:
+    def with_unread_copy(self, virtual_rank: int, read: Callable[[RankLoader], list[Any]]) -> list[Any]:
         """Call ``read`` with a copy that is the same in all groups, unless it works only after the script's changes."""
-        loader = self._built_ahead.pop(share) if share in self._built_ahead else self._build_copy(share)
+        loader = (
+            self._built_ahead.pop(virtual_rank)
+            if virtual_rank in self._built_ahead
+            else self._build_copy(virtual_rank)
+        )
         try:
             return read(_Unfollowed(self, loader, None))
         except Exception:
             if not self.changes.all:
                 raise
-        loader = self._build_copy(share)
+        loader = self._build_copy(virtual_rank)
         Follower(self.changes, loader).advance(sys.maxsize)
         return read(_Unfollowed(self, loader, None))
 
     @contextmanager
-    def using(self, share: int) -> Generator[None]:
-        """The block for any use of a loader of ``share``."""
+    def using(self, virtual_rank: int) -> Generator[None]:
+        """The block for any use of a loader of ``virtual_rank``."""
         # A stream of an older run has seen the group's ranks while it was read.
         is_hidden = self._may_hide_identity and self.is_older_run()
-        with self.changes, nullcontext() if is_hidden else self._identity(share):
+        with self.changes, nullcontext() if is_hidden else self._identity(virtual_rank):
             yield
 
-    def check_split(self, share: int) -> None:
+    def check_split(self, virtual_rank: int) -> None:
         """Call when a loader has given a batch.
 
         Raises:
@@ -209,7 +213,7 @@ class RankLoaders:
         if (
             builder.if_rank_is_unread
             and self._ranks > 1
-            and not builder.identity(share, self._ranks).rank_is_read
+            and not builder.identity(virtual_rank, self._ranks).rank_is_read
         ):
             raise SettingsError(builder.if_rank_is_unread)
 
@@ -243,28 +247,28 @@ class RankLoaders:
         """Let ``tell_epoch`` call these parts again with the same epoch."""
         self._own_told.difference_update(map(id, takers))
 
-    def _identity(self, share: int) -> AbstractContextManager[object]:
-        return self.builder.identity(share, self._ranks) if self._shows_identity else nullcontext()
+    def _identity(self, virtual_rank: int) -> AbstractContextManager[object]:
+        return self.builder.identity(virtual_rank, self._ranks) if self._shows_identity else nullcontext()
 
-    def _build_copy(self, share: int) -> Any:
+    def _build_copy(self, virtual_rank: int) -> Any:
         with self.openings.awaited():
-            return self.openings.retried(lambda: self._try_to_build_copy(share))
+            return self.openings.retried(lambda: self._try_to_build_copy(virtual_rank))
 
-    def _try_to_build_copy(self, share: int) -> Any:
+    def _try_to_build_copy(self, virtual_rank: int) -> Any:
         own = parts_near(self.own, self.changes.shared)
         before = _reference_counts(own)
         with References(self.builder.owners).kept([*own.values(), *self.changes.shared.values()]):
-            loader = self._build(self.builder, share)
+            loader = self._build(self.builder, virtual_rank)
         self._rebound |= {path for path, count in _reference_counts(own).items() if count < before[path]}
         if self._rebound and self.builder.owners:
             parts = [find(loader, path) for path in self._rebound]
             self.changes.watch_copy(parts, self.reservations.copy_was_changed)
         return loader
 
-    def _build(self, function: LoaderFunction, share: int) -> Any:
-        with generators_kept(), self._identity(share):
+    def _build(self, function: LoaderFunction, virtual_rank: int) -> Any:
+        with generators_kept(), self._identity(virtual_rank):
             seed_all(self._build_seed)
-            return function(share, self._ranks)
+            return function(virtual_rank, self._ranks)
 
 
 def _has_exact_length(loader: Any) -> bool:

@@ -59,13 +59,13 @@ class IndexLoader:
             yield from map(held, loaded) if self._copies else loaded
 
     def load_seeded(
-        self, batches: Iterable[list[int]], seed: int, share: int, epoch: int, start: int
+        self, batches: Iterable[list[int]], seed: int, virtual_rank: int, epoch: int, start: int
     ) -> Generator[Any]:
         """Load each list of indices under a seed of its own. The global generators are left as they were.
 
         Args:
             batches: the batches of an epoch, from number ``start`` on.
-            seed, share, epoch: the seeds of the batches and of the workers are derived from these.
+            seed, virtual_rank, epoch: the seeds of the batches and of the workers are derived from these.
             start: see ``batches``.
         """
         if (seeder := self._seeder) is not None:
@@ -76,12 +76,12 @@ class IndexLoader:
 
         def seeded() -> Iterator[list[int]]:
             for at, indices in enumerate(batches, start):
-                own = seed_of(seed, "load", share, epoch, at)
+                own = seed_of(seed, "load", virtual_rank, epoch, at)
                 for _ in range(1 + copies * (at == start)):
                     yield _SeedsWorker(indices, own) if workers else _seed(seeder, indices, own)
 
         # Persistent workers keep their seeds, so those must not depend on the epoch in which they start.
-        worker_seed = seed_of(seed, "workers", share, 0 if self._loader.persistent_workers else epoch)
+        worker_seed = seed_of(seed, "workers", virtual_rank, 0 if self._loader.persistent_workers else epoch)
         with closing(self.load(seeded(), worker_seed)) as loaded:
             wanted = itertools.islice(loaded, copies, None)
             while True:
@@ -91,9 +91,9 @@ class IndexLoader:
                     return
                 yield batch
 
-    def load_one(self, indices: list[int], seed: int, share: int, epoch: int, number: int) -> Any:
+    def load_one(self, indices: list[int], seed: int, virtual_rank: int, epoch: int, number: int) -> Any:
         """Load one batch as ``load_seeded`` does."""
-        with closing(self.load_seeded([indices], seed, share, epoch, number)) as loaded:
+        with closing(self.load_seeded([indices], seed, virtual_rank, epoch, number)) as loaded:
             return next(loaded)
 
     def close(self) -> None:

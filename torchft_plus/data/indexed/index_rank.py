@@ -25,17 +25,17 @@ class IndexRank:
     Args:
         loaders: the loaders of this process.
         source: one of them, unread.
-        share: its virtual rank.
+        virtual_rank: its virtual rank.
         entry: where the run has entered the data.
         seeds_private: see ``IndexLoader``.
     """
 
     def __init__(
-        self, loaders: RankLoaders, source: RankLoader, share: int, entry: Entry, seeds_private: bool
+        self, loaders: RankLoaders, source: RankLoader, virtual_rank: int, entry: Entry, seeds_private: bool
     ) -> None:
         self._loaders = loaders
         self._source = source
-        self._share = share
+        self._virtual_rank = virtual_rank
         self._entry = entry
         self._seeds_private = seeds_private
         self._epoch = entry.epoch - 1
@@ -56,12 +56,12 @@ class IndexRank:
         loaders = self._loaders
         with closing(self._reads(epoch, start, stop, seed, repeated)) as reads:
             while True:
-                with loaders.using(self._share):
+                with loaders.using(self._virtual_rank):
                     loaders.changes.date(epoch * EPOCH)
                     read = next(reads, None)
                 if read is None:
                     return
-                loaders.check_split(self._share)
+                loaders.check_split(self._virtual_rank)
                 yield read
 
     def first_batch(self, seed: int) -> list[Any]:
@@ -73,8 +73,8 @@ class IndexRank:
     def load(self, indices: list[int], seed: int, number: int) -> Any:
         """Load one batch of the last epoch again, without disturbing a running pass."""
         loader = IndexLoader(self._source.given.dataset, self._options, self._seeds_private)
-        with closing(loader), self._loaders.using(self._share):
-            return loader.load_one(indices, seed, self._share, self._epoch, number)
+        with closing(loader), self._loaders.using(self._virtual_rank):
+            return loader.load_one(indices, seed, self._virtual_rank, self._epoch, number)
 
     def close(self) -> None:
         """End the workers that were started for this rank."""
@@ -83,18 +83,18 @@ class IndexRank:
     def _reads(
         self, epoch: int, start: int, stop: int | None, seed: int, repeated: RepeatedBatches
     ) -> Generator[Read]:
-        share, given = self._share, self._source.given
+        virtual_rank, given = self._virtual_rank, self._source.given
         is_undisturbed = (
             not start and epoch == self._epoch + 1 and (self._source.is_own or epoch > self._entry.epoch)
         )
-        first = start if is_undisturbed else repeated.number_to_compare(share, epoch, start)
+        first = start if is_undisturbed else repeated.number_to_compare(virtual_rank, epoch, start)
         if first < start:
             self._source.compared_to = epoch * EPOCH + first + 1
         with generators_kept():
             self._begin(epoch, first, seed, repeated)
         batches = self._undrawn
         if not is_undisturbed and (compared := list(itertools.islice(batches, 1))):
-            repeated.compare(share, epoch, first, compared[0], self._by_index.has_workers)
+            repeated.compare(virtual_rank, epoch, first, compared[0], self._by_index.has_workers)
             batches = itertools.chain(compared, batches)
         batches = itertools.islice(batches, start - first, None if stop is None else stop - first)
         if options_of(given) != self._options:  # For example, the script has replaced the collator.
@@ -106,7 +106,7 @@ class IndexRank:
         reads_ahead = self._loaders.builder.reads_ahead(given)
         plans = (Read(indices, 0, False) for indices in batches) if reads_ahead else with_ends(batches, start)
         pending = deque[Read]()
-        loaded = self._by_index.load_seeded(_noting(plans, pending.append), seed, share, epoch, start)
+        loaded = self._by_index.load_seeded(_noting(plans, pending.append), seed, virtual_rank, epoch, start)
         with closing(loaded):
             reads = (
                 with_ends(loaded, start)
@@ -116,7 +116,7 @@ class IndexRank:
             for read in reads:
                 indices = pending.popleft().batch
                 if repeated.is_due(read.end - 1):
-                    repeated.loaded(share, epoch, read.end - 1, indices, read.batch)
+                    repeated.loaded(virtual_rank, epoch, read.end - 1, indices, read.batch)
                 yield read
 
     def _needs_history(self) -> bool:
@@ -151,7 +151,7 @@ class IndexRank:
                 self._undrawn = drawn if is_stock(given.batch_sampler) else one_by_one(drawn)
             elif needs_history and repeated is not None:
                 for number, indices in enumerate(self._sample(sampled)):
-                    repeated.sampled(self._share, sampled, number, indices)
+                    repeated.sampled(self._virtual_rank, sampled, number, indices)
         self._epoch = epoch
 
     def _sample(self, epoch: int) -> Iterator[list[int]]:

@@ -41,20 +41,22 @@ class AcrossEpochs(EpochSource):
         self.told_epochs = source.told_epochs
         self.repeated = source.repeated
         self._moved: dict[int, tuple[int, list[Any]]] = {}
-        """By share, an epoch and the batches that it takes from the one before. They were read with that one."""
+        """By virtual rank, an epoch and the batches that it takes from the one before. They were read with that one."""
 
-    def read(self, share: int, position: int) -> Iterator[Read]:
+    def read(self, virtual_rank: int, position: int) -> Iterator[Read]:
         epoch, start = divmod(position, self.period)
         taken, size = self._taken(epoch), self._size(epoch)
-        known_epoch, moved = self._moved.pop(share, (-1, []))
+        known_epoch, moved = self._moved.pop(virtual_rank, (-1, []))
         if known_epoch != epoch:
-            # All at once: the shares may have a dataset in common, whose epoch the next read changes.
-            moved = list(self._batches(share, epoch - 1, self._length - taken)) if start < taken else []
-        own = self._batches(share, epoch, max(0, start - taken))
+            # All at once: the virtual ranks may have a dataset in common, whose epoch the next read changes.
+            moved = (
+                list(self._batches(virtual_rank, epoch - 1, self._length - taken)) if start < taken else []
+            )
+        own = self._batches(virtual_rank, epoch, max(0, start - taken))
         batches = itertools.chain(moved[start:], own)
         for done, batch in enumerate(itertools.islice(batches, size - start), start + 1):
             if done == size:
-                self._moved[share] = epoch + 1, list(own)
+                self._moved[virtual_rank] = epoch + 1, list(own)
             yield Read(batch, self._position(epoch, done), done == size)
 
     def committed(self, positions: Mapping[str, int]) -> int:
@@ -70,12 +72,16 @@ class AcrossEpochs(EpochSource):
     def samples_in(self, start: int, count: int) -> int:
         return count * (self.batch_size or 0)
 
-    def keep(self, shares: Collection[int] = ()) -> None:
-        self._moved = {share: moved for share, moved in self._moved.items() if share in shares}
-        self._source.keep(shares)
+    def keep(self, virtual_ranks: Collection[int] = ()) -> None:
+        self._moved = {
+            virtual_rank: moved
+            for virtual_rank, moved in self._moved.items()
+            if virtual_rank in virtual_ranks
+        }
+        self._source.keep(virtual_ranks)
 
-    def first_batch(self, share: int) -> list[Any]:
-        return self._source.first_batch(share)
+    def first_batch(self, virtual_rank: int) -> list[Any]:
+        return self._source.first_batch(virtual_rank)
 
     def _taken(self, epoch: int) -> int:
         """Return how many batches ``epoch`` takes from the one before."""
@@ -87,11 +93,11 @@ class AcrossEpochs(EpochSource):
     def _position(self, epoch: int, done: int) -> int:
         return epoch * self.period + (done if done < self._size(epoch) else self.period)
 
-    def _batches(self, share: int, epoch: int, start: int) -> Iterator[Any]:
+    def _batches(self, virtual_rank: int, epoch: int, start: int) -> Iterator[Any]:
         """Yield the batches of the source's ``epoch`` from number ``start`` on."""
         source, done = self._source, start
         position = source.positions_after(epoch * source.period, start, False)[source.name]
-        for read in source.read(share, position):
+        for read in source.read(virtual_rank, position):
             done += 1
             if read.ends_epoch != (done == self._length):
                 break
@@ -100,7 +106,7 @@ class AcrossEpochs(EpochSource):
             if done == self._length:
                 return
         raise _refusal(
-            f"{self._length} batches in every epoch, but rank {share} has another number in epoch {epoch}"
+            f"{self._length} batches in every epoch, but rank {virtual_rank} has another number in epoch {epoch}"
         )
 
 

@@ -20,10 +20,10 @@ logger = logging.getLogger(__name__)
 
 
 class OwnShares(Source, Protocol):
-    """A source with a share for each group. Its readers continue from epoch to epoch, until the share ends."""
+    """A source whose data is split among virtual groups. Its readers continue from epoch to epoch, until the data ends."""
 
     def is_over(self, group: int, position: int) -> bool:
-        """Return whether the share of ``group`` has no samples after ``position``."""
+        """Return whether virtual group ``group`` has no samples after ``position``."""
         ...
 
 
@@ -55,7 +55,7 @@ class FollowedManager(Protocol):
 class _Draw:
     """The batches drawn for one step."""
 
-    share: int
+    virtual_group: int
     start: int
     end: int
     batches: list[Any]
@@ -70,19 +70,19 @@ class _Draw:
 class CommittedData:
     """Yield the batches of each step, and repeat those that were not committed.
 
-    Each draw (call of ``next``) is one step. It takes the share's position from the Manager, so only commits advance
+    Each draw (call of ``next``) is one step. It takes the virtual group's position from the Manager, so only commits advance
     the data. After a refused step, a step that did not count because this group was catching up, or a restart, the draw
     starts at the committed position. If the state arrives between a draw and the start of its step, the draw may be
     from the wrong position; this group then abstains from that step.
 
-    A group whose share is finished repeats its last batch with weight 0 until all are done.
+    A group whose data is finished repeats its last batch with weight 0 until all are done.
 
     Args:
         manager: this rank's Manager, before its first step.
         names: names of the positions of all groups, in group order.
         family: prefix of all position names of this data, however it is split.
         group: index of this group.
-        source: reads the shares.
+        source: reads the virtual groups.
         accumulate: for gradient accumulation, yield lists of up to this many batches. The last list of an epoch may be
             shorter. With None, yield single batches.
     """
@@ -123,7 +123,7 @@ class CommittedData:
 
     @property
     def position(self) -> int:
-        """Position of this group's share, as of the last committed step."""
+        """Position in this group's data, as of the last committed step."""
         return self._place(self._manager.positions)[1]
 
     def __iter__(self) -> Iterator[Any]:
@@ -132,11 +132,11 @@ class CommittedData:
     def __next__(self) -> Any:
         """Return the batch, or list of batches, for the next step.
 
-        A group that finishes its share early repeats its last batch without contributing, until all shares are
+        A group that finishes its data early repeats its last batch without contributing, until all virtual groups are
         finished. The iteration then ends after the same step in every group.
 
         Raises:
-            StopIteration: all shares are finished.
+            StopIteration: all virtual groups are finished.
             RuntimeError: the step of the previous batch has not ended.
             ValueError: the committed positions belong to a different split of the data.
         """
@@ -172,10 +172,10 @@ class CommittedData:
         if draw is None:
             return None
         if draw.filler:
-            return f"the data {self._names[draw.share]!r} is finished, or its reader is still seeking"
-        share, position = self._place(self._manager.positions)
-        if draw.share != share:
-            return f"the batch was drawn from share {draw.share}, but this group now reads share {share}"
+            return f"the data {self._names[draw.virtual_group]!r} is finished, or its reader is still seeking"
+        virtual_group, position = self._place(self._manager.positions)
+        if draw.virtual_group != virtual_group:
+            return f"the batch was drawn from virtual group {draw.virtual_group}, but this group now reads {virtual_group}"
         if draw.start != position:
             return f"the batch was drawn at position {draw.start}, but the committed position is {position}"
         return None
@@ -183,7 +183,9 @@ class CommittedData:
     def positions(self) -> Mapping[str, int]:
         """See ``DataOfSteps``."""
         return (
-            {} if self._draw is None or self._draw.filler else {self._names[self._draw.share]: self._draw.end}
+            {}
+            if self._draw is None or self._draw.filler
+            else {self._names[self._draw.virtual_group]: self._draw.end}
         )
 
     def step_ended(self) -> None:
@@ -194,7 +196,9 @@ class CommittedData:
     def plan_seek(self) -> Callable[[], None] | None:
         """See ``Reader``."""
         place, held = self._place(self._manager.positions), self._ahead or self._draw or self._last
-        if self._source.is_over(*place) or (held and not held.filler and (held.share, held.start) == place):
+        if self._source.is_over(*place) or (
+            held and not held.filler and (held.virtual_group, held.start) == place
+        ):
             return None
         self._stand_in = held and replace(held, filler=True)
 
@@ -211,27 +215,27 @@ class CommittedData:
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def _place(self, positions: Mapping[str, int]) -> tuple[int, int]:
-        """Return the share that this group reads next, and its committed position."""
+        """Return the virtual group that this group reads next, and its committed position."""
         return self._group, positions.get(self._names[self._group], 0)
 
     def _retry(self, place: tuple[int, int]) -> _Draw | None:
         """Return the draw that was read ahead or used in the previous step, if it is intact and starts at ``place``."""
         last, self._last, self._ahead = self._ahead or self._last, None, None
-        if last is None or last.filler or (last.share, last.start) != place:
+        if last is None or last.filler or (last.virtual_group, last.start) != place:
             return None
         return last if last.is_intact() else None
 
-    def _read(self, share: int, position: int) -> _Draw:
-        self._cursors.keep([share])
-        if not (reads := self._cursors.take(share, position, self._accumulate or 1)):
+    def _read(self, virtual_group: int, position: int) -> _Draw:
+        self._cursors.keep([virtual_group])
+        if not (reads := self._cursors.take(virtual_group, position, self._accumulate or 1)):
             raise RuntimeError(
-                f"the data of {self._names[share]!r} ended at position {position}: the dataset has become shorter"
+                f"the data of {self._names[virtual_group]!r} ended at position {position}: the dataset has become shorter"
             )
         batches = [read.batch for read in reads]
-        return _Draw(share, position, reads[-1].end, batches, _versions(batches))
+        return _Draw(virtual_group, position, reads[-1].end, batches, _versions(batches))
 
-    def _fill(self, share: int, positions: Mapping[str, int]) -> _Draw:
-        """Return a filler draw for a group that has finished its share. Raise StopIteration once all groups have."""
+    def _fill(self, virtual_group: int, positions: Mapping[str, int]) -> _Draw:
+        """Return a filler draw for a group that has finished its data. Raise StopIteration once all groups have."""
         left = [
             name
             for group, name in enumerate(self._names)
@@ -246,12 +250,12 @@ class CommittedData:
             places = ", ".join(f"{name!r} at {positions.get(name, 0)}" for name in left)
             logger.info(
                 "%r is finished, so this group contributes nothing until the remaining data is: %s",
-                self._names[share],
+                self._names[virtual_group],
                 places,
             )
         last, self._last = self._last, None
         if last is None or not last.is_intact():
-            last = self._read(share, 0)
+            last = self._read(virtual_group, 0)
             self.close()
         last.filler = True
         return last

@@ -60,7 +60,7 @@ def home_group(manager: Manager, virtual_groups: int) -> int:
     starting = os.environ.get(STARTING_GROUPS_VARIABLE) or os.environ.get(GROUPS_ENV, "")
     if starting.isdecimal() and group < int(starting) < virtual_groups:
         each, rest = divmod(virtual_groups, int(starting))
-        # The first of the consecutive shards that the group begins with.
+        # The first of the consecutive micro-batches that the group begins with.
         return group * each + min(group, rest)
     return group % virtual_groups
 

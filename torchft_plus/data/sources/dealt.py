@@ -32,11 +32,11 @@ class Dealt(ABC):
         """Return a copy of the batch of ``rank``. For an epoch's last round, ``padding`` returns its first."""
 
 
-class _OneShare:
+class _OneRank:
     def __init__(self, read: Callable[[int], Iterator[Read]]) -> None:
         self._read = read
 
-    def read(self, share: int, position: int) -> Iterator[Read]:
+    def read(self, virtual_rank: int, position: int) -> Iterator[Read]:
         return self._read(position)
 
 
@@ -49,7 +49,7 @@ class Rounds:
     """
 
     def __init__(self, read: Callable[[int], Iterator[Read]], committed: Callable[[], int]) -> None:
-        self._cursor, self._committed = Cursors(_OneShare(read)), committed
+        self._cursor, self._committed = Cursors(_OneRank(read)), committed
         self._read: dict[int, Read] = {}
         """The rounds by position."""
 

@@ -1,4 +1,4 @@
-"""Sources whose shares, the *virtual ranks*, all have one position and end an epoch together."""
+"""Sources whose virtual ranks all have one position and end an epoch together."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ class EpochSource(ABC):
     told_epochs: dict[int, int]
     """By epoch, the number that the script has passed to ``set_epoch``, if that was another."""
     is_stream = False
-    """Opening a share may have to read all that comes before the position."""
+    """Opening a virtual rank may have to read all that comes before the position."""
     is_read_once = False
-    """All shares take their batches from one reader."""
+    """All virtual ranks take their batches from one reader."""
 
     @abstractmethod
-    def read(self, share: int, position: int) -> Iterator[Read]:
+    def read(self, virtual_rank: int, position: int) -> Iterator[Read]:
         """See ``Source``."""
 
     @abstractmethod
@@ -87,16 +87,16 @@ class EpochSource(ABC):
         """Return the samples of one virtual rank in ``count`` batches from ``start`` on, or 0 if that is unknown."""
 
     @abstractmethod
-    def keep(self, shares: Collection[int] = ()) -> None:
-        """Close the loaders of all shares but ``shares``."""
+    def keep(self, virtual_ranks: Collection[int] = ()) -> None:
+        """Close the loaders of all virtual ranks but ``virtual_ranks``."""
 
     def close(self) -> None:
         """Close all loaders, also one that ``keep`` leaves open because it is the script's own."""
         self.keep()
 
-    def first_batch(self, share: int) -> list[Any]:
-        """Return the first batch of ``share``, or nothing if it has none. This may change the epoch of a map-style dataset."""
-        reads = self.read(share, 0)
+    def first_batch(self, virtual_rank: int) -> list[Any]:
+        """Return the first batch of ``virtual_rank``, if it has one. This may change the epoch of a map-style dataset."""
+        reads = self.read(virtual_rank, 0)
         try:
             return [read.batch for read in itertools.islice(reads, 1)]
         finally:
@@ -108,7 +108,7 @@ class EpochSource(ABC):
             self.reservations.contributed()
 
     def rounds_of_step(self) -> list[Any]:
-        """If ``is_read_once``, return what was read for all shares in the running step."""
+        """If ``is_read_once``, return what was read for all virtual ranks in the running step."""
         return []
 
     def follow_other_groups(self) -> None:
@@ -119,20 +119,20 @@ class EpochSource(ABC):
         """Return ``position``, or the start of the next epoch if no batch is left in this one."""
         return position
 
-    def likely_share(self, own: int) -> int | None:
-        """Return the share that a group without work should have open, if any. ``own`` is the share that it began with."""
+    def likely_rank(self, own: int) -> int | None:
+        """Return the virtual rank that a group without work should have open, if any. ``own`` is the one that it began with."""
         return None
 
-    def plan_seek(self, share: int, position: int, near: int) -> Callable[[], None] | None:
-        """Return a function for another thread that opens ``share``, or None if it is within ``near`` batches of ``position``."""
+    def plan_seek(self, virtual_rank: int, position: int, near: int) -> Callable[[], None] | None:
+        """Return a function that opens ``virtual_rank`` on another thread, unless it is ``near`` to ``position``, in batches."""
         return None
 
     def follow(self, position: int, near: int) -> None:
-        """In a group without work, advance what all shares read from, if it is within ``near`` batches of ``position``."""
+        """In a group without work, advance what all virtual ranks read from, if it is within ``near`` batches of ``position``."""
         return
 
     def cost_of_failures(self) -> str:
-        """Return a warning if opening a share takes the longer the older the run is, or else an empty string."""
+        """Return a warning if opening a virtual rank takes longer as the run gets older, or else an empty string."""
         return ""
 
     def states(self) -> Mapping[str, ReaderState]:
@@ -258,7 +258,7 @@ class SplitSource(EpochSource):
         self._reading = reading
         self.told_epochs = {}
         self._reached = {reading.home: 0}
-        """By share, the position up to which this process has read without a gap."""
+        """By virtual rank, the position up to which this process has read without a gap."""
         self._told_epoch: int | None = None
         parts = {"dataset": split.dataset, "collate_fn": split.options.get("collate_fn")}
         self.changes = (
@@ -269,45 +269,51 @@ class SplitSource(EpochSource):
         self.repeated = RepeatedBatches(self.reservations, self._load_again)
         IndexLoader(split.dataset, split.options)  # This checks the options.
 
-    def read(self, share: int, position: int) -> Iterator[Read]:
-        return self._read(share, position, compares=self._seeds_batches)
+    def read(self, virtual_rank: int, position: int) -> Iterator[Read]:
+        return self._read(virtual_rank, position, compares=self._seeds_batches)
 
-    def first_batch(self, share: int) -> list[Any]:
-        with closing(self._read(share, 0, compares=False)) as reads:
+    def first_batch(self, virtual_rank: int) -> list[Any]:
+        with closing(self._read(virtual_rank, 0, compares=False)) as reads:
             return [next(reads).batch]
 
-    def _read(self, share: int, position: int, compares: bool) -> Generator[Read]:
+    def _read(self, virtual_rank: int, position: int, compares: bool) -> Generator[Read]:
         split, plan, epoch = self._split, self._plan, position // self.period
-        if share not in self._loaders:
-            self._loaders[share] = IndexLoader(split.dataset, split.options, self._reading.seeds_private)
-        loader, identity = self._loaders[share], self._identity(share)
+        if virtual_rank not in self._loaders:
+            self._loaders[virtual_rank] = IndexLoader(
+                split.dataset, split.options, self._reading.seeds_private
+            )
+        loader, identity = self._loaders[virtual_rank], self._identity(virtual_rank)
         with identity:
             self._tell_epoch(self.told_epochs.get(epoch, epoch))
         order, start = self._order(epoch), self.batches_before(position)
-        if compares and self._reached.get(share) != position:
-            number = self.repeated.number_to_compare(share, epoch, start)
+        if compares and self._reached.get(virtual_rank) != position:
+            number = self.repeated.number_to_compare(virtual_rank, epoch, start)
             earlier = position - (start - number) * self.ranks * split.batch_size
             self.repeated.compare(
-                share, epoch, number, next(plan.batches(order, earlier, share)), loader.has_workers
+                virtual_rank,
+                epoch,
+                number,
+                next(plan.batches(order, earlier, virtual_rank)),
+                loader.has_workers,
             )
-        batches, indices = itertools.tee(plan.batches(order, position, share))
+        batches, indices = itertools.tee(plan.batches(order, position, virtual_rank))
         if self._seeds_batches:
-            loaded = loader.load_seeded(batches, self._seed(), share, epoch, start)
+            loaded = loader.load_seeded(batches, self._seed(), virtual_rank, epoch, start)
         else:
             loaded = loader.load(
-                batches, xxhash.xxh3_64_intdigest(f"{self._seed()} {position} {share}".encode())
+                batches, xxhash.xxh3_64_intdigest(f"{self._seed()} {position} {virtual_rank}".encode())
             )
         with closing(loaded):
             for number, chosen in enumerate(indices, start):
                 with identity, self._unrecorded:
                     batch = next(loaded)
-                position = self._reached[share] = plan.after_batch(position)
+                position = self._reached[virtual_rank] = plan.after_batch(position)
                 if compares and self.repeated.is_due(number):
-                    self.repeated.loaded(share, epoch, number, chosen, batch)
+                    self.repeated.loaded(virtual_rank, epoch, number, chosen, batch)
                 yield Read(batch, position, position % self.period == 0)
 
-    def _identity(self, share: int) -> AbstractContextManager[object]:
-        return Identity(share, self.ranks) if self._reading.shows_identity else nullcontext()
+    def _identity(self, virtual_rank: int) -> AbstractContextManager[object]:
+        return Identity(virtual_rank, self.ranks) if self._reading.shows_identity else nullcontext()
 
     def _tell_epoch(self, epoch: int) -> None:
         if self.changes is None or epoch == self._told_epoch or not self._sets_dataset_epoch():
@@ -317,11 +323,11 @@ class SplitSource(EpochSource):
             if not any(map(self.changes.tells_epoch, epoch_takers(self.dataset))):
                 set_epoch(self.dataset, epoch)
 
-    def _load_again(self, share: int, number: int, indices: list[Any]) -> Any:
+    def _load_again(self, virtual_rank: int, number: int, indices: list[Any]) -> Any:
         assert self._ordered is not None
         loader = IndexLoader(self.dataset, self._split.options, self._reading.seeds_private)
-        with closing(loader), self._identity(share), self._unrecorded:
-            return loader.load_one(indices, self._seed(), share, self._ordered[0], number)
+        with closing(loader), self._identity(virtual_rank), self._unrecorded:
+            return loader.load_one(indices, self._seed(), virtual_rank, self._ordered[0], number)
 
     def committed(self, positions: Mapping[str, int]) -> int:
         return positions.get(self.name, 0)
@@ -338,10 +344,10 @@ class SplitSource(EpochSource):
         batches = min(count, self._plan.batches_left(start))
         return min(batches * self._plan.batch_size, self._plan.samples_left(start))
 
-    def keep(self, shares: Collection[int] = ()) -> None:
-        for share in self._loaders.keys() - shares:
-            self._loaders.pop(share).close()
-        if not shares:
+    def keep(self, virtual_ranks: Collection[int] = ()) -> None:
+        for virtual_rank in self._loaders.keys() - virtual_ranks:
+            self._loaders.pop(virtual_rank).close()
+        if not virtual_ranks:
             self._ordered = None
 
     def readable(self, position: int) -> int:
@@ -351,7 +357,7 @@ class SplitSource(EpochSource):
         """Return the indices of ``epoch``, drawn so that they are the same in every process."""
         before, order = self._ordered or (-1, torch.empty(0))
         if before > epoch and isinstance(order, Order):
-            order.finish()  # Other shares still read it, and the sampler is about to change.
+            order.finish()  # Other virtual ranks still read it, and the sampler is about to change.
         if before != epoch:
             order = self._draw_order(self.told_epochs.get(epoch, epoch))
             self._ordered = epoch, order

@@ -94,7 +94,7 @@ class FunctionSource(EpochSource):
                 manager, self._loaders, self._stream_seed, lambda: self._entry.epoch, self._taken
             )
         self._dealt = first if isinstance(first, Dealt) else None
-        """If this is set, all shares take their batches from ``_rounds``, which reads the home rank of ``_streams``."""
+        """If this is set, all virtual ranks take their batches from ``_rounds``, which reads the home rank of ``_streams``."""
         self.is_read_once = self._dealt is not None
         self._rounds = Rounds(
             partial(self._read_own, reading.home), lambda: self.committed(manager.positions)
@@ -111,10 +111,10 @@ class FunctionSource(EpochSource):
             ):
                 self._measure_first_rank()
 
-    def read(self, share: int, position: int) -> Iterator[Read]:
+    def read(self, virtual_rank: int, position: int) -> Iterator[Read]:
         if self._dealt is None:
-            return self._read_own(share, position)
-        return self._read_part(self._dealt, share, position)
+            return self._read_own(virtual_rank, position)
+        return self._read_part(self._dealt, virtual_rank, position)
 
     def committed(self, positions: Mapping[str, int]) -> int:
         return max(positions.get(self.name, 0), positions.get(self._ended, 0) * self.period)
@@ -140,12 +140,12 @@ class FunctionSource(EpochSource):
     def samples_in(self, start: int, count: int) -> int:
         return count * (self.batch_size or 0)
 
-    def keep(self, shares: Collection[int] = ()) -> None:
+    def keep(self, virtual_ranks: Collection[int] = ()) -> None:
         home = self._reading.home
         for ranks in (self._streams, self._indexed):
-            for share in ranks.keys() - {home, *shares}:
-                ranks.pop(share).close()
-        if home in self._indexed and home not in shares:
+            for virtual_rank in ranks.keys() - {home, *virtual_ranks}:
+                ranks.pop(virtual_rank).close()
+        if home in self._indexed and home not in virtual_ranks:
             self._indexed[home].close()
 
     def close(self) -> None:
@@ -154,16 +154,18 @@ class FunctionSource(EpochSource):
             while ranks:
                 ranks.popitem()[1].close()
 
-    def prepare_first_batch(self, share: int) -> None:
+    def prepare_first_batch(self, virtual_rank: int) -> None:
         """Build the loader that the next ``first_batch`` reads."""
-        self._loaders.build_ahead(share)
+        self._loaders.build_ahead(virtual_rank)
 
-    def first_batch(self, share: int) -> list[Any]:
+    def first_batch(self, virtual_rank: int) -> list[Any]:
         if self._stream is not None:
-            first = self._stream.first_batch(share)
-            return first if self._dealt is None else [self._dealt.part(one, share, None) for one in first]
-        with self._loaders.using(share):
-            return self._loaders.with_unread_copy(share, partial(self._first_by_index, share))
+            first = self._stream.first_batch(virtual_rank)
+            return (
+                first if self._dealt is None else [self._dealt.part(one, virtual_rank, None) for one in first]
+            )
+        with self._loaders.using(virtual_rank):
+            return self._loaders.with_unread_copy(virtual_rank, partial(self._first_by_index, virtual_rank))
 
     def step_committed(self, has_contributed: bool) -> None:
         super().step_committed(has_contributed)
@@ -176,12 +178,12 @@ class FunctionSource(EpochSource):
         if (own := self._stream_of(self._reading.home)).began_differently():
             own.close()
 
-    def likely_share(self, own: int) -> int | None:
+    def likely_rank(self, own: int) -> int | None:
         return own if self.is_stream else None
 
-    def plan_seek(self, share: int, position: int, near: int) -> Callable[[], None] | None:
+    def plan_seek(self, virtual_rank: int, position: int, near: int) -> Callable[[], None] | None:
         own, place = (
-            self._stream_of(self._reading.home if self.is_read_once else share),
+            self._stream_of(self._reading.home if self.is_read_once else virtual_rank),
             self._place(position),
         )
         behind, before = own.behind(*place), self._behind
@@ -248,49 +250,55 @@ class FunctionSource(EpochSource):
         epoch, done = divmod(position, self.period)
         return epoch, self._entry.batch_to_read(epoch, done)
 
-    def _read_own(self, share: int, position: int) -> Iterator[Read]:
+    def _read_own(self, virtual_rank: int, position: int) -> Iterator[Read]:
         (epoch, first), start = self._place(position), position % self.period
         count = self.batches - start if first < start and self.batches is not None else None
         if self.is_stream:
             certain = (self.batches or 0) - start - 1 if self._loaders.has_exact_length else 0
-            return with_ends(_at_most(count, self._stream_of(share).batches(epoch, first)), position, certain)
+            return with_ends(
+                _at_most(count, self._stream_of(virtual_rank).batches(epoch, first)), position, certain
+            )
         stop = None if count is None else first + count
-        reads = self._indexed_of(share, epoch).read(epoch, first, stop, self._seed(), self.repeated)
+        reads = self._indexed_of(virtual_rank, epoch).read(epoch, first, stop, self._seed(), self.repeated)
         return _moved(reads, position - first)
 
-    def _read_part(self, dealt: Dealt, share: int, position: int) -> Iterator[Read]:
+    def _read_part(self, dealt: Dealt, virtual_rank: int, position: int) -> Iterator[Read]:
         while (read := self._rounds.take(position)) is not None:
             padding = self._streams[self._reading.home].first_round if read.ends_epoch else None
-            yield read._replace(batch=dealt.part(read.batch, share, padding))
+            yield read._replace(batch=dealt.part(read.batch, virtual_rank, padding))
             if read.ends_epoch:
                 return
             position = read.end
 
-    def _stream_of(self, share: int) -> StreamRank:
+    def _stream_of(self, virtual_rank: int) -> StreamRank:
         assert self._stream is not None
-        if share not in self._streams:
-            name = f"{self._loader_name}: {'all' if self.is_read_once else f'virtual rank {share}'} of {self.ranks}"
-            self._streams[share] = StreamRank(self._stream, share, name)
-        return self._streams[share]
+        if virtual_rank not in self._streams:
+            name = f"{self._loader_name}: {'all' if self.is_read_once else f'virtual rank {virtual_rank}'} of {self.ranks}"
+            self._streams[virtual_rank] = StreamRank(self._stream, virtual_rank, name)
+        return self._streams[virtual_rank]
 
-    def _indexed_of(self, share: int, epoch: int) -> IndexRank:
-        if share in self._indexed and not self._indexed[share].can_read(epoch, self._entry):
-            self._indexed.pop(share).close()
-        if share not in self._indexed:
-            with self._loaders.using(share):
-                source = self._loaders.open(share)
-            self._indexed[share] = IndexRank(
-                self._loaders, source, share, self._entry, self._reading.seeds_private
+    def _indexed_of(self, virtual_rank: int, epoch: int) -> IndexRank:
+        if virtual_rank in self._indexed and not self._indexed[virtual_rank].can_read(epoch, self._entry):
+            self._indexed.pop(virtual_rank).close()
+        if virtual_rank not in self._indexed:
+            with self._loaders.using(virtual_rank):
+                source = self._loaders.open(virtual_rank)
+            self._indexed[virtual_rank] = IndexRank(
+                self._loaders, source, virtual_rank, self._entry, self._reading.seeds_private
             )
-        return self._indexed[share]
+        return self._indexed[virtual_rank]
 
-    def _first_by_index(self, share: int, source: RankLoader) -> list[Any]:
-        return IndexRank(self._loaders, source, share, Entry(), self._reading.seeds_private).first_batch(
-            self._seed()
+    def _first_by_index(self, virtual_rank: int, source: RankLoader) -> list[Any]:
+        return IndexRank(
+            self._loaders, source, virtual_rank, Entry(), self._reading.seeds_private
+        ).first_batch(self._seed())
+
+    def _load_again(self, virtual_rank: int, number: int, indices: list[Any]) -> Any:
+        return (
+            self._indexed[virtual_rank].load(indices, self._seed(), number)
+            if virtual_rank in self._indexed
+            else None
         )
-
-    def _load_again(self, share: int, number: int, indices: list[Any]) -> Any:
-        return self._indexed[share].load(indices, self._seed(), number) if share in self._indexed else None
 
     def _taken(self, epoch: int) -> int:
         return self._entry.batch_to_read(epoch, self._length(epoch))

@@ -1,6 +1,7 @@
 """The interface between loaders and their data, and the open readers of one rank.
 
-The data is split into *shares*. A *position* is a number that says how far a share was read.
+The data is split among virtual ranks. A *position* says how far the data of one has been read. The loaders that split
+their data by group, such as ``CommittedDataLoader``, pass the index of a virtual group instead.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ class Read(NamedTuple):
 
     batch: Any
     end: int
-    """Position in the share after this batch."""
+    """The position after this batch."""
     ends_epoch: bool
 
 
 class Source(Protocol):
-    """Gives the same batches for a share and a position in every process."""
+    """Gives the same batches for a virtual rank and a position in every process."""
 
-    def read(self, share: int, position: int) -> Iterator[Read]:
-        """Yield the batches of ``share`` from ``position`` on, at least to the end of the epoch."""
+    def read(self, virtual_rank: int, position: int, /) -> Iterator[Read]:
+        """Yield the batches of ``virtual_rank`` from ``position`` on, at least to the end of the epoch."""
         ...
 
 
@@ -41,7 +42,7 @@ class _Cursor(NamedTuple):
 
 
 class Cursors:
-    """Reads shares of a source, and opens a share again whenever it is asked for another position than the next.
+    """Keeps a reader open for each virtual rank in use, and reopens it if a read does not continue where the last one ended.
 
     Args:
         source: the data.
@@ -52,48 +53,48 @@ class Cursors:
         self._source, self._spans_epochs = source, spans_epochs
         self._open: dict[int, _Cursor] = {}
 
-    def is_at(self, share: int, position: int) -> bool:
-        """Return whether ``share`` is open at ``position``."""
-        return share in self._open and self._open[share].position == position
+    def is_at(self, virtual_rank: int, position: int) -> bool:
+        """Return whether ``virtual_rank`` is open at ``position``."""
+        return virtual_rank in self._open and self._open[virtual_rank].position == position
 
-    def seek(self, share: int, position: int) -> None:
-        """Open ``share`` at ``position`` and read its first batch, unless it is there. That can take long for a stream."""
-        if (cursor := self._open.get(share)) and cursor.last and cursor.last[0] == position:
-            self._open[share] = _Cursor(position, [cursor.last[1]], cursor.reader)
-        elif not self.is_at(share, position):
-            self._close(share)
-            reader = self._source.read(share, position)
-            self._open[share] = _Cursor(position, list(itertools.islice(reader, 1)), reader)
+    def seek(self, virtual_rank: int, position: int) -> None:
+        """Open ``virtual_rank`` at ``position`` and read its first batch, unless it is there. That can take long for a stream."""
+        if (cursor := self._open.get(virtual_rank)) and cursor.last and cursor.last[0] == position:
+            self._open[virtual_rank] = _Cursor(position, [cursor.last[1]], cursor.reader)
+        elif not self.is_at(virtual_rank, position):
+            self._close(virtual_rank)
+            reader = self._source.read(virtual_rank, position)
+            self._open[virtual_rank] = _Cursor(position, list(itertools.islice(reader, 1)), reader)
 
-    def take(self, share: int, position: int, count: int) -> list[Read]:
+    def take(self, virtual_rank: int, position: int, count: int) -> list[Read]:
         """Return the next ``count`` batches from ``position`` on, or fewer if the epoch ends."""
-        self.seek(share, position)
-        cursor = self._open.pop(share)
+        self.seek(virtual_rank, position)
+        cursor = self._open.pop(virtual_rank)
         reads: list[Read] = []
         for read in itertools.chain(cursor.ahead, cursor.reader):
             reads.append(read)
             if read.ends_epoch or len(reads) == count:
                 if self._spans_epochs or not read.ends_epoch:
-                    self._open[share] = _Cursor(read.end, [], cursor.reader)
+                    self._open[virtual_rank] = _Cursor(read.end, [], cursor.reader)
                 else:
                     close_reader(cursor.reader)
                 break
         return reads
 
-    def may_repeat(self, share: int, position: int, read: Read) -> None:
-        """Keep the one batch that was just taken at ``position``, so that taking it again does not open ``share`` again."""
-        if share in self._open:
-            self._open[share] = self._open[share]._replace(
+    def may_repeat(self, virtual_rank: int, position: int, read: Read) -> None:
+        """Keep the one batch that was just taken at ``position``, so that taking it again does not open ``virtual_rank`` again."""
+        if virtual_rank in self._open:
+            self._open[virtual_rank] = self._open[virtual_rank]._replace(
                 last=(position, read._replace(batch=held(read.batch)))
             )
 
-    def keep(self, shares: Collection[int] = ()) -> None:
-        """Close all readers but those of ``shares``."""
-        for share in self._open.keys() - shares:
-            self._close(share)
+    def keep(self, virtual_ranks: Collection[int] = ()) -> None:
+        """Close all readers but those of ``virtual_ranks``."""
+        for virtual_rank in self._open.keys() - virtual_ranks:
+            self._close(virtual_rank)
 
-    def _close(self, share: int) -> None:
-        if cursor := self._open.pop(share, None):
+    def _close(self, virtual_rank: int) -> None:
+        if cursor := self._open.pop(virtual_rank, None):
             close_reader(cursor.reader)
 
 

@@ -130,10 +130,10 @@ class Stream:
         """Return the script's generators before this process has read anything."""
         return next(iter(self._of_script.values()))[1]
 
-    def first_batch(self, share: int) -> list[Any]:
+    def first_batch(self, virtual_rank: int) -> list[Any]:
         """Return the first batch of a copy, which is the same in all groups, or nothing if the stream is empty."""
-        with self.loaders.using(share), generators_kept():
-            return self.loaders.with_unread_copy(share, self._first_of)
+        with self.loaders.using(virtual_rank), generators_kept():
+            return self.loaders.with_unread_copy(virtual_rank, self._first_of)
 
     def _first_of(self, source: RankLoader) -> list[Any]:
         seed_all(seed_of("first batch"))
@@ -195,15 +195,15 @@ class StreamRank:
 
     Args:
         stream: what the ranks have in common.
-        share: the virtual rank.
+        virtual_rank: the virtual rank.
         name: the name under which the groups share its states.
     """
 
-    def __init__(self, stream: Stream, share: int, name: str) -> None:
+    def __init__(self, stream: Stream, virtual_rank: int, name: str) -> None:
         self._stream = stream
-        self._share = share
+        self._virtual_rank = virtual_rank
         self._name = name
-        self._is_home = share == stream.loaders.home
+        self._is_home = virtual_rank == stream.loaders.home
         self._loader: _Loader | None = None
         self._checked: CheckedReader | None = None
         """Covers the epoch of ``_loader``. It is set if and only if that is."""
@@ -230,14 +230,14 @@ class StreamRank:
                 read = next(self._checked, None)
             if read is None:
                 return
-            stream.loaders.check_split(self._share)
+            stream.loaders.check_split(self._virtual_rank)
             yield read[0]
 
     def seek(self, epoch: int, start: int) -> None:
         """Read up to batch number ``start`` of ``epoch``, and compare with the batches that the rank has really read."""
         stream = self._stream
         if stream.loaders.changes.front is None and (text := self._shared_changes()):
-            with stream.loaders.using(self._share):
+            with stream.loaders.using(self._virtual_rank):
                 stream.loaders.adopt(from_json(text)[1], epoch * EPOCH + start)
         is_next = epoch == (stream.first_epoch() if self._loader is None else self._loader.epoch + 1)
         repeats = bool(start) or not is_next
@@ -277,7 +277,7 @@ class StreamRank:
         def seek() -> None:
             self._helper = threading.get_ident()
             try:
-                with stream.loaders.using(self._share):
+                with stream.loaders.using(self._virtual_rank):
                     if not read():
                         stream.threads = Threads.TRAINING
                         self.close()
@@ -291,7 +291,7 @@ class StreamRank:
         assert self._loader is not None
         epoch = self._loader.epoch
         if not self._first:
-            with self._stream.loaders.using(self._share), generators_kept():
+            with self._stream.loaders.using(self._virtual_rank), generators_kept():
                 loader = self._advanced(None, epoch)
                 with closing(loader), self._iterate(loader, epoch, 0) as rounds:
                     next(rounds)
@@ -329,7 +329,7 @@ class StreamRank:
     def close(self) -> None:
         """End the running pass, and the workers that were started for this rank."""
         if self._checked is not None and self._loader is not None:
-            with self._stream.loaders.using(self._share):
+            with self._stream.loaders.using(self._virtual_rank):
                 self._checked.close()
                 self._loader.close()
         self._loader = self._checked = None
@@ -345,7 +345,7 @@ class StreamRank:
             match = self._reader(epoch, start).compared_seek(start)
             stream.history = _History.NEEDED if match is Match.ALL else _History.USELESS
         if match is not Match.ALL:
-            stream.loaders.reservations.differs(self._share)
+            stream.loaders.reservations.differs(self._virtual_rank)
 
     def _end_epoch(self, epoch: int) -> None:
         """Read as far as the rank has in ``epoch``, which was one batch ahead."""
@@ -445,7 +445,7 @@ class StreamRank:
         stream = self._stream
         follows_on = loader is not None
         if loader is None:
-            loader = _Loader(stream.loaders.open(self._share), min(stream.first_epoch(), epoch))
+            loader = _Loader(stream.loaders.open(self._virtual_rank), min(stream.first_epoch(), epoch))
             loader.source.compared_to = self._checked_position()
         for earlier in range(loader.epoch + 1, epoch) if stream.needs_history else ():
             if not follows_on:
@@ -477,7 +477,7 @@ class StreamRank:
         """The block in which the training thread reads. ``repeats``: the stock job would not read these batches now."""
         stream, loaders = self._stream, self._stream.loaders
         stream.epoch_begins(epoch)
-        with loaders.using(self._share):
+        with loaders.using(self._virtual_rank):
             if (changed := loaders.changes.date(epoch * EPOCH)) and not repeats:
                 self._changed_within_epoch(changed[0])
             if self._is_home and not repeats and stream.seed() is None:
@@ -521,7 +521,7 @@ class StreamRank:
             if now[name] in (before[name], after[name]):
                 now[name] = after[name]  # The script has done the same on this rank.
             elif before[name] != after[name] and name in stream.draws.in_reads:
-                stream.loaders.reservations.differs(self._share)
+                stream.loaders.reservations.differs(self._virtual_rank)
         return now
 
     def _shared_generators(self, epoch: int) -> States:

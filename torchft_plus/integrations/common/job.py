@@ -23,13 +23,13 @@ from torchft_plus.data.positions.entry import Entry
 from torchft_plus.data.sources.epoch_source import Split, split_of
 from torchft_plus.data.sources.function_source import LoaderFunction
 from torchft_plus.data.step_loader import StepLoader
+from torchft_plus.integrations.common.framework_steps import FrameworkLoader, FrameworkStep, LoaderHooks
 from torchft_plus.integrations.common.plateau import Plateaus
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.sharding import ShardedModel, refuse_offloaded_with_buffers
 from torchft_plus.integrations.common.shared_folders import SharedFolders
 from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.common.support import refuse
-from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep, LoaderHooks
 from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.autosaves.evidence import Seeding
 from torchft_plus.manager.job.exits.evaluation import evaluations_of

@@ -24,7 +24,7 @@ def is_library_model(model: nn.Module) -> bool:
 
 
 def split_rule(trainer: Any, requested: bool | None) -> Callable[[], bool]:
-    """Return a function that tells whether the groups may split the turns of a Hugging Face Trainer.
+    """Return a function that tells whether the groups may split the accumulations of a Hugging Face Trainer.
 
     Call it before we replace methods of the trainer, which would hide the script's replacements.
     """

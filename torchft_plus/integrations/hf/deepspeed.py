@@ -1,7 +1,7 @@
 """DeepSpeed's ZeRO under Trainer and Accelerate. Each group is a DeepSpeed job of its own.
 
 Wherever Accelerate would step the engine, the gradients that DeepSpeed has partitioned move to one stand-in parameter for
-each partition. The job treats the stand-ins as its model, so turns, weights and votes work as under DDP. The engine
+each partition. The job treats the stand-ins as its model, so accumulations, weights and votes work as under DDP. The engine
 steps after the vote, with their averages.
 """
 

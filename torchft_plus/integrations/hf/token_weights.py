@@ -77,7 +77,7 @@ class TokenWeights:
     def __init__(self, trainer: Any, warn: Callable[[str], object]) -> None:
         self._trainer, self._warn = trainer, warn
         self._tokens: float | None = None
-        """The group's tokens in the running turn, or None if Trainer does not count them over the ranks."""
+        """The group's tokens in the running accumulation, or None if Trainer does not count them over the ranks."""
         self._groups = 1
         self._factor = WorldSizeFactor(trainer)
         self._form: LossForm | None = None
@@ -127,7 +127,7 @@ class TokenWeights:
         self._form = LossForm(by_tokens, by_world_size)
 
     def scale(self) -> tuple[float | None, int]:
-        """Return the turn's weight, or None if all weigh the same, and the factor for the loss. Call after ``observe``."""
+        """Return the accumulation's weight, or None if all weigh the same, and the factor for the loss. Call after ``observe``."""
         if self._tokens is None or self._form is None:
             return None, 1
         by_tokens, by_world_size = self._form

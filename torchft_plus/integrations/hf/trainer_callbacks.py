@@ -73,7 +73,7 @@ class Callbacks(CallbackHandler):
         return loader.epoch + loader.batches_done / self.batches_per_epoch
 
     def _count_batches(self, event: str, loader: Any) -> None:
-        """A flat loop has drawn all batches of a step when it begins. Those of a turn are counted as they end."""
+        """A flat loop has drawn all batches of a step when it begins. Those of an accumulation are counted as they end."""
         if event == "on_step_begin":
             self._step_epoch = loader.epoch
             self._step_batches = loader.batches_done
@@ -97,7 +97,7 @@ class Callbacks(CallbackHandler):
         """Run the callbacks for ``event``, and return Trainer's control."""
         if event == "on_step_begin" and self._has_begun_step:
             return control
-        # Only a step's first turn has this event, so what it draws must not change that turn's dropout.
+        # Only a step's first accumulation has this event, so what it draws must not change that accumulation's dropout.
         with generators_kept() if event == "on_substep_end" and self._has_begun_step else nullcontext():
             return self._dispatch(event, args, state, control, **kwargs)
 

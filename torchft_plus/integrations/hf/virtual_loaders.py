@@ -29,8 +29,8 @@ from torchft_plus.data.sources.dealt import Dealt
 from torchft_plus.data.sources.epoch_source import epoch_takers, split_of
 from torchft_plus.data.sources.function_source import LoaderFunction
 from torchft_plus.data.streams.dataset_state import has_state
+from torchft_plus.integrations.common.framework_steps import FrameworkLoader
 from torchft_plus.integrations.common.job import Job
-from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER
 

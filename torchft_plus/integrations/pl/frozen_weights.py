@@ -1,6 +1,6 @@
-"""Lets every turn start from the same frozen parameters, if the script updates them while it computes a batch.
+"""Lets every virtual rank start from the same frozen parameters, if the script updates them while it computes a batch.
 
-Self-supervised recipes do that with a teacher. Without this, a group with two turns would update its teacher twice.
+Self-supervised recipes do that with a teacher. Without this, a group with two virtual ranks would update its teacher twice.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ class FrozenWeights:
             self._copies = [local_part(parameter).to(device=device, copy=True) for parameter in self._frozen]
 
     @torch.no_grad()
-    def further_turn_begins(self) -> None:
-        """Undo the last turn's changes.
+    def further_accumulation_begins(self) -> None:
+        """Undo the last accumulation's changes.
 
         Raises:
             UnsupportedLoopError: they are the first, and no copy was kept.

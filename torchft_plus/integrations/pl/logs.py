@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from lighthouse.common import ownership
-from torchft_plus.integrations.common.turns import FrameworkStep
+from torchft_plus.integrations.common.framework_steps import FrameworkStep
 from torchft_plus.integrations.pl.package import package_of
 
 _NEUTRAL = {"mean": 0.0, "sum": 0.0, "max": -math.inf, "min": math.inf}
@@ -33,11 +33,11 @@ class _Logged:
     options: dict[str, Any]
     """The arguments of ``_ResultCollection.log``, without the batch size."""
     calls: list[tuple[torch.Tensor, int]] = field(default_factory=list[tuple[torch.Tensor, int]])
-    """The values and batch sizes in the running turn."""
+    """The values and batch sizes in the running accumulation."""
     place: int = 0
-    """The place in its turn of the batch that has made the last of ``calls``."""
+    """The place in its accumulation of the batch that has made the last of ``calls``."""
     own: dict[str, torch.Tensor | float] | None = None
-    """The ``parts`` of the first turn of this step that counts and has logged the name."""
+    """The ``parts`` of the first accumulation of this step that counts and has logged the name."""
 
     @property
     def reduction(self) -> str:
@@ -46,11 +46,11 @@ class _Logged:
         return (given if isinstance(given, str) else given.__name__).lower().replace("avg", "mean")
 
     def parts(self, rank: int, place: int | None) -> dict[str, torch.Tensor | float]:
-        """Return the running turn as numbers whose sums over the virtual ranks ``result`` can read.
+        """Return the running accumulation as numbers whose sums over the virtual ranks ``result`` can read.
 
         Args:
             rank: the virtual rank.
-            place: that of the last call's batch, if other groups compute some batches of the turn.
+            place: that of the last call's batch, if other groups compute some batches of the accumulation.
         """
         values, reduction = torch.stack([value for value, _ in self.calls]), self.reduction
         parts: dict[str, torch.Tensor | float] = {}
@@ -69,9 +69,9 @@ class _Logged:
 
     def result(self, sums: Mapping[str, float]) -> tuple[float, float, int]:
         """Return the value of the step's last batch, and the value and batch size that the step adds to the epoch."""
-        of_split_turns = _last_values(sums)
+        of_split_accumulations = _last_values(sums)
         if (reduction := self.reduction) in ("max", "min"):
-            sums = {**sums, **{f"last{rank}": value for rank, value in of_split_turns.items()}}
+            sums = {**sums, **{f"last{rank}": value for rank, value in of_split_accumulations.items()}}
             best = max if reduction == "max" else min
             last, total = (
                 best(value for part, value in sums.items() if part.startswith(kind))
@@ -79,10 +79,10 @@ class _Logged:
             )
             return last, total, 1
         last, total, size = (sums.get(part, 0.0) for part in ("last", "total", "size"))
-        last += sum(of_split_turns.values())
+        last += sum(of_split_accumulations.values())
         if reduction == "sum":
             return last, total, 1
-        ranks = sums.get("ranks", 0.0) + len(of_split_turns)
+        ranks = sums.get("ranks", 0.0) + len(of_split_accumulations)
         return last / (ranks or 1), total / (size or 1), round(size)
 
 
@@ -104,12 +104,12 @@ class JobLogs:
                 (value, size if size is not None else self._size_of(batch) if is_weighed else 1)
             )
             logged.place = step.index
-            if step.is_first_turn:
+            if step.is_first_accumulation:
                 self._show(logged, value)
 
         with self._intercepting(record):
             yield
-        if step.ends_turn:
+        if step.ends_accumulation:
             self._send(step)
 
     def showing(self) -> AbstractContextManager[None]:
@@ -157,7 +157,7 @@ class JobLogs:
     def _send(self, step: FrameworkStep) -> None:
         for name, logged in self._logged.items():
             if logged.calls and step.counts:
-                place = None if step.is_whole_turn else logged.place
+                place = None if step.is_whole_accumulation else logged.place
                 parts, options = logged.parts(step.virtual_rank, place), logged.options
                 logged.own = logged.own or parts
                 if step.virtual_rank == 0 or (options["sync_dist"] and not options["rank_zero_only"]):
@@ -175,7 +175,7 @@ class JobLogs:
 
 
 def _last_values(sums: Mapping[str, float]) -> dict[int, float]:
-    """Return the last value that each virtual rank has logged, of those whose turn several groups have shared."""
+    """Return the last value that each virtual rank has logged, of those whose accumulation several groups have shared."""
     found = {
         tuple(map(int, part[2:].split("."))): value for part, value in sums.items() if part.startswith("at")
     }

@@ -19,10 +19,10 @@ from lightning_utilities import apply_to_collection
 from torchft_plus.data.epochs import Draw
 from torchft_plus.data.randomness.run_seed import SEED_POSITION
 from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.integrations.common.framework_steps import FrameworkLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.state_copy import copy_state, restore_state
 from torchft_plus.integrations.common.support import refuse
-from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl.progress import TrainingLoader
 from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.training.outcome import ManagerError

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from torchft_plus.data.step_loader import StepLoader
+from torchft_plus.integrations.common.framework_steps import FrameworkLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.support import refuse
-from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl.package import package_of
-from torchft_plus.integrations.pl.turns import Turns, takes_iterator
+from torchft_plus.integrations.pl.steps import LightningSteps, takes_iterator
 
 
 class _OwnSampler:
@@ -74,8 +74,10 @@ class TrainingLoader:
     It does not end when the position jumps to a later epoch, so Lightning runs no hooks for the epochs in between.
     """
 
-    def __init__(self, trainer: Any, job: Job, loader: StepLoader, turns: Turns | None) -> None:
-        self._trainer, self._job, self._loader, self._turns = trainer, job, loader, turns
+    def __init__(
+        self, trainer: Any, job: Job, loader: StepLoader, constant_steps: LightningSteps | None
+    ) -> None:
+        self._trainer, self._job, self._loader, self._constant_steps = trainer, job, loader, constant_steps
         self._draws_late = takes_iterator(trainer.lightning_module)
         """``training_step`` draws the batch, when Lightning has already counted it."""
         self._calls = package_of(trainer).calls
@@ -125,11 +127,11 @@ class TrainingLoader:
 
     def _own_batches(self) -> Iterator[tuple[Any, int]]:
         """Yield the batches that Lightning's loop gets in the rest of the epoch, each with its index."""
-        if self._turns is None:
+        if self._constant_steps is None:
             yield from ((batch, self._loader.batches_done - 1) for batch in self._job.batches())
             return
         for step in self._job.steps():
-            for index, batch in enumerate(self._turns.first_turn(step)):
+            for index, batch in enumerate(self._constant_steps.first_accumulation(step)):
                 refuse({"a batch that is None": batch is None}, "Filter such samples in the dataset")
                 yield batch, step.first_batch + index
 
@@ -143,10 +145,14 @@ class TrainingLoader:
         return not self.is_over()
 
     def batch_begins(self) -> None:
-        """Make Lightning step after a turn that is short. It does not know where a stream ends."""
+        """Make Lightning step after an accumulation that is short. It does not know where a stream ends."""
         loop = self._trainer.fit_loop.epoch_loop
-        ends_turn = self._loader.ends_step if self._turns is None else self._turns.is_last_place
-        loop.batch_progress.is_last_batch |= ends_turn and not self._draws_late and loop._should_accumulate()
+        ends_accumulation = (
+            self._loader.ends_step if self._constant_steps is None else self._constant_steps.is_last_place
+        )
+        loop.batch_progress.is_last_batch |= (
+            ends_accumulation and not self._draws_late and loop._should_accumulate()
+        )
 
     def step_ended(self) -> None:
         """Tell Lightning if any virtual rank has ended the epoch, or undo the count of a refused step, which it is about to add."""

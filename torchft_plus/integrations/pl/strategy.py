@@ -17,10 +17,10 @@ from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.config.batch import BatchMode
 from torchft_plus.config.stock_size import ONE_GROUP, stock_groups
 from torchft_plus.integrations.common import one_turn_code
+from torchft_plus.integrations.common.framework_steps import FrameworkLoader
 from torchft_plus.integrations.common.job import INTERRUPTED, Job, TrainerHooks
 from torchft_plus.integrations.common.public_sizes import SIZES
 from torchft_plus.integrations.common.support import check_version, refuse
-from torchft_plus.integrations.common.turns import FrameworkLoader
 from torchft_plus.integrations.pl import interruption
 from torchft_plus.integrations.pl.checkpoints import Checkpointing, refuse_unsafe_path
 from torchft_plus.integrations.pl.file_names import FileNames, leave_names_to_strategy
@@ -31,14 +31,17 @@ from torchft_plus.integrations.pl.manual import BatchLoader, ManualLoop
 from torchft_plus.integrations.pl.package import Launcher, Package, environment_of_group
 from torchft_plus.integrations.pl.plateau import Monitors
 from torchft_plus.integrations.pl.progress import TrainingLoader
-from torchft_plus.integrations.pl.turns import Turns, can_split_turns, obstacle_in, takes_iterator
+from torchft_plus.integrations.pl.steps import LightningSteps, can_split_turns, obstacle_in, takes_iterator
 from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.exits.evaluation import evaluations_of
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
 _LAST_SAVED = "_last_checkpoint_saved"
-"""A ``ModelCheckpoint`` for which this is empty overwrites ``last.ckpt`` after training. Its ``state_dict`` lacks it."""
+"""An attribute of ``ModelCheckpoint`` that its ``state_dict`` omits, so we send it to a restarted group ourselves.
+
+If it stayed empty, that group would overwrite ``last.ckpt`` after training.
+"""
 _AVERAGE = "Keep the average in a callback of your own that has a state_dict"
 _UNSUPPORTED_CALLBACKS = {
     "BaseFinetuning": "Train each stage as a run of its own",
@@ -66,7 +69,7 @@ _INSTEAD = {
 
 
 class FaultTolerant(Checkpointing):
-    """Comes before one of Lightning's strategies in the MRO. A subclass wraps the model."""
+    """A mixin that makes a Lightning strategy fault tolerant. List it before that strategy, and wrap the model in the subclass."""
 
     _package: Package
 
@@ -79,12 +82,12 @@ class FaultTolerant(Checkpointing):
         self._virtual: VirtualLoaders | None = None
         self._wants_split = split_turns
         self._splits_turns = False
-        """Known once training starts."""
-        self._turns: Turns | None = None
+        """Whether several groups may work on one virtual rank's micro-batches. It is decided when training starts."""
+        self._constant_steps: LightningSteps | None = None
         """None unless the batch is constant."""
         self._manual: ManualLoop | None = None
         self._is_set_up = False
-        """The ``setup`` hooks of the trainer's running call are over."""
+        """Whether the ``setup`` hooks of the current ``fit``, ``validate`` or ``test`` have run."""
         super().__init__(**kwargs)
         if environment := environment_of_group(self._package, manager, kwargs):
             self.cluster_environment = environment
@@ -94,7 +97,10 @@ class FaultTolerant(Checkpointing):
         self._loader: TrainingLoader | None = None
         self._writing = self._has_logged = False
         self._trusts_stop = False
-        """This group held the state before the running step, so its ``should_stop`` follows from the run's weights."""
+        """Whether this group was in sync before the running step.
+
+        If it was still catching up, a callback may have set ``should_stop`` because of outdated weights, so that is ignored.
+        """
 
     @property
     def manager(self) -> Manager:
@@ -126,7 +132,10 @@ class FaultTolerant(Checkpointing):
 
     @property
     def _shows_job(self) -> bool:
-        """Whether sizes mean the job to the script. They do not in an evaluation, which each group runs whole."""
+        """Whether the script sees the world size of the whole job, instead of this group's.
+
+        That is never so during an evaluation, because each group evaluates all the data by itself.
+        """
         if not SIZES.is_enabled:
             return False
         return not self._is_set_up or self._trainer.state.stage in (None, "train")
@@ -161,7 +170,7 @@ class FaultTolerant(Checkpointing):
         self._launcher = Launcher(self._launcher, self._launch)
 
     def _launch(self, run: Callable[[], Any], function: Any, trainer: Any) -> Any:
-        """Take over the choice of the checkpoint and the requests for data, which strategies have no hooks for."""
+        """Intercept how Lightning loads checkpoints and prepares data, and then ``run``. A strategy has no hooks for these."""
         if isinstance(self.checkpoint_io, self._package.pytorch("plugins.io.AsyncCheckpointIO")):
             require(Feature.ASYNC_CHECKPOINTS, self._package.name)
         self._virtual = VirtualLoaders(trainer, lambda: self._job.storage.within_group())
@@ -182,7 +191,7 @@ class FaultTolerant(Checkpointing):
         return run()
 
     def _prepare_data(self, prepare: Callable[[], None]) -> None:
-        """Let the writer group go first. The others repeat its work only if that is meant for each node."""
+        """Run ``prepare_data`` in the writer group, and then in the other groups if ``prepare_data_per_node`` is set."""
         sources = (self._trainer.datamodule, self.lightning_module)
         sources = [
             source
@@ -267,7 +276,8 @@ class FaultTolerant(Checkpointing):
             default_batch="constant" if is_automatic else "wait",
             obstacle=obstacle_in(self.lightning_module),
             likely_obstacle=one_turn_code.in_lightning(self.lightning_module, trainer.callbacks),
-            # estimated_stepping_batches gets here from configure_optimizers, before there is an optimizer.
+            # The answer depends on the optimizer, which may not exist yet: configure_optimizers builds the loader if it
+            # reads estimated_stepping_batches.
             splits_turns=lambda: self._splits_turns,
             kind=FrameworkLoader if is_automatic else BatchLoader,
         )
@@ -279,14 +289,16 @@ class FaultTolerant(Checkpointing):
             self._loader = self._manual = ManualLoop(trainer, self._job, loader)
             return self._loader
         if loader.batch == "constant":
-            self._turns = Turns(trainer, self._job.storage.warn)
-        self._loader = TrainingLoader(trainer, self._job, loader, self._turns)
+            self._constant_steps = LightningSteps(trainer, self._job.storage.warn)
+        self._loader = TrainingLoader(trainer, self._job, loader, self._constant_steps)
         return self._loader
 
     def on_train_start(self) -> None:
         trainer, job, loader = self._trainer, self._job, self._loader
         assert loader is not None
-        self._splits_turns = self._wants_split and self._turns is not None and can_split_turns(trainer)
+        self._splits_turns = (
+            self._wants_split and self._constant_steps is not None and can_split_turns(trainer)
+        )
         batches, accumulate = trainer.num_training_batches, trainer.accumulate_grad_batches
         length = self._package.fabric("utilities.data.sized_len")(loader)
         is_cut = batches < (length or math.inf) and batches % accumulate
@@ -341,10 +353,10 @@ class FaultTolerant(Checkpointing):
         interruption.make_interruptible(trainer, job)
 
     def _repeat_validation(self, of_checkpoint: dict[str, Any] | None) -> None:
-        """Run the validation within which the job has left, unless its state has moved on since."""
+        """If the job was stopped during a validation and has taken no step since, run that validation again."""
         assert self._loader is not None
         place = self._job.take_interrupted()
-        if self._manual is not None:  # It has taken a step to join.
+        if self._manual is not None:  # A manual loop has already taken a step, in order to join.
             place = None if self._manual.repeats_batch else of_checkpoint
         if place is not None and place["global_step"] == self._trainer.global_step:
             self._set_writing(self.is_global_zero)
@@ -387,15 +399,15 @@ class FaultTolerant(Checkpointing):
 
     def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
         batch = super().batch_to_device(*args, **kwargs)
-        if self._turns is not None and self._trainer.training:
-            self._turns.batch_moved(batch)
+        if self._constant_steps is not None and self._trainer.training:
+            self._constant_steps.batch_moved(batch)
         return batch
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         assert self._loader is not None
         self._loader.batch_begins()
-        if self._turns is not None:
-            self._turns.batch_begins(batch)
+        if self._constant_steps is not None:
+            self._constant_steps.batch_begins(batch)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         if self._manual is not None:
@@ -406,12 +418,11 @@ class FaultTolerant(Checkpointing):
             self._step_ended()
             return output
         run = partial(self._training_step, *args, **kwargs)
-        return run() if self._turns is None else self._turns.training_step(run, args[0])
+        return run() if self._constant_steps is None else self._constant_steps.training_step(run, args[0])
 
     def _manual_step(self, *args: Any, **kwargs: Any) -> Any:
-        with (
-            self.precision_plugin.train_step_context()
-        ):  # For each run, because autocast may cache the weights.
+        # Enter the context anew for each call, because autocast may cache the weights.
+        with self.precision_plugin.train_step_context():
             attributes = attributes_of(self.manager.state)
             attributes.forward_begins()
             output = self.lightning_module.training_step(*args, **kwargs)
@@ -433,7 +444,7 @@ class FaultTolerant(Checkpointing):
     def pre_backward(self, closure_loss: torch.Tensor) -> None:
         if self._manual is None and self._job.models[0].require_backward_grad_sync:
             self._pass_on_stop()
-            if self._turns is None:
+            if self._constant_steps is None:
                 self._job.before_backward()
 
     def _pass_on_stop(self) -> None:
@@ -448,7 +459,7 @@ class FaultTolerant(Checkpointing):
             loss = self._manual.backward(partial(super().backward, closure_loss, optimizer, *args, **kwargs))
             self._set_writing(self.is_global_zero)
             return loss
-        if self._turns is None:
+        if self._constant_steps is None:
             return super().backward(closure_loss, optimizer, *args, **kwargs)
         precision, module = self.precision_plugin, self.lightning_module
 
@@ -458,13 +469,13 @@ class FaultTolerant(Checkpointing):
             return loss
 
         self.pre_backward(closure_loss)
-        closure_loss = precision.post_backward(self._turns.backward(closure_loss, run), module)
+        closure_loss = precision.post_backward(self._constant_steps.backward(closure_loss, run), module)
         self.post_backward(closure_loss)
         return closure_loss
 
     def post_backward(self, closure_loss: torch.Tensor) -> None:
         if self._manual is None and self._job.models[0].require_backward_grad_sync:
-            if self._turns is None:
+            if self._constant_steps is None:
                 self._job.after_backward()
             self._step_ended()
 
@@ -515,6 +526,7 @@ class FaultTolerant(Checkpointing):
         super().teardown()
 
     def _deciders(self) -> list[Any]:
+        """Return the callbacks that decide when to stop and which checkpoints to keep."""
         return self._callbacks("EarlyStopping", "ModelCheckpoint")
 
     def _get_decisions(self) -> list[Any]:
@@ -542,7 +554,9 @@ class FaultTolerant(Checkpointing):
 
     def _set_writing(self, writing: bool) -> None:
         """Turn this process's loggers on or off. Lightning gates them by ``rank_zero_only.rank``."""
-        trainer, began, self._writing = self._trainer, writing and not self._writing, writing
+        trainer = self._trainer
+        began = writing and not self._writing
+        self._writing = writing
         gate = self._package.fabric("utilities.rank_zero.rank_zero_only")
         gate.rank = 0 if writing else self.global_rank or 1
         if not began:

@@ -4,17 +4,21 @@ Silence alone proves nothing: a DiLoCo window logs no event, and a healthy group
 only while its Manager reports it as stuck, the Lighthouse has evicted it or misses it, it has left, or it is busy outside
 the quorum. Its time runs from then, and starts again with each sign of progress.
 
-A suspect that the run does not need gets the short limit. Any other may hold the only state, and may only be evaluating, so
-it gets the long one. The run does not need a suspect while another group is known to run with a state that is at least as new.
-Both limits double with each failure in a row, so that a pause that recurs in each incarnation gets its time. The long one
-does not for a forward or backward pass, which is never that slow.
+There are two limits:
 
-A script's own timeout replaces the long limit if it is longer. A shorter one does so only where it would have ended the
-stock job, which is while other ranks wait for the stuck ones.
+- The *short limit* applies to a suspect that the run can do without, because another group is known to be running with a
+  state that is at least as new. It does not run while the other groups are stuck too, make no progress in a save, or are
+  quiet while the Lighthouse does not answer. After the last step, it applies only once the writer has finished.
+- The *long limit* applies to every other suspect. Such a group may hold the only copy of the state, and may merely be in a
+  long evaluation.
 
-The short limit therefore does not run while the other groups are stuck, stand still in a save, or are quiet while the
-Lighthouse does not answer. After the last step, it applies only once the writer has finished. No limit of the launcher but
-``launch.deadline_s`` counts a pause of the launcher itself.
+Both limits double with each consecutive failure of the group, so that a long pause that recurs after every restart is
+eventually allowed to finish. The long limit does not double for a forward or backward pass, which is never that slow.
+
+If the script has set a timeout of its own that is longer than the long limit, that timeout applies. A shorter timeout applies
+only while other ranks wait for the stuck ones, because only then would it have ended the stock job.
+
+Time during which the launcher itself is paused counts toward no limit except ``launch.deadline_s``.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from dataclasses import dataclass
 from torchft_plus.launch.policy.budgets import doubled
 
 LONGEST_TICK_MS = 2_000
-"""A longer time between two looks is not counted, because the launcher was paused and has missed what happened."""
+"""The most that one call of ``advance`` adds to a clock. After a longer gap, the launcher itself was paused."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +37,9 @@ class HangLimits:
     """The watchdog's limits. 0 means that there is none."""
 
     evicted_ms: int
+    """The short limit."""
     hang_ms: int
+    """The long limit."""
     busy_ms: int
     """The time for which a ``busy`` or ``phase`` block counts as progress."""
 
@@ -42,7 +48,7 @@ class HangLimits:
 class Vitals:
     """What is known about one running incarnation."""
 
-    signs: int
+    progress_count: int
     """Changes with each event that shows progress, and whenever data has moved to or from storage."""
     is_suspect: bool = False
     is_out: bool = False
@@ -51,6 +57,7 @@ class Vitals:
     """Whether it is starting for the first time, or is in a ``busy`` or ``phase`` block and not stopped."""
     holds_state: bool = False
     failures: int = 0
+    """The group's consecutive failures."""
     step: int = 0
     """The step of the state that it holds."""
     is_unconfirmed: bool = False
@@ -60,6 +67,7 @@ class Vitals:
     is_awaited: bool = False
     """Whether it is stuck while other ranks have done their part of the step."""
     own_timeout_ms: int = 0
+    """The timeout that the script has set for its collectives, or 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +86,7 @@ class Overrun:
 
 @dataclass(slots=True)
 class _Clock:
-    signs: int
+    progress_count: int
     still_ms: int = 0
     """The time without progress, since it became a suspect or began to work."""
     out_ms: int = 0
@@ -95,50 +103,53 @@ class HangClocks:
         self.standstill_ms = 0
         """How long all groups that hold the state have made no progress."""
 
-    def advance(self, vitals: Mapping[str, Vitals], is_over: bool, now_ms: int) -> list[Overrun]:
+    def advance(self, watched: Mapping[str, Vitals], is_over: bool, now_ms: int) -> list[Overrun]:
         """Advance the clocks, and return the suspects that have reached their limit.
 
         Args:
-            vitals: the incarnations to watch, by their ids. The clocks of all others are dropped.
+            watched: the incarnations to watch, by their ids. The clocks of all others are dropped.
             is_over: whether training is over, so that no group's state is needed.
             now_ms: the time.
         """
         passed_ms = 0 if self._looked_ms is None else min(now_ms - self._looked_ms, LONGEST_TICK_MS)
-        before, self._clocks, self._looked_ms = self._clocks, {}, now_ms
-        for name, signs in vitals.items():
-            if signs.is_suspect or signs.is_working:
-                clock = self._clocks[name] = _Clock(signs.signs)
-                if (old := before.get(name)) is not None and old.signs == signs.signs:
-                    clock.still_ms, clock.out_ms = old.still_ms + passed_ms, old.out_ms + passed_ms
+        self._looked_ms = now_ms
+        before = self._clocks
+        self._clocks = {}
+        for name, vitals in watched.items():
+            if vitals.is_suspect or vitals.is_working:
+                clock = self._clocks[name] = _Clock(vitals.progress_count)
+                if (old := before.get(name)) is not None and old.progress_count == vitals.progress_count:
+                    clock.still_ms = old.still_ms + passed_ms
+                    clock.out_ms = old.out_ms + passed_ms
         holders = {
-            (signs.step, self.still_ms(name))
-            for name, signs in vitals.items()
-            if signs.holds_state and not (signs.is_suspect or signs.is_unconfirmed)
+            (vitals.step, self.still_ms(name))
+            for name, vitals in watched.items()
+            if vitals.holds_state and not (vitals.is_suspect or vitals.is_unconfirmed)
         }
         overruns: list[Overrun] = []
         for name, clock in self._clocks.items():
-            signs = vitals[name]
+            vitals = watched[name]
             # A busy holder that has stood still for about as long may be waiting for the same storage.
             is_safe = is_over or any(
-                step >= signs.step and 2 * still_ms <= clock.still_ms for step, still_ms in holders
+                step >= vitals.step and 2 * still_ms <= clock.still_ms for step, still_ms in holders
             )
-            if not (is_safe and signs.is_suspect and signs.is_out):
+            if not (is_safe and vitals.is_suspect and vitals.is_out):
                 clock.out_ms = 0
-            extra_ms = signs.is_working * self._limits.busy_ms
+            extra_ms = vitals.is_working * self._limits.busy_ms
             for spent_ms, limit_ms, is_evicted in (
-                (clock.out_ms, doubled(self._limits.evicted_ms, signs.failures), True),
-                (clock.still_ms, self.long_limit_ms(signs, is_needed=not clock.out_ms), False),
+                (clock.out_ms, doubled(self._limits.evicted_ms, vitals.failures), True),
+                (clock.still_ms, self.long_limit_ms(vitals, is_needed=not clock.out_ms), False),
             ):
                 if limit_ms and spent_ms >= limit_ms + extra_ms:
-                    is_own = not is_evicted and limit_ms == signs.own_timeout_ms
+                    is_own = not is_evicted and limit_ms == vitals.own_timeout_ms
                     overruns.append(Overrun(name, limit_ms + extra_ms, is_evicted, bool(extra_ms), is_own))
                     break
         still_ms = (
-            self._clocks[name].still_ms - signs.is_working * self._limits.busy_ms
+            self._clocks[name].still_ms - vitals.is_working * self._limits.busy_ms
             if name in self._clocks
             else 0
-            for name, signs in vitals.items()
-            if signs.holds_state
+            for name, vitals in watched.items()
+            if vitals.holds_state
         )
         self.standstill_ms = 0 if is_over else max(0, min(still_ms, default=0))
         return overruns
@@ -151,7 +162,7 @@ class HangClocks:
         return max(doubled(self._limits.hang_ms, doublings), vitals.own_timeout_ms)
 
     def runs(self, incarnation: str) -> bool:
-        """Return whether an incarnation's time was running at the last look."""
+        """Return whether an incarnation's clock was running in the last call of ``advance``."""
         return incarnation in self._clocks
 
     def still_ms(self, incarnation: str) -> int:

@@ -166,7 +166,9 @@ class Watchdog:
             return replace(vitals, is_suspect=True)
         if watched.is_starting:  # The first time, the program may have data to prepare.
             return replace(
-                vitals, signs=self._start_signs, is_working=self._has_no_manager(incarnation.replica_id)
+                vitals,
+                progress_count=self._start_signs,
+                is_working=self._has_no_manager(incarnation.replica_id),
             )
         pulse.is_unheard = not replica.exited and self._probe.has_missed(
             incarnation.id, watched.signed_s + self._quiet_s

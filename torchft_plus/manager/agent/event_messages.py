@@ -26,7 +26,7 @@ _MESSAGES = {
     ),
     "overdue": (logging.WARNING, "{reason}"),
     "resumed": (logging.INFO, "making progress again after {seconds:.0f} s"),
-    "top_up": (logging.INFO, "computing the missing micro-batches of shards {shards} in step {step}"),
+    "top_up": (logging.INFO, "computing the missing micro-batches {shards} in step {step}"),
     "fatal": (logging.INFO, "this group cannot continue: {reason}"),
     "nonfinite": (
         logging.WARNING,

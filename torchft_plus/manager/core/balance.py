@@ -1,8 +1,8 @@
-"""Assigns the shards of a constant batch by speed (rule M13). A pure function of one round's blocks.
+"""Assigns the micro-batches of a constant batch by speed (rule M13). A pure function of one round's blocks.
 
 Members whose speed is indistinguishable from the median's are *typical*. They count as exactly equal, and get even
-shares. Shards start to move only if that shortens the step even at the unfavourable ends of the estimates' margins, so
-noise moves nothing. A shard is first announced to its receiver, and moves once the receiver has opened its reader, if
+assignment. Micro-batches start to move only if that shortens the step even at the unfavourable ends of the estimates' margins, so
+noise moves nothing. A micro-batch is first announced to its receiver, and moves once the receiver has opened its reader, if
 the move is still worthwhile then.
 
 All members must get the same result, so the arithmetic uses only operations that IEEE 754 rounds exactly. A change of
@@ -29,7 +29,7 @@ _EXCHANGE_FACTOR = 1.3
 
 
 class Move(NamedTuple):
-    """A shard that changes hands because of the members' speeds. Members are identified by replica rank."""
+    """A micro-batch that changes hands because of the members' speeds. Members are identified by replica rank."""
 
     shard: int
     source: int
@@ -39,9 +39,9 @@ class Move(NamedTuple):
 class Deal(NamedTuple):
     """The assignment for the next step."""
 
-    shares: dict[int, list[int]]
+    assignment: dict[int, list[int]]
     moved: list[Move]
-    """Moves that ``shares`` includes."""
+    """Moves that ``assignment`` includes."""
     announced: list[Move]
     """Moves that wait for their readers."""
 
@@ -64,14 +64,14 @@ class _Member:
 
     @property
     def is_new(self) -> bool:
-        """Whether it has just joined. It then gets its shards whatever the speeds are."""
+        """Whether it has just joined. It then gets its micro-batches whatever the speeds are."""
         return not self.measured_us and (not self.held or self.work.proof.need != pb.Proof.NONE)
 
 
 def top_ups(
     policy: pb.BatchPolicy, counted: Sequence[pb.ShardWork], missing: Collection[int]
 ) -> dict[int, list[int]]:
-    """Distribute the ``missing`` shards of a step among the ``counted`` members, in proportion to their speeds."""
+    """Distribute the ``missing`` micro-batches of a step among the ``counted`` members, in proportion to their speeds."""
     members = _members(policy, counted)[0]
     _fill(_active(policy, members), missing, policy.max_micro_batches or policy.shards)
     return {
@@ -82,7 +82,7 @@ def top_ups(
 
 
 def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
-    """Assign the shards of the next step to the members of ``work``, which is in rank order."""
+    """Assign the micro-batches of the next step to the members of ``work``, which is in rank order."""
     members, free = _members(policy, work)
     active = _active(policy, members)
     most = policy.max_micro_batches or policy.shards
@@ -108,10 +108,10 @@ def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
 
 
 def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list[_Member], set[int]]:
-    """Return the members with their assumed costs, and the shards that none holds."""
+    """Return the members with their assumed costs, and the micro-batches that none holds."""
     members = [_Member(entry.replica_rank, entry, entry.shards[:], entry.cost_us) for entry in work]
     free, most = set(range(policy.shards)), policy.max_micro_batches or policy.shards
-    # A shard that was computed again for a member that abstained stays with the member whose gradient counted.
+    # A micro-batch that was computed again for a member that abstained stays with the member whose gradient counted.
     for member in sorted(members, key=lambda member: member.work.abstains):
         if len(member.held) > most or not free.issuperset(member.held):
             member.held = [shard for shard in member.held if shard in free][:most]
@@ -120,14 +120,14 @@ def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list
     if not (working := [member for member in measured if member.held] or measured):
         return members, free
     median = sorted(working, key=lambda member: member.measured_us)[(len(working) - 1) // 2]
-    typical_us, share = median.measured_us, len(median.held)
-    least_us, common = _NOISE_US / max(1, share), _margin(median) + _LEAST_GAIN
+    typical_us, assigned = median.measured_us, len(median.held)
+    least_us, common = _NOISE_US / max(1, assigned), _margin(median) + _LEAST_GAIN
     for member in measured:
         if (difference_us := abs(member.measured_us - typical_us)) <= least_us or member.is_untried:
             continue
         margin = _margin(member)
         # Hysteresis: it takes a larger difference to lose an even share than to stay without one.
-        limit = margin + common if abs(len(member.held) - share) <= 1 else margin
+        limit = margin + common if abs(len(member.held) - assigned) <= 1 else margin
         if difference_us > limit * min(member.measured_us, typical_us):
             member.cost, member.spread = member.measured_us / typical_us, 1 + margin
     return members, free
@@ -138,7 +138,7 @@ def _margin(member: _Member) -> float:
 
 
 def _active(policy: pb.BatchPolicy, members: list[_Member]) -> list[_Member]:
-    """Return the members that may compute: those that hold shards, and then the fastest of the others."""
+    """Return the members that may compute: those that hold micro-batches, and then the fastest of the others."""
     limit = min(policy.active_groups or policy.shards, policy.shards)
     if len(members) <= limit:
         return members
@@ -187,7 +187,7 @@ def _exchange(members: Sequence[_Member], active: Sequence[_Member]) -> tuple[_M
 
 
 def _is_uneven(active: Sequence[_Member], most: int) -> bool:
-    """Return True if some member certainly finishes later than another would with one more shard."""
+    """Return True if some member certainly finishes later than another would with one more micro-batch."""
     latest = max([len(member.held) * member.cost / member.spread for member in active], default=0.0)
     return any(
         (len(member.held) + 1) * member.cost * member.spread < latest
@@ -197,7 +197,7 @@ def _is_uneven(active: Sequence[_Member], most: int) -> bool:
 
 
 def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]]:
-    """Move shards from the members that finish last to those that finish first. Returns (moved, announced)."""
+    """Move micro-batches from the members that finish last to those that finish first. Returns (moved, announced)."""
     counts = _counts(active, most)
     surplus = {
         shard: member
@@ -205,7 +205,7 @@ def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]
         if counts[member.rank] < len(member.held)
         for shard in reversed(member.held)
     }
-    # The number of shards that each member has to give up, or to receive if negative.
+    # The number of micro-batches that each member has to give up, or to receive if negative.
     excess = {member.rank: len(member.held) - counts[member.rank] for member in active}
     takers = [member for member in active if excess[member.rank] < 0]
     moved: list[Move] = []
@@ -234,9 +234,9 @@ def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]
 
 
 def _counts(active: Sequence[_Member], most: int) -> dict[int, int]:
-    """Return the numbers of shards with which the last member finishes soonest, changing as few as possible."""
+    """Return the numbers of micro-batches with which the last member finishes soonest, changing as few as possible."""
     counts = {member.rank: len(member.held) for member in active}
-    # A member that was too slow for any shard is tried with one, because it may still be.
+    # A member that was too slow for any micro-batch is tried with one, because it may still be.
     limits = {
         candidate.rank: 1 if candidate.is_untried and candidate.measured_us else most for candidate in active
     }

@@ -151,10 +151,10 @@ def _check_work(block: pb.ControlBlock, members: list[int]) -> None:
     if named := [entry.replica_rank for entry in block.work[:]]:
         if len(set(named).intersection(members)) < len(named):
             raise WireError(
-                "it names the shards of a member twice, or of a member that it does not represent"
+                "it names the micro-batches of a member twice, or of a member that it does not represent"
             )
         if any(len(set(entry.shards)) < len(entry.shards) for entry in block.work):
-            raise WireError("it names a shard twice")
+            raise WireError("it names a micro-batch twice")
 
 
 def _check_weight(weight: float) -> None:

@@ -2,8 +2,8 @@
 
 A *canary* holds the state like any member, but its gradient does not count before it matches another group's in an audit.
 
-It marks its blocks until then, and abstains if it has shards. A commit with an in-sync canary gives the next step an audit, in
-which no other member is judged. A canary also ends if no other member is in sync. Blocks carry the program's version.
+It marks its blocks until then, and abstains if it has micro-batches. A commit with an in-sync canary gives the next step an
+audit, in which no other member is judged. A canary also ends if no other member is in sync. Blocks carry the program's version.
 
 A group that returns to the old code after a revert is a canary too.
 """

@@ -37,7 +37,7 @@ class GroupInfo:
     spike_factor: float = DEFAULT_SPIKE_FACTOR
     """See ``Options`` for these two."""
     exact_sums: bool = False
-    """A step that lacks a shard is skipped, since the missing ones depend on the assignment (rule M13)."""
+    """A step that lacks a micro-batch is skipped, since the missing ones depend on the assignment (rule M13)."""
     early_eviction: str = "auto"
     """See ``Options``."""
     limit_floor_ms: int = FLOOR_MS

@@ -1,7 +1,7 @@
-"""Keeps a shard with its holder until the next one has opened its reader (rules M13, M29). Pure.
+"""Keeps a micro-batch with its holder until the next one has opened its reader (rules M13, M29). Pure.
 
-Opening data may take minutes. A returning group therefore learns its shards, and that of its proof, while the others still
-compute them. Only a shard without a holder is assigned at once, because no step is whole without it.
+Opening data may take minutes. A returning group therefore learns its micro-batches, and that of its proof, while the others still
+compute them. Only a micro-batch without a holder is assigned at once, because no step is whole without it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage
     opened = {entry.replica_rank: _open_shards(entry) for entry in work}
     coverage = _with_ready_provers(coverage, holders, opened)
     order = coverage.next_proof
-    shares = {rank: list(shards) for rank, shards in coverage.next_step.items()}
+    assignment = {rank: list(shards) for rank, shards in coverage.next_step.items()}
     working = set(holders.values())
     announced = list(coverage.announced)
     for rank, shards in coverage.next_step.items():
@@ -47,16 +47,16 @@ def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage
             is_compared = order is not None and shard == order.shard
             if holder == rank or is_compared or (may_count and shard in opened[rank]):
                 continue
-            if len(shares[holder]) < (policy.max_micro_batches or policy.shards):
-                shares[rank].remove(shard)
-                shares[holder].append(shard)
+            if len(assignment[holder]) < (policy.max_micro_batches or policy.shards):
+                assignment[rank].remove(shard)
+                assignment[holder].append(shard)
                 announced.append(Move(shard, holder, rank))
     for entry in work:
-        if set(shares.get(entry.replica_rank, ())) == set(entry.shards) and entry.shards:
-            # The next assignment depends on the order, and should name the same shards again.
-            shares[entry.replica_rank] = entry.shards[:]
-    moved = [move for move in coverage.moved if move.shard in shares[move.target]]
-    return replace(coverage, next_step=shares, moved=moved, announced=announced)
+        if set(assignment.get(entry.replica_rank, ())) == set(entry.shards) and entry.shards:
+            # The next assignment depends on the order, and should name the same micro-batches again.
+            assignment[entry.replica_rank] = entry.shards[:]
+    moved = [move for move in coverage.moved if move.shard in assignment[move.target]]
+    return replace(coverage, next_step=assignment, moved=moved, announced=announced)
 
 
 def _open_shards(entry: pb.ShardWork) -> set[int]:

@@ -128,7 +128,7 @@ class Membership:
         self.hellos, quorum = hellos, self.quorum
         self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
         self.check_revision = min((hello.check_revision for hello in hellos.values()), default=0)
-        # No step can be committed without the joiner's shard, so there would be nothing to record.
+        # No step can be committed without the joiner's micro-batch, so there would be nothing to record.
         self._replica.exact_recovery |= self.group.batch.wait
         self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
         holders = [rank for rank, member in enumerate(quorum.members) if member.contributor]
@@ -154,7 +154,7 @@ class Membership:
             self.name_donors(self._replica.base)
 
     def starts_together(self, head: Head) -> bool:
-        """Return whether the step after ``head`` waits for the joiners, which compute their own shards in it.
+        """Return whether the step after ``head`` waits for the joiners, which compute their own micro-batches in it.
 
         Groups with different seeds take the state of the first, as DDP's ranks do. Nothing has failed, so no group
         should stand in for another (rule M13).

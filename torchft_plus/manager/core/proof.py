@@ -1,9 +1,9 @@
 """Compares a returning group's computation with that of a group which has stayed (rule M29). Pure.
 
 Equal weights do not show that two processes compute the same gradient. So a group that has missed steps is *unproven*, and its
-gradient does not count. A commit names one shard of the next step. A proven group, the *witness*, computes it as part of its
+gradient does not count. A commit names one micro-batch of the next step. A proven group, the *witness*, computes it as part of its
 own work. The unproven group computes it several times, and the spread of its results is the noise within a process.
-After a difference, a second proven group computes the shard too, which shows the noise between processes.
+After a difference, a second proven group computes the micro-batch too, which shows the noise between processes.
 """
 
 from __future__ import annotations
@@ -129,13 +129,13 @@ class Order(NamedTuple):
     shard: int
     witness: int
     repeats: Mapping[int, int]
-    """How often the unproven members and a second witness compute the shard, without counting it."""
-    shares: dict[int, list[int]]
-    """The shards of all members in that step."""
+    """How often the unproven members and a second witness compute the micro-batch, without counting it."""
+    assignment: dict[int, list[int]]
+    """The micro-batches of all members in that step."""
 
     @property
     def has_second_witness(self) -> bool:
-        """Whether a member in ``repeats`` is proven. Only such a member computes the shard just once."""
+        """Whether a member in ``repeats`` is proven. Only such a member computes the micro-batch just once."""
         return 1 in self.repeats.values()
 
 
@@ -299,17 +299,17 @@ def order_proof(
     policy: pb.BatchPolicy,
     members: Sequence[Member],
     findings: Mapping[int, Finding],
-    shares: Mapping[int, Sequence[int]],
+    assignment: Mapping[int, Sequence[int]],
 ) -> Order | None:
-    """Choose the shard that the next step compares, or return None if there is nothing to compare.
+    """Choose the micro-batch that the next step compares, or return None if there is nothing to compare.
 
-    If possible, it is a shard that an unproven member is about to get, and it stays with its holder for one more step. Both
+    If possible, it is a micro-batch that an unproven member is about to get, and it stays with its holder for one more step. Both
     then read only what they would read anyway, and the holder computes one micro-batch more than without the comparison.
 
     Args:
         policy: The run's batch policy.
         members, findings: Those of the round that is committed.
-        shares: The shards of each member in the next step.
+        assignment: The micro-batches of each member in the next step.
     """
     out = kept_out(findings)
     unproven = [member for member in members if member.rank in out]
@@ -327,20 +327,20 @@ def order_proof(
         if member.version == version
         and member.may_witness
         and member.rank not in out
-        and member.rank in shares
+        and member.rank in assignment
     ]
-    changed = {rank: list(shards) for rank, shards in shares.items()}
+    changed = {rank: list(shards) for rank, shards in assignment.items()}
     most = policy.max_micro_batches or policy.shards
-    takers = {shard: rank for rank in repeats for shard in shares.get(rank, ())}
+    takers = {shard: rank for rank in repeats for shard in assignment.get(rank, ())}
     for witness in witnesses:
         given = [shard for shard in witness.work.shards if shard in takers]
-        if given and len(shares[witness.rank]) < most:
+        if given and len(assignment[witness.rank]) < most:
             changed[takers[given[0]]].remove(given[0])
             changed[witness.rank].append(given[0])
             return Order(given[0], witness.rank, repeats, changed)
     for witness in witnesses:
-        if shares[witness.rank]:
-            return Order(shares[witness.rank][-1], witness.rank, repeats, changed)
+        if assignment[witness.rank]:
+            return Order(assignment[witness.rank][-1], witness.rank, repeats, changed)
     for witness in witnesses[:1] if takers else ():  # All proven members are spares.
         shard = min(takers)
         changed[takers[shard]].remove(shard)
@@ -352,14 +352,14 @@ def order_proof(
 def with_second_witness(
     order: Order, policy: pb.BatchPolicy, members: Sequence[Member], rules: Rules
 ) -> Order:
-    """After a difference, let the oldest other proven member compute the shard once."""
+    """After a difference, let the oldest other proven member compute the micro-batch once."""
     if not rules.revision or THOROUGH_REPEATS not in order.repeats.values():
         return order
     version = next(member.version for member in members if member.rank == order.witness)
     for member in sorted(members, key=lambda member: member.missed_steps):
-        if member.rank == order.witness or member.rank not in order.shares:
+        if member.rank == order.witness or member.rank not in order.assignment:
             continue
-        if policy.proves_idle and order.shares[member.rank]:
+        if policy.proves_idle and order.assignment[member.rank]:
             continue  # Its scalars would include the repeated batch.
         if member.version == version and member.is_proven and member.may_witness:
             return order._replace(repeats={**order.repeats, member.rank: 1})

@@ -76,7 +76,7 @@ class ProofGate:
     def __init__(self, replica: Replica, out: Outbox) -> None:
         self._replica, self._out = replica, out
         self._tries = 0
-        """The committed steps since the group's return in which it has computed a shard for a comparison."""
+        """The committed steps since the group's return in which it has computed a micro-batch for a comparison."""
         self._first: _FirstDifference | None = None
         """What differed in the last comparison. None unless the group's need is DIFFERED."""
 
@@ -92,7 +92,7 @@ class ProofGate:
             proof.one_sided.extend(self._first.one_sided)
         block.unproven = need != pb.Proof.NONE
         if need in (pb.Proof.RETURNED, pb.Proof.DIFFERED):
-            # A gradient that is not finite may be wrong too, so the others compute its shards.
+            # A gradient that is not finite may be wrong too, so the others compute its micro-batches.
             block.finite, block.work[0].dropped = True, False
 
     def committed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> None:

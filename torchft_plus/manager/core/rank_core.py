@@ -64,7 +64,7 @@ class _Step:
     withheld: float = 0.0
     """The weight that a successor gets if its predecessor leaves before the commit (rule M26)."""
     top_up: tuple[int, ...] = ()
-    """Shards assigned to this group in addition to those of its plan."""
+    """Micro-batches assigned to this group in addition to those of its plan."""
     opened: Sequence[int] = ()
     fingerprint: pb.Fingerprint | None = None
     proof: pb.RankPosted | None = None
@@ -112,9 +112,9 @@ class RankCore:
         """The leader's final command has been received, so there is nothing left to wait for."""
         self.batch = pb.BatchPolicy()
         self.shards: tuple[int, ...] = ()
-        """With a constant batch, this group's shards for the step after the head (rule M13)."""
+        """With a constant batch, this group's micro-batches for the step after the head (rule M13)."""
         self.coming: tuple[int, ...] = ()
-        """Shards that this group gets once all its ranks have opened their readers."""
+        """Micro-batches that this group gets once all its ranks have opened their readers."""
         self.proof: pb.ProofOrder | None = None
         """This group's part in the comparison of the step after the head, if it has one (rule M29)."""
         self._pinned: int | None = None
@@ -152,7 +152,7 @@ class RankCore:
 
     @property
     def is_successor(self) -> bool:
-        """Whether this group's predecessor is in its quorum, and computes the same share of the data (rule M26)."""
+        """Whether this group's predecessor is in its quorum, and computes the same micro-batches (rule M26)."""
         return self.quorum is not None and self.quorum.successor
 
     @property
@@ -192,7 +192,7 @@ class RankCore:
             self.phase = RankPhase.BETWEEN_STEPS
         elif body == "configure":
             if self.quorum is None:
-                # Ranks receive later quorums at different points, so only the first may set the shards (F45).
+                # Ranks receive later quorums at different points, so only the first may set the micro-batches (F45).
                 self.shards = tuple(command.configure.shards)
             self.quorum, self.quorum_id, self._round = command.configure, command.configure.quorum_id, 0
             self.leaving = False  # The group is still needed (F35).
@@ -249,7 +249,7 @@ class RankCore:
         self.head = head
 
     def use_shards(self, policy: pb.BatchPolicy, pinned: int | None = None) -> None:
-        """Train with a constant batch (rule M13). Call before the first step. ``policy.wait`` needs a ``pinned`` shard."""
+        """Train with a constant batch (rule M13). Call before the first step. ``policy.wait`` needs a ``pinned`` micro-batch."""
         self.batch, self._pinned = policy, pinned
 
     def end(self) -> None:
@@ -280,7 +280,9 @@ class RankCore:
         """Set this group's weight in the step. For a window, the weight is known only at its end."""
         step = self._step
         step.weight = 0.0 if self.catching_up or self.is_spare or step.abstention is not None else weight
-        if self.is_successor and (self.batch.wait or not self.batch.shards):  # Otherwise it gets no shards.
+        if self.is_successor and (
+            self.batch.wait or not self.batch.shards
+        ):  # Otherwise it gets no micro-batches.
             step.weight, step.withheld = 0.0, step.weight
         step.begun_on = self.quorum_id if has_communicator else 0
         return [Begin(step.weight, has_communicator)]
@@ -300,13 +302,13 @@ class RankCore:
         self._step.fingerprint = fingerprint
 
     def compared(self, results: Sequence[pb.TurnResult], names: Sequence[str]) -> None:
-        """Record this rank's results for the shard of ``proof``. ``names`` are the parameters of their norms."""
+        """Record this rank's results for the micro-batch of ``proof``. ``names`` are the parameters of their norms."""
         assert self.proof is not None
         proof = pb.Proof(shard=self.proof.shard, results=results)
         self._step.proof = pb.RankPosted(proof=proof, proof_names=names)
 
     def opened(self, shards: Sequence[int]) -> None:
-        """Record the coming shards whose readers are ready on this rank."""
+        """Record the coming micro-batches whose readers are ready on this rank."""
         self._step.opened = shards
 
     def reposted(self) -> None:

@@ -1,9 +1,11 @@
 """Assigns the micro-batches of a constant global batch (rule M13). Pure, and the same on every member.
 
-The data is split into a fixed number of *shards*, and a step takes one micro-batch from each.
+A step has a fixed number of micro-batches, each with an index. An index reads from the same data in every step, so moving
+it to another group needs a new reader there. The wire messages call the indices ``shards``, and so does the code that
+handles those messages.
 
-With ``wait``, a quorum with fewer members than shards takes no step, and a joiner takes none before it has the state. If a
-round still lacks a shard, because a fetch has failed, nobody votes: all fence, and the joiner fetches again in the next
+With ``wait``, a quorum with fewer members than micro-batches takes no step, and a joiner takes none before it has the state. If a
+round still lacks a micro-batch, because a fetch has failed, nobody votes: all fence, and the joiner fetches again in the next
 quorum. If a member abstains, all do. With ``exact_sums`` a short step is skipped, because its size depends on the assignment.
 """
 
@@ -19,26 +21,26 @@ from torchft_plus.pb import peer_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """How the blocks of a round cover the shards. Members are identified by replica rank."""
+    """How the blocks of a round cover the micro-batches. Members are identified by replica rank."""
 
     excluded: frozenset[int]
     """Members that must withdraw their contribution."""
     top_ups: dict[int, list[int]]
-    """Shards that members have to compute before the step is reduced again."""
+    """Micro-batches that members have to compute before the step is reduced again."""
     covered: int
-    """The number of shards in the sum."""
+    """The number of micro-batches in the sum."""
     next_step: dict[int, list[int]]
-    """The shards of each in-sync member in the step after this one."""
+    """The micro-batches of each in-sync member in the step after this one."""
     moved: Sequence[balance.Move] = ()
     """The moves in ``next_step`` that are due to the members' speeds."""
     announced: Sequence[balance.Move] = ()
     """Moves that follow once their targets have opened the readers."""
     awaited: Sequence[int] = ()
-    """With ``policy.wait``, the shards that no in-sync member has. The round must not be voted on."""
+    """With ``policy.wait``, the micro-batches that no in-sync member has. The round must not be voted on."""
     audits_canary: bool = False
     """Whether the next step has an audit, because a canary waits for one."""
     postponed: frozenset[int] = frozenset()
-    """The shards that no member has computed. If the round is final, their batches may come in the next step."""
+    """The micro-batches that no member has computed. If the round is final, they may come in the next step."""
     proofs: Mapping[int, Finding] = field(default_factory=dict[int, Finding])
     """What the round shows about each unproven member (rule M29)."""
     next_proof: Order | None = None
@@ -61,12 +63,12 @@ def common_policy(policy: pb.BatchPolicy) -> pb.BatchPolicy:
 def assign(
     policy: pb.BatchPolicy, held: Mapping[int, Sequence[int]], without: Collection[int] = ()
 ) -> dict[int, list[int]]:
-    """Spread the shards evenly, moving as few as possible, because a moved shard needs a new data reader.
+    """Spread the micro-batches evenly, moving as few as possible, because a moved micro-batch needs a new data reader.
 
     Args:
-        policy: The number of shards, and the limits on groups.
-        held: The members that can compute, each with its current shards.
-        without: Shards to leave unassigned.
+        policy: The number of micro-batches, and the limits on groups.
+        held: The members that can compute, each with its current micro-batches.
+        without: Micro-batches to leave unassigned.
     """
     free = set(range(policy.shards)).difference(without)
     active = sorted(held, key=lambda rank: (-len(held[rank]), rank))[: policy.active_groups or None]
@@ -74,14 +76,14 @@ def assign(
         rank: min(len(range(place, len(free), len(active))), policy.max_micro_batches or len(free))
         for place, rank in enumerate(active)
     }
-    shares: dict[int, list[int]] = {rank: [] for rank in held}
+    assignment: dict[int, list[int]] = {rank: [] for rank in held}
     for rank, quota in quotas.items():
-        shares[rank] = [shard for shard in held[rank] if shard in free][:quota]
-        free.difference_update(shares[rank])
+        assignment[rank] = [shard for shard in held[rank] if shard in free][:quota]
+        free.difference_update(assignment[rank])
     left = iter(sorted(free))
     for rank, quota in quotas.items():
-        shares[rank] += [next(left) for _ in range(quota - len(shares[rank]))]
-    return shares
+        assignment[rank] += [next(left) for _ in range(quota - len(assignment[rank]))]
+    return assignment
 
 
 def cover(
@@ -91,15 +93,15 @@ def cover(
     by_speed: bool = False,
     unproven: Collection[int] = (),
 ) -> Coverage:
-    """Compare the shards that the members have computed with the whole batch.
+    """Compare the micro-batches that the members have computed with the whole batch.
 
     Args:
         policy: The run's batch policy.
-        work: The work of all in-sync members, in rank order. If two have the same shard, the later one is
+        work: The work of all in-sync members, in rank order. If two have the same micro-batch, the later one is
             excluded (F44).
-        distrusted: Members to exclude regardless of their shards.
-        by_speed: All members of the quorum assign shards by speed. Otherwise all spread them evenly.
-        unproven: Members that get no top-up, and are excluded if they have shards.
+        distrusted: Members to exclude regardless of their micro-batches.
+        by_speed: All members of the quorum assign micro-batches by speed. Otherwise all spread them evenly.
+        unproven: Members that get no top-up, and are excluded if they have micro-batches.
     """
     counted: dict[int, Sequence[int]] = {}
     taken, excluded, dropped = set[int](), set[int](), set[int]()
@@ -131,11 +133,11 @@ def cover(
         return Coverage(
             frozenset(excluded), top_ups, len(taken), *balance.deal(policy, takers), postponed=postponed
         )
-    shares = assign(policy, counted, dropped - taken) if missing else {}
+    assignment = assign(policy, counted, dropped - taken) if missing else {}
     top_ups = {
         rank: more
-        for rank, share in shares.items()
-        if (more := [shard for shard in share if shard not in taken])
+        for rank, assigned in assignment.items()
+        if (more := [shard for shard in assigned if shard not in taken])
     }
     next_step = assign(policy, {entry.replica_rank: entry.shards for entry in takers})
     return Coverage(frozenset(excluded), top_ups, len(taken), next_step, postponed=postponed)

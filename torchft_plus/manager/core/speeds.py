@@ -1,7 +1,7 @@
 """Turns the ranks' timings into the speed that their group puts into its control blocks. Pure.
 
 Each group smooths its own timings, so the members need no common history: a round's blocks hold everything that the
-assignment of shards depends on (``balance``).
+assignment of micro-batches depends on (``balance``).
 
 The times in the blocks also feed TorchTitan's metrics and timed DiLoCo windows.
 """
@@ -29,9 +29,9 @@ FIRST_RETRY_STEPS, LAST_RETRY_STEPS = 2, 256
 An idle group is not measured, and two slow steps can make it idle. Recoveries cause such steps, so the first wait is short.
 """
 _SPARE_RETRY_STEPS = 16
-"""The first wait of a spare. The run loses nothing while it waits, and its trial moves all shards of a group."""
+"""The first wait of a spare. The run loses nothing while it waits, and its trial moves all micro-batches of a group."""
 _RECOVERED_STEPS = 16
-"""A group that has kept shards for this many steps begins with the first wait again."""
+"""A group that has kept micro-batches for this many steps begins with the first wait again."""
 _MAX_US = 2**53
 
 
@@ -48,7 +48,7 @@ class CostEstimate:
         self._retry_steps = FIRST_RETRY_STEPS
 
     def idle(self, is_spare: bool) -> None:
-        """Record a step in which the group had no shards. ``is_spare``: the quorum has more members than may compute."""
+        """Record a step in which the group had no micro-batches. ``is_spare``: the quorum has more members than may compute."""
         if is_spare:
             self._retry_steps = max(self._retry_steps, _SPARE_RETRY_STEPS)
         self._idle_steps, self._working_steps = self._idle_steps + 1, 0

@@ -32,7 +32,7 @@ class SpikeGate:
         self._first: tuple[float, float] | None = None
         """The norm and the weight in this group's first block of the step, before any top-up."""
         self._first_shards: frozenset[int] | None = None
-        """With exact sums, the shards in that block."""
+        """With exact sums, the micro-batches in that block."""
         self._left_out: Verdict | None = None
         """The verdict that made this group abstain. It is the only outlier in it."""
 
@@ -65,7 +65,7 @@ class SpikeGate:
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 
     def _fill_by_shard(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], rank: int) -> None:
-        """Add a norm for each shard, so that the verdict does not depend on which group has computed it."""
+        """Add a norm for each micro-batch, so that the verdict does not depend on which group has computed it."""
         shards: defaultdict[int, list[pb.ShardNorm]] = defaultdict(list)
         for report in reports:
             for measured in report.shard_norms:
@@ -131,6 +131,6 @@ class SpikeGate:
 
 
 def _place(positions: dict[str, int], shards: list[int]) -> str:
-    parts = [f"shards {shards}"] if 0 < len(shards) <= _MAX_NAMED else []
+    parts = [f"micro-batches {shards}"] if 0 < len(shards) <= _MAX_NAMED else []
     parts += [f"{name!r} up to position {end}" for name, end in list(positions.items())[:_MAX_NAMED]]
     return f" ({', '.join(parts)})" if parts else ""

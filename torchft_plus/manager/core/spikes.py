@@ -16,9 +16,12 @@ from torchft_plus.pb import peer_pb2 as pb
 WARM_UP_STEPS = 10
 """Nothing is a spike until this many steps have been measured."""
 PERIOD = 50
-"""The history holds the largest norm of the current period of this many steps, and that of the one before."""
+"""Steps are grouped into periods of this length. The history holds the largest norm of the current and the previous period."""
 MAX_IN_A_ROW = 10
-"""After this many consecutive spikes, the large norms are the usual ones, or a group that is left out ends."""
+"""After this many consecutive steps with a spike, the run accepts the larger norm as normal.
+
+A group whose gradient was dropped this many times in a row, while others contributed, exits.
+"""
 
 
 class Action(Enum):
@@ -28,9 +31,9 @@ class Action(Enum):
     DROPPED = "dropped"
     """The group abstains, and its data position advances."""
     SUSPECTED = "suspected"
-    """The group abstains, and other groups compute its shards."""
+    """The group abstains, and other groups compute its micro-batches."""
     RECOMPUTED = "recomputed"
-    """Those shards gave a normal gradient in the other groups, so the group's host is at fault."""
+    """Other groups have computed a suspected group's micro-batches and got a normal gradient, so that group's host is at fault."""
     SKIPPED = "skipped"
     """No group applies the step."""
 
@@ -45,7 +48,7 @@ class Verdict(NamedTuple):
     usual: float = 0.0
     """The largest norm of recent steps."""
     alone: bool = False
-    """Most other groups had normal gradients, and the data is not known to be at fault."""
+    """Whether the spike points to a host: most other groups had normal gradients, and nothing blames the data."""
 
 
 def judge_norms(
@@ -57,8 +60,8 @@ def judge_norms(
         blocks: The blocks of all members or cohorts.
         factor: A norm is a spike if it is this many times the largest of recent steps.
         skips: Whether spikes are kept out of the step.
-        recomputes: Whether the other groups compute the shards of one that abstains.
-        is_covered: Whether the round has all shards of a constant batch.
+        recomputes: Whether the other groups compute the micro-batches of one that abstains.
+        is_covered: Whether the round has all micro-batches of a constant batch.
     """
     measured: list[pb.GroupNorm] = []
     suspects: list[pb.GroupNorm] = []
@@ -107,9 +110,10 @@ def judge_norms(
 
 
 def _is_refuted(suspect: pb.GroupNorm, measured: Sequence[pb.GroupNorm]) -> bool:
-    """Return True if all that the other groups have added is too small to contain the suspect's gradient.
+    """Return whether the other groups have recomputed the suspect's micro-batches without reproducing its spike.
 
-    Their norms alone would not show that, because their own micro-batches dilute a bad one.
+    This looks at how much the top-up has added to their gradients. The norms of their whole gradients could look normal
+    even with a bad micro-batch, because their own micro-batches dilute it.
     """
     added = 0.0
     for report in measured:

@@ -38,14 +38,14 @@ class Succession:
     def inherit(
         self,
         blocks: Sequence[pb.ControlBlock],
-        shares: Mapping[int, Sequence[int]],
+        assignment: Mapping[int, Sequence[int]],
         command: pb.CommitCommand,
     ) -> None:
-        """Announce the predecessor's next shards to a successor, or assign them if the predecessor is leaving."""
+        """Announce the predecessor's next micro-batches to a successor, or assign them if the predecessor is leaving."""
         if self._other is not None and self.is_successor:
             block = _block(blocks, self._other)
             (command.shards if block.leaves and block.change_wanted else command.coming).extend(
-                shares.get(self._other, ())
+                assignment.get(self._other, ())
             )
 
 

@@ -370,16 +370,16 @@ class Voting:
         return not late
 
     def _await_shards(self, blocks: list[pb.ControlBlock], shards: Sequence[int]) -> None:
-        """Hold the vote for shards that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
+        """Hold the vote for micro-batches that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
         if not any(block.fetch_failed or block.HasField("fetching") for block in blocks):
             self._member.end_fatally(
-                f'with batch = "wait" every group computes the shard of its index, but none has shard {shards[0]}: '
+                f'with batch = "wait" every group computes the micro-batch of its index, but none has micro-batch {shards[0]}: '
                 "give the groups replica ids that end in different numbers, from 0 up"
             )
             return
         if not self._replica.computes:
             self._replica.sync = Sync.NEEDS_BASE
-        self._member.fence(f"the step waits for shard {shards[0]}")
+        self._member.fence(f"the step waits for micro-batch {shards[0]}")
 
     def _verify(self, blocks: list[pb.ControlBlock]) -> bool:
         """Check returning members before anything is concluded from their blocks (rules M15, M17).
@@ -421,7 +421,7 @@ class Voting:
         return not result.rejected
 
     def _cover(self, blocks: list[pb.ControlBlock]) -> Coverage:
-        """Return the shard coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
+        """Return the micro-batch coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
         member, policy, step = self._member, self._group.batch, self.attempt.step
         work = sorted(
             (entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank
@@ -463,8 +463,8 @@ class Voting:
             order = proof.order_proof(policy, compared, findings, coverage.next_step)
             if order is not None:
                 order = proof.with_second_witness(order, policy, compared, rules)
-            shares = coverage.next_step if order is None else order.shares
-            coverage = replace(coverage, next_step=shares, proofs=findings, next_proof=order)
+            assignment = coverage.next_step if order is None else order.assignment
+            coverage = replace(coverage, next_step=assignment, proofs=findings, next_proof=order)
         coverage = await_readers(policy, work, coverage)
         return replace(coverage, audits_canary=True) if untried else coverage
 
@@ -646,12 +646,12 @@ class Voting:
 
     def _commit(self, open_vote: OpenVote) -> None:
         (vote, summary, coverage, norms), attempt = open_vote, self.attempt
-        shares = coverage.next_step if coverage else {}
+        assignment = coverage.next_step if coverage else {}
         head = Head(vote.step, vote.quorum_id)
         contributed = attempt.heard.blocks[self._member.rank].weight > 0
         retries = self._retries + max(report.reposts for report in attempt.posted.values())
         leaving = self._attendance.leaving
-        if leaving and (summary.contributors > contributed or shares.keys() - {self._member.rank}):
+        if leaving and (summary.contributors > contributed or assignment.keys() - {self._member.rank}):
             self._attendance.change_wanted = True  # Another group holds the state now (F35).
         if summary.skip and self._replica.returned_at == self._replica.head.step:
             self._replica.returned_at = head.step  # There was no update to check.
@@ -676,14 +676,14 @@ class Voting:
         sharing: dict[str, object] = {}
         if coverage:
             command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
-            command.shards.extend(shares.get(self._member.rank, ()))
+            command.shards.extend(assignment.get(self._member.rank, ()))
             if not coverage.postponed.isdisjoint(command.shards):
                 self._attendance.stalled_batches.taken_over(head.step, head.step + 1)
             self._follow_moves(coverage, command)
             self._follow_proofs(coverage, command)
             if self._replica.in_sync:
-                self._member.succession.inherit(attempt.heard.complete or (), shares, command)
-            spare = shares.get(self._member.rank) == [] and not command.coming
+                self._member.succession.inherit(attempt.heard.complete or (), assignment, command)
+            spare = assignment.get(self._member.rank) == [] and not command.coming
             spare &= self._member.rank not in proof.kept_out(coverage.proofs)
             sharing = {"micro_batches": coverage.covered, "spare": spare}
         if self._group.version:
@@ -718,7 +718,7 @@ class Voting:
         self._begin()
 
     def _follow_moves(self, coverage: Coverage, command: pb.CommitCommand) -> None:
-        """Announce the shards that this group is about to read, and log those that it gets now because of its speed."""
+        """Announce the micro-batches that this group is about to read, and log those that it gets now because of its speed."""
         rank, names = self._member.rank, self._member.names
         command.coming.extend(move.shard for move in coverage.announced if move.target == rank)
         if moves := [move for move in coverage.moved if move.target == rank]:

@@ -1,4 +1,4 @@
-"""A step under ``exact_sums``: what the loop hands over after each turn, and what cannot be exact. See docs/constant-batch.md."""
+"""A step under ``exact_sums``: what the loop hands over, and what cannot be exact. See docs/constant-batch.md."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _LOOPS = 'use prepare(..., batch="constant") with loader.steps(), or ConstantBat
 
 
 class ExactStep:
-    """Sums the gradients, weights and numbers of a step so that no bit depends on which group computes a turn.
+    """Sums the gradients, weights and numbers of a step so that no bit depends on which group computes an accumulation.
 
     The quorum adds scalars in floating point, so weights and numbers travel as one scalar for each bin (``fixed_point``).
 
@@ -38,7 +38,7 @@ class ExactStep:
         self._attached, self._ranks = attached, ranks
         self._weights: list[float] = []
         self._norms: dict[int, tuple[torch.Tensor, float]] = {}
-        """The norm of this rank's mean gradient, and its weight, for each shard of the running step."""
+        """The norm of this rank's mean gradient, and its weight, for each micro-batch of the running step."""
         self.numbers: dict[str, list[float | torch.Tensor]] = {}
         """The addends of those scalars of the running step that must be exact. The loop also passes their rounded sums."""
 
@@ -64,15 +64,15 @@ class ExactStep:
                 "set TorchTitan's debug.deterministic"
             )
 
-    def add_turn(self, shard: int, unit: float, weight: float) -> None:
-        """Move ``unit`` times the gradients into the sums, and add the turn's ``weight``, which must be positive."""
+    def add_accumulation(self, shard: int, unit: float, weight: float) -> None:
+        """Move ``unit`` times the gradients into the sums, and add the accumulation's ``weight``, which must be positive."""
         if norms := [norm for reducer in self._reducers() for norm in reducer.add_exactly(unit)]:
             together = torch.stack([norm.to(norms[0].device) for norm in norms])
             self._norms[shard] = together.square().sum().sqrt() * (unit / weight), weight
         self._weights.append(weight)
 
     def shard_norms(self) -> list[pb.ShardNorm]:
-        """Return the norm of each turn. An overflow is no spike if a ``GradScaler`` handles it."""
+        """Return the norm of each accumulation. An overflow is no spike if a ``GradScaler`` handles it."""
         is_checked = all(reducer.check_finite for reducer in self._reducers())
         return [
             pb.ShardNorm(shard=shard, norm=math.inf if math.isnan(number) else number, weight=weight)
@@ -87,7 +87,9 @@ class ExactStep:
             UnsupportedLoopError: the step has sums that are not exact.
         """
         if weight > LEAST_WEIGHT and not self._weights:
-            raise UnsupportedLoopError(f"exact_sums needs a loop that computes one shard at a time: {_LOOPS}")
+            raise UnsupportedLoopError(
+                f"exact_sums needs a loop that computes one micro-batch at a time: {_LOOPS}"
+            )
         if has_own_reductions:
             raise UnsupportedLoopError(
                 "manager.allreduce() cannot be used with exact_sums, because its sum depends on which groups are present"
@@ -110,7 +112,7 @@ class ExactStep:
                 bins[name][number] = value
             else:
                 scalars[key] = value
-        # A group's weight is the mean of its ranks' weights. Without a turn there is no gradient to divide.
+        # A group's weight is the mean of its ranks' weights. Without an accumulation there is no gradient to divide.
         total_weight = join_sum(bins.pop(_WEIGHT, {}), self._ranks) or total_weight
         return total_weight, scalars | {name: join_sum(some) for name, some in bins.items()}
 

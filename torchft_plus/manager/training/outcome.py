@@ -22,7 +22,7 @@ class StepPlan:
     caught_up: bool = False
     """This group has just caught up, so its state has been replaced since the last step."""
     shards: tuple[int, ...] = ()
-    """With a constant batch, the shards from each of which this group computes the next micro-batch."""
+    """With a constant batch, the indices of the micro-batches that this group computes."""
 
 
 class Speed(NamedTuple):
@@ -72,7 +72,7 @@ class StepOutcome:
     micro_batches: int = 0
     """With a constant batch, the number of micro-batches in the step."""
     top_up: tuple[int, ...] = ()
-    """The step is still open: compute these shards too, and finish it again. ``ConstantBatch`` does that."""
+    """The step is still open: compute these micro-batches too, and finish it again. ``ConstantBatch`` does that."""
     speeds: dict[str, Speed] = field(default_factory=dict[str, Speed])
     """The speeds of the groups that have computed, by replica id, and equal in all groups.
 

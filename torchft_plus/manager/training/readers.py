@@ -26,7 +26,7 @@ class ReaderState(NamedTuple):
 
 
 class Reader(Protocol):
-    """A reader of one rank's share of the data (``Manager.add_reader``). Called on the training thread."""
+    """A reader of one virtual rank's data (``Manager.add_reader``). Called on the training thread."""
 
     def plan_seek(self) -> Callable[[], None] | None:
         """Return a function that seeks to the committed position, or None if the reader is already there.

@@ -21,11 +21,11 @@ class ShardStep:
 
     @property
     def coming(self) -> tuple[int, ...]:
-        """The shards that this group gets once it has opened their readers."""
+        """The micro-batches that this group gets once it has opened their readers."""
         return self._loop.core.coming
 
     def opened(self, shards: Sequence[int]) -> None:
-        """Report the coming shards whose readers are ready on this rank."""
+        """Report the coming micro-batches whose readers are ready on this rank."""
         self._loop.core.opened(shards)
 
     @contextmanager
@@ -46,15 +46,15 @@ class ShardStep:
         self._loop.core.audited(fingerprint)
 
 
-class TurnCalls(ShardStep):
-    """The further calls that a ``Step`` needs. A ``StepLoader`` has one whether or not the quorum assigns its shards."""
+class StepCalls(ShardStep):
+    """The further calls that a ``Step`` needs. A ``StepLoader`` has one whether or not the quorum assigns its micro-batches."""
 
     def use(self, policy: pb.BatchPolicy, pinned: int | None) -> None:
         """Follow ``policy`` from the first step on. Several loaders may do so if their policies are equal.
 
         Args:
-            policy: how the quorum assigns shards.
-            pinned: the shard that this group always computes, or None.
+            policy: how the quorum assigns micro-batches.
+            pinned: the micro-batch that this group always computes, or None.
 
         Raises:
             UnsupportedLoopError: another policy is in force.
@@ -69,17 +69,17 @@ class TurnCalls(ShardStep):
 
     @property
     def exact(self) -> ExactStep | None:
-        """With ``exact_sums``, what takes the result of each shard."""
+        """With ``exact_sums``, what takes the result of each micro-batch."""
         return self._loop.exact
 
     @property
     def policy(self) -> pb.BatchPolicy:
-        """The policy in force. It has no shards before ``use``."""
+        """The policy in force. It has no micro-batches before ``use``."""
         return self._loop.core.batch
 
     @property
     def shards(self) -> tuple[int, ...]:
-        """The shards of the running step, without top-ups."""
+        """The micro-batches of the running step, without top-ups."""
         return self._loop.core.shards
 
     @property
@@ -89,7 +89,7 @@ class TurnCalls(ShardStep):
 
     @property
     def balances(self) -> bool:
-        """Whether shards are assigned by the time of ``computing``."""
+        """Whether micro-batches are assigned by the time of ``computing``."""
         return self._loop.core.batch.balance
 
     @property

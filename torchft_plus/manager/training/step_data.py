@@ -17,7 +17,7 @@ OTHER_ORDER = Reservation(Code.OTHER_ORDER, "the order of the samples may differ
 OTHER_SCALE = Reservation(Code.OTHER_LOSS_SCALE, "the loss may be scaled differently than in the stock job")
 """Reservations of the verdict."""
 HIDDEN = 2 * NOT_DATA
-"""``Manager.positions`` leaves out the names that begin with this, because loops over ``ConstantBatch`` expect only shards."""
+"""``Manager.positions`` leaves out the names that begin with this, because loops over ``ConstantBatch`` expect only indices."""
 MAX_LOOP_PHASE = 256
 """A loop that has taken this many steps since its last draw is taken to have left its loader."""
 

@@ -1,10 +1,10 @@
 """Gives each virtual rank its own copy of the numbers that a forward changes, as under DDP. Pure.
 
-An example is a moving average of the number of positives. A group that computes several turns would advance it several
-times. So an attribute that has changed in two turns is *carried*: each turn begins with its virtual rank's value, and
-the results travel with the commit. A group that computes only its own turn is only ever given the values that it has.
+An example is a moving average of the number of positives. A group that computes several virtual ranks would advance it
+several times. So an attribute that has changed in two accumulations is *carried*: each virtual rank has its own value, which
+is set before its micro-batches and sent with the commit. A group that computes only its own rank sees no difference.
 
-What cannot be carried is named, once this process has computed anything but one rank's turns from the first step on.
+What cannot be carried is named, once this process has computed anything but one rank's accumulations from the first step on.
 Keys and values are the texts of ``ChangedAttributes``.
 """
 
@@ -17,12 +17,12 @@ Rows = dict[str, dict[str, str]]
 Marks = Mapping[str, object]
 """What the modules hold, by key. Two marks are equal if nothing has changed."""
 
-_WATCHED_TURNS = 3
-"""The modules are searched in this many turns after a start, after a change of the ranks, and at powers of two."""
+_WATCHED_ACCUMULATIONS = 3
+"""The modules are searched in this many accumulations after a start, after a change of the ranks, and at powers of two."""
 
 
 class ForwardValues:
-    """Follows the turns and forwards of one rank.
+    """Follows the accumulations and forwards of one rank.
 
     Args:
         read: Returns the text of an attribute. It is empty or None if the attribute cannot be carried.
@@ -46,69 +46,69 @@ class ForwardValues:
         self.drifting: set[str] = set()
         """What forwards keep changing, and is not carried."""
         self._computed: Rows = {}
-        """The results of the running step's turns that count."""
+        """The results of the running step's accumulations that count."""
         self._left: dict[str, str | None] = {}
         """The carried values after the last forward or commit. Any other value comes from the script's other code."""
         self._unknown: set[str] = set()
         """What that code has changed since the last commit, while the ranks had different values."""
         self._first_changed: dict[str, int] = {}
-        """The number of the turn in which each value was first seen to change."""
+        """The number of the accumulation in which each value was first seen to change."""
         self._named: set[str] = set()
         self._reported: set[str] = set()
-        self._turn = 0
-        self._watched_until = _WATCHED_TURNS
+        self._accumulation = 0
+        self._watched_until = _WATCHED_ACCUMULATIONS
         self._before_forward: Marks | None = None
-        self._before_turn: Marks | None = None
+        self._before_accumulation: Marks | None = None
         self._rank: str | None = None
-        """The virtual rank of the running turn. None between steps, and if the job has no virtual ranks."""
+        """The virtual rank of the running accumulation. None between steps, and if the job has no virtual ranks."""
         self._own_rank: str | None = None
         """The virtual rank whose values the modules have between steps."""
         self._ranks: list[str] = []
-        """Those of the running step's turns, unless the loop is flat."""
+        """Those of the running step's accumulations, unless the loop is flat."""
         self._last_ranks: list[str] = []
         self._counts = True
         self._is_first_step = False
         self._is_disturbed = False
         """Whether this process has ever differed from one rank of the stock job."""
-        self._step_has_forward = self._turn_has_forward = self._in_forward = False
+        self._step_has_forward = self._accumulation_has_forward = self._in_forward = False
 
     def step_begins(self, step: int, rank: int | None, counts: bool) -> None:
-        """Call after ``step`` commits. ``rank`` and ``counts`` describe the only turn of a flat loop."""
+        """Call after ``step`` commits. ``rank`` and ``counts`` describe the only accumulation of a flat loop."""
         if step.bit_count() == 1:
-            self._watched_until = max(self._watched_until, self._turn + _WATCHED_TURNS - 1)
+            self._watched_until = max(self._watched_until, self._accumulation + _WATCHED_ACCUMULATIONS - 1)
         self._rank = None if rank is None else str(rank)
         self._is_first_step = step == 0
         self._last_ranks = self._ranks
         self._ranks = []
         self._computed = {}
         self._counts = counts
-        self._turn += 1
-        self._step_has_forward = self._turn_has_forward = False
+        self._accumulation += 1
+        self._step_has_forward = self._accumulation_has_forward = False
 
-    def turn_begins(self, rank: int, counts: bool, is_whole: bool) -> None:
-        """Call before the script gets the first batch of a turn."""
-        if not self._turn:  # No step has begun, because this Manager has no ``ForwardChanges``.
+    def accumulation_begins(self, rank: int, counts: bool, is_whole: bool) -> None:
+        """Call before the script gets the first batch of an accumulation."""
+        if not self._accumulation:  # No step has begun, because this Manager has no ``ForwardChanges``.
             return
         is_further = bool(self._ranks)
         self._rank = str(rank)
         self._ranks.append(self._rank)
         self._counts = counts
-        self._turn += is_further
-        self._turn_has_forward = False
+        self._accumulation += is_further
+        self._accumulation_has_forward = False
         if self._rank not in self._last_ranks:
-            self._watched_until = self._turn + _WATCHED_TURNS - 1
+            self._watched_until = self._accumulation + _WATCHED_ACCUMULATIONS - 1
         self._is_disturbed |= is_further or not is_whole
         if not is_whole:
             self._named |= self.carried
-        # This also finds the changes of code that bypasses the wrapper. The first turn includes the step's hooks.
-        if is_further and self._turn <= self._watched_until:
-            self._before_turn = self._look()
+        # This also finds the changes of code that bypasses the wrapper. The first accumulation includes the step's hooks.
+        if is_further and self._accumulation <= self._watched_until:
+            self._before_accumulation = self._look()
 
-    def turn_ended(self) -> None:
-        """Call when the script has computed the last batch of a turn."""
-        if self._before_turn is not None:
-            self.drifting |= self._repeated(_changed(self._before_turn, self._look()))
-            self._before_turn = None
+    def accumulation_ended(self) -> None:
+        """Call when the script has computed the last batch of an accumulation."""
+        if self._before_accumulation is not None:
+            self.drifting |= self._repeated(_changed(self._before_accumulation, self._look()))
+            self._before_accumulation = None
 
     def forward_begins(self) -> None:
         """Call before a training forward."""
@@ -116,7 +116,7 @@ class ForwardValues:
             return
         if self.carried:
             self._follow_script()
-        if not self._turn_has_forward:
+        if not self._accumulation_has_forward:
             row = self.rows.get(self._rank, {})
             if self._is_first_step and self._own_rank is None:
                 self._own_rank = self._rank
@@ -125,8 +125,8 @@ class ForwardValues:
                 if self._counts:
                     self._named |= self._unknown | (self.carried - row.keys())
             self._put(row)
-        self._step_has_forward = self._turn_has_forward = self._in_forward = True
-        self._before_forward = self._look() if self._turn <= self._watched_until else None
+        self._step_has_forward = self._accumulation_has_forward = self._in_forward = True
+        self._before_forward = self._look() if self._accumulation <= self._watched_until else None
 
     def forward_ended(self) -> None:
         """Call after that forward."""
@@ -211,9 +211,13 @@ class ForwardValues:
                     self._named.add(key)
 
     def _repeated(self, changed: set[str]) -> set[str]:
-        """Return the new keys that have changed in an earlier turn too. A single change is an initialization."""
+        """Return the new keys that have changed in an earlier accumulation too. A single change is an initialization."""
         new = changed - self.carried - self.drifting
-        return {key for key in new if self._first_changed.setdefault(key, self._turn) != self._turn}
+        return {
+            key
+            for key in new
+            if self._first_changed.setdefault(key, self._accumulation) != self._accumulation
+        }
 
     def _give_up(self, key: str) -> None:
         self.carried.discard(key)

@@ -26,9 +26,9 @@ from torchft_plus.titan.stock.loggers import curves_for_loggers
 from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
-from torchft_plus.titan.training.data import Batch, CommittedBatches, Share
+from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup
 from torchft_plus.titan.training.port import Events, Loader
-from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.session import Session
 
 _Stock: Any = Any if TYPE_CHECKING else object
@@ -80,18 +80,18 @@ class FaultTolerantMixin(_Stock):
         return self.ft_session.manager
 
     @property
-    def share(self) -> Share:
+    def share(self) -> VirtualGroup:
         """This group's part of the data."""
         return self.ft_session.share
 
     @property
-    def reader(self) -> ShareReader:
-        """The reader of this group's share."""
+    def reader(self) -> VirtualGroupReader:
+        """The reader of this group's data."""
         return self.ft_session.reader
 
     @property
     def batches(self) -> CommittedBatches:
-        """The batches of this group's share."""
+        """The batches of this group's data."""
         return self.reader.batches
 
     @property
@@ -106,7 +106,7 @@ class FaultTolerantMixin(_Stock):
 
     @property
     def position_name(self) -> str:
-        """The name under which the Manager stores the position of this group's share."""
+        """The name under which the Manager stores the position of this group's data."""
         return self.reader.name
 
     def tokens_given(self) -> int:

@@ -1,4 +1,4 @@
-"""Makes the loaders of all shares use one result of ``load_dataset`` in the text datasets of torchtitan 0.2 and 0.3."""
+"""Makes the loaders of all virtual groups use one result of ``load_dataset`` in the text datasets of torchtitan 0.2 and 0.3."""
 
 from __future__ import annotations
 

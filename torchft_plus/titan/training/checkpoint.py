@@ -33,10 +33,10 @@ class SavedHead:
 
     step: int
     quorum_id: int
-    shares: int = 1
-    """Number of shares the data was cut into (groups x data-parallel ranks of a group)."""
+    virtual_ranks: int = 1
+    """Number of virtual ranks among which the data was split (groups x data-parallel ranks of a group)."""
     positions: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Maps each share to its number of committed batches."""
+    """Maps each virtual group to its number of committed batches."""
     steps_per_commit: int = 1
     """Number of torchtitan steps per committed step."""
     metrics: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -46,28 +46,28 @@ class SavedHead:
     run: str = ""
     """The launch that wrote it, if that has an ``exclude_from_loading``."""
 
-    def without_data(self, shares: int) -> SavedHead:
-        """Return the head of a run that reads its data from the beginning, in ``shares`` shares. It keeps its seed."""
+    def without_data(self, virtual_ranks: int) -> SavedHead:
+        """Return the head of a run that reads its data from the beginning. It keeps its seed."""
         positions = {name: value for name, value in self.positions.items() if name == SHARDS_SEED}
-        return replace(self, shares=shares, positions=positions, norms={})
+        return replace(self, virtual_ranks=virtual_ranks, positions=positions, norms={})
 
-    def for_shares(self, shares: int) -> SavedHead:
-        """Adapt to a run with ``shares`` data shares.
+    def for_virtual_ranks(self, virtual_ranks: int) -> SavedHead:
+        """Adapt to a run with this many virtual ranks.
 
         Raises:
             ConfigError: The number differs, so that the run would train on the same batches again.
         """
-        if self.shares == shares:
+        if self.virtual_ranks == virtual_ranks:
             return self
         if self.positions:
             raise ConfigError(
-                f"the checkpoint holds the data positions of {self.shares} shares (groups x data-parallel ranks of a"
-                f" group), but this run has {shares}, so it would train on the same batches again. Resume with the"
+                f"the checkpoint holds the data positions of {self.virtual_ranks} virtual ranks (groups x data-parallel ranks of a"
+                f" group), but this run has {virtual_ranks}, so it would train on the same batches again. Resume with the"
                 ' layout that wrote it, or add "dataloader" to the checkpoint\'s exclude_from_loading to read the data'
                 ' from the beginning. With fault_tolerance.batch = "constant" and a fixed global batch, the number of'
                 " groups may change."
             )
-        return replace(self, shares=shares, positions={})
+        return replace(self, virtual_ranks=virtual_ranks, positions={})
 
     def for_steps_per_commit(self, steps_per_commit: int) -> SavedHead:
         """Convert to another ``steps_per_commit``, rounding the step down."""
@@ -83,7 +83,7 @@ class SavedHead:
                 "format_version": FORMAT,
                 "step": self.step,
                 "quorum_id": self.quorum_id,
-                "shares": self.shares,
+                "shares": self.virtual_ranks,
                 "positions": dict(self.positions),
                 "steps_per_commit": self.steps_per_commit,
                 "metrics": dict(self.metrics),

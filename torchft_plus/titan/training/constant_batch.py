@@ -4,8 +4,8 @@ The stock ``train_step`` reads all its batches before it computes, but here they
 therefore gets a placeholder batch, and the real micro-batches are computed when the trainer reports the end
 of its backward.
 
-The data is split into *shares* as in the stock job: one for each virtual group, which gives a step as many consecutive
-micro-batches as that job accumulates. The quorum deals the single micro-batches, so several groups may read one share.
+The data is split among virtual groups as in the stock job. Each gives a step as many consecutive micro-batches as that job
+accumulates. The quorum assigns single micro-batches, so several groups may read the data of one virtual group.
 """
 
 from __future__ import annotations
@@ -36,20 +36,20 @@ from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.manager.training.step_data import HIDDEN
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, Share
-from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.data import Batch, VirtualGroup
+from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = logging.getLogger(__name__)
 
-_SHARES = f"{HIDDEN}data shares"
-"""The position that tells a joiner the number of shares, which the run may have taken from a checkpoint."""
+_VIRTUAL_GROUPS = f"{HIDDEN}data shares"
+"""The position that tells a joiner the number of virtual groups, which the run may have taken from a checkpoint."""
 _IDLE_READERS = 2
 """So many further readers stay open after their last use, because the same group often fails again."""
 
 
-def shares_of_new_run(options: BatchOptions, micro_batches: int, groups: int) -> int:
-    """Return the number of shares for a run that starts with ``groups`` groups, and has ``micro_batches`` in a step.
+def virtual_groups_of_new_run(options: BatchOptions, micro_batches: int, groups: int) -> int:
+    """Return the number of virtual groups for a run that starts with ``groups`` groups, and has ``micro_batches`` in a step.
 
     Raises:
         ConfigError: ``virtual_groups`` does not divide the step.
@@ -59,111 +59,127 @@ def shares_of_new_run(options: BatchOptions, micro_batches: int, groups: int) ->
             f"fault_tolerance.virtual_groups is {options.virtual_groups}, but the global batch has {micro_batches}"
             " micro-batches: choose a divisor of that, or change the global batch size."
         )
-    shares = options.virtual_groups or options.active_groups or groups
-    # The micro-batch that a short step lacks can wait for the next step only if it has a share of its own.
+    virtual_groups = options.virtual_groups or options.active_groups or groups
+    # The micro-batch that a short step lacks can wait for the next step only if it has a virtual group of its own.
     may_be_short = options.on_death != "top_up" or options.max_micro_batches
     return (
-        micro_batches if micro_batches % shares or (may_be_short and not options.virtual_groups) else shares
+        micro_batches
+        if micro_batches % virtual_groups or (may_be_short and not options.virtual_groups)
+        else virtual_groups
     )
 
 
-class ShardReaders:
-    """One of torchtitan's dataloaders for each share that this group reads. It is a ``Reader`` of the Manager.
+class VirtualGroupReaders:
+    """One of torchtitan's dataloaders for each virtual group that this group reads. It is a ``Reader`` of the Manager.
 
     Args:
         context: The rank's context.
-        shares: Returns the number of shares.
+        virtual_groups: Returns the number of virtual groups.
         own: The reader of the trainer's own dataloader, which stays open until the trainer closes it.
     """
 
-    def __init__(self, context: Context, shares: Callable[[], int], own: ShareReader) -> None:
+    def __init__(self, context: Context, virtual_groups: Callable[[], int], own: VirtualGroupReader) -> None:
         self._context = context
-        self._shares = shares
+        self._virtual_groups = virtual_groups
         self._own = own
         self._own_has_failed = False
         self.reservations = DataReservations(self._emit, context.port.loader)
-        self._open: dict[int, ShareReader] = {}
-        self._used: dict[int, ShareReader] = {}
+        self._open: dict[int, VirtualGroupReader] = {}
+        self._used: dict[int, VirtualGroupReader] = {}
         self._opening: tuple[int, ...] = ()
         self.handover_expected = False
-        """If True, each step carries the readers' states, so that a group that takes over a share rereads nothing."""
+        """If True, each step carries the readers' states, so that a group that takes over a virtual group rereads nothing."""
 
-    def step_begins(self, shares: Collection[int]) -> None:
-        """Close the readers of the shares that are not in ``shares``, except for the newest few without workers."""
-        self._close_others(shares, _IDLE_READERS)
+    def step_begins(self, virtual_groups: Collection[int]) -> None:
+        """Close the readers of the virtual groups that are not in ``virtual_groups``, except for the newest few without workers."""
+        self._close_others(virtual_groups, _IDLE_READERS)
 
-    def _close_others(self, shares: Collection[int], kept: int) -> None:
+    def _close_others(self, virtual_groups: Collection[int], kept: int) -> None:
         readers = self._open.copy()  # The helper thread may add one.
         idle = [
-            share for share in reversed(readers) if share not in shares and readers[share] is not self._own
+            virtual_group
+            for virtual_group in reversed(readers)
+            if virtual_group not in virtual_groups and readers[virtual_group] is not self._own
         ]
-        staying = [share for share in idle if not readers[share].has_workers][:kept]
-        for share in set(idle).difference(staying):
-            self._open.pop(share).close()
+        staying = [virtual_group for virtual_group in idle if not readers[virtual_group].has_workers][:kept]
+        for virtual_group in set(idle).difference(staying):
+            self._open.pop(virtual_group).close()
         self._used = {}
 
     def note_changes(self) -> None:
         """Record what the trainer has done to its dataloader since the last step. Call before a step reads."""
         changes = self._context.loaders.changes
         assert changes is not None
-        position = min(self._context.all_positions.get(str(share), 0) for share in range(self._shares()))
+        position = min(
+            self._context.all_positions.get(str(virtual_group), 0)
+            for virtual_group in range(self._virtual_groups())
+        )
         with changes:
             changes.date(position)
         changes.batch_read(position - 1)
 
-    def is_own(self, share: int) -> bool:
-        """Return whether ``share`` is read from the trainer's own dataloader."""
-        if share in self._open:
-            return self._open[share] is self._own
-        return Share(share, self._shares()) == self._context.share and not self._own_has_failed
+    def is_own(self, virtual_group: int) -> bool:
+        """Return whether ``virtual_group`` is read from the trainer's own dataloader."""
+        if virtual_group in self._open:
+            return self._open[virtual_group] is self._own
+        return (
+            VirtualGroup(virtual_group, self._virtual_groups()) == self._context.virtual_group
+            and not self._own_has_failed
+        )
 
     def close(self) -> None:
         """Close all readers, except one that the helper thread is opening."""
         self._close_others(self._opening, kept=0)
 
-    def open_shard(self, share: int, position: int) -> None:
-        """Open the reader of a share that another group still holds. Called on a helper thread."""
-        self._opening = (share,)
+    def open_shard(self, virtual_group: int, position: int) -> None:
+        """Open the reader of a virtual group that another group still holds. Called on a helper thread."""
+        self._opening = (virtual_group,)
         try:
             # The trainer may change its own loader at any time, so this thread never reads that.
-            if self._open.get(share) is self._own:
-                del self._open[share]
-            self.prepare(share, position, may_be_own=False)
+            if self._open.get(virtual_group) is self._own:
+                del self._open[virtual_group]
+            self.prepare(virtual_group, position, may_be_own=False)
         finally:
             self._opening = ()
 
-    def prepare(self, share: int, position: int, may_be_own: bool = True) -> None:
-        """Bring the reader of ``share`` to ``position``. After an error, the next call begins with a new loader."""
-        reader = self._reader(share, may_be_own)
+    def prepare(self, virtual_group: int, position: int, may_be_own: bool = True) -> None:
+        """Bring the reader of ``virtual_group`` to ``position``. After an error, the next call begins with a new loader."""
+        reader = self._reader(virtual_group, may_be_own)
         if reader.batches.is_at(position):
             return
         try:
             reader.prepare(position)
         except Exception:
-            del self._open[share]
+            del self._open[virtual_group]
             if reader is self._own:
                 self._own_has_failed = True
             else:
                 reader.close()
             raise
 
-    def _reader(self, share: int, may_be_own: bool = True) -> ShareReader:
-        if share not in self._open:
-            reader = self._own if may_be_own and self.is_own(share) else self._further_reader(share)
+    def _reader(self, virtual_group: int, may_be_own: bool = True) -> VirtualGroupReader:
+        if virtual_group not in self._open:
+            reader = (
+                self._own
+                if may_be_own and self.is_own(virtual_group)
+                else self._further_reader(virtual_group)
+            )
             reader.reservations = self.reservations
-            self._open[share] = reader
-        return self._open[share]
+            self._open[virtual_group] = reader
+        return self._open[virtual_group]
 
-    def _further_reader(self, index: int) -> ShareReader:
-        share = Share(index, self._shares())
-        return ShareReader(self._context, self._context.loaders.further(share), share, follows=True)
+    def _further_reader(self, index: int) -> VirtualGroupReader:
+        virtual_group = VirtualGroup(index, self._virtual_groups())
+        return VirtualGroupReader(
+            self._context, self._context.loaders.further(virtual_group), virtual_group, follows=True
+        )
 
     def _emit(self, kind: str, **named: Any) -> None:
         self._context.manager.events.emit(kind, **named)
 
-    def load(self, share: int, position: int, micro_batches: int) -> list[list[Batch]]:
+    def load(self, virtual_group: int, position: int, micro_batches: int) -> list[list[Batch]]:
         """Return consecutive micro-batches. Each is a list of batches: several with a pipeline."""
-        reader = self._used[share] = self._reader(share)
+        reader = self._used[virtual_group] = self._reader(virtual_group)
         if position == reader.batches.position:
             reader.batches.commit()
         reader.seek(position)
@@ -171,7 +187,7 @@ class ShardReaders:
         return [list(islice(batches, self._context.batches_per_step)) for _ in range(micro_batches)]
 
     def plan_seek(self) -> Callable[[], None] | None:
-        """See ``Reader``. A joiner does not know its shards before it is in sync."""
+        """See ``Reader``. A joiner does not know its virtual groups before it is in sync."""
 
     def states(self) -> Mapping[str, ReaderState]:
         """See ``Reader``."""
@@ -180,86 +196,93 @@ class ShardReaders:
         )
 
 
-class _SharedBatch(ConstantBatch[list[Batch]]):
-    """A ``ConstantBatch`` whose shards are torchtitan's shares. The other arguments are those of that class."""
+class _TitanBatch(ConstantBatch[list[Batch]]):
+    """A ``ConstantBatch`` that reads from torchtitan's dataloaders. The other arguments are those of that class."""
 
     _scalars_count_all_loads = False
 
-    def __init__(self, readers: ShardReaders, *arguments: Any, **named: Any) -> None:
+    def __init__(self, readers: VirtualGroupReaders, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, open_shard=readers.open_shard, **named)
         self._readers = readers
         # torchtitan gives different seeds to pipeline stages, and to whichever ranks the config or the trainer names.
         seeds = job_of(self._manager).exchange(script_seed())
         self._seed_rank = seeds.index(script_seed())
-        self._turns.is_repeatable = lambda: readers.reservations.is_repeatable
+        self._setup.is_repeatable = lambda: readers.reservations.is_repeatable
 
-    def begin(self, plan: StepPlan, shares: int) -> None:
+    def begin(self, plan: StepPlan, virtual_groups: int) -> None:
         """Close the readers that the step of ``plan`` does not need."""
-        self._turns.parts = self._policy.shards // shares
-        read = self._turns.by_shard([*plan.shards, *self._compared])
-        self._read_from = {share: start for share, start in self._read_from.items() if share in read}
+        self._setup.splits = self._policy.shards // virtual_groups
+        read = self._setup.by_virtual_group([*plan.shards, *self._compared])
+        self._read_from = {
+            virtual_group: start for virtual_group, start in self._read_from.items() if virtual_group in read
+        }
         self._readers.step_begins({*read, *self.opening})
 
     def counted(self) -> list[Batch]:
         """Return the batches that count in the running step."""
         return [batch for batches in self._counted for batch in batches]
 
-    def _read_first_turn(self, shard: int, start: int) -> list[list[Batch]]:
+    def _read_first_accumulation(self, virtual_group: int, start: int) -> list[list[Batch]]:
         """Only what another group has read before is retried. A new batch that fails would fail in the stock job too."""
         if start:
-            with self._seeded(shard, 0):
-                self._openings.retried(lambda: self._readers.prepare(shard, start))
-        return self._read_turn(shard, start)
+            with self._seeded(virtual_group, 0):
+                self._openings.retried(lambda: self._readers.prepare(virtual_group, start))
+        return self._read_accumulation(virtual_group, start)
 
     @contextmanager
-    def _seeded(self, shard: int, position: int) -> Generator[None]:
+    def _seeded(self, virtual_group: int, position: int) -> Generator[None]:
         """The trainer's own dataloader sees the global generators as the trainer left them, except under exact sums."""
-        is_unseeded = self._readers.is_own(shard) and self._turns.calls.exact is None
-        with nullcontext() if is_unseeded else super()._seeded(shard, position):
+        is_unseeded = self._readers.is_own(virtual_group) and self._setup.calls.exact is None
+        with nullcontext() if is_unseeded else super()._seeded(virtual_group, position):
             yield
 
-    def _load_turn(self, shard: int, start: int) -> list[list[Batch]]:
-        return self._readers.load(shard, start, self._turns.parts)
+    def _load_accumulation(self, virtual_group: int, start: int) -> list[list[Batch]]:
+        return self._readers.load(virtual_group, start, self._setup.splits)
 
 
 class ConstantSteps(GradientSteps):
     """A ``StepMode`` in which the quorum determines which micro-batches this group computes."""
 
-    def __init__(self, context: Context, reader: ShareReader) -> None:
+    def __init__(self, context: Context, reader: VirtualGroupReader) -> None:
         super().__init__(context, reader)
         port = context.port
-        self._full_shares = self._options.virtual_groups or self.shares
+        self._full_micro_batches = self._options.virtual_groups or self.virtual_groups
         if port.has_global_batch:
-            self._full_shares = port.accumulation_steps
+            self._full_micro_batches = port.accumulation_steps
         port.accumulation_steps = 1
-        groups = context.plugin.batch_groups if port.has_global_batch else self._full_shares
-        self.shares = shares_of_new_run(self._options, self._full_shares, groups)
-        self._readers = ShardReaders(context, lambda: self.shares, reader)
+        groups = context.plugin.batch_groups if port.has_global_batch else self._full_micro_batches
+        self.virtual_groups = virtual_groups_of_new_run(self._options, self._full_micro_batches, groups)
+        self._readers = VirtualGroupReaders(context, lambda: self.virtual_groups, reader)
         self._counts: dict[int, torch.Tensor] = {}
         """The token counts of the micro-batches that are computed next, by their ``id``."""
         logger.info(
-            "the global batch is constant: %d micro-batches, divided among the live groups", self._full_shares
+            "the global batch is constant: %d micro-batches, divided among the live groups",
+            self._full_micro_batches,
         )
 
-    def follow_checkpoint(self, shares: int) -> None:
+    def follow_checkpoint(self, virtual_groups: int) -> None:
         """See ``StepMode``."""
-        if shares and not self._full_shares % shares and not self._options.virtual_groups:
-            self.shares = shares
+        if (
+            virtual_groups
+            and not self._full_micro_batches % virtual_groups
+            and not self._options.virtual_groups
+        ):
+            self.virtual_groups = virtual_groups
 
     @property
-    def batches_per_share(self) -> int:
+    def batches_per_virtual_group(self) -> int:
         """See ``StepMode``."""
-        return self._full_shares // self.shares * self._context.batches_per_step
+        return self._full_micro_batches // self.virtual_groups * self._context.batches_per_step
 
     def _join_data(self) -> None:
         context = self._context
         if (
-            text := self._options.unread_shards(self._full_shares, context.share.size)
+            text := self._options.unread_micro_batches(self._full_micro_batches, context.virtual_group.size)
         ) and dist.get_rank() == 0:
             logger.warning("%s", text)
             context.warn(text)
         context.manager.add_reader(self._readers)
-        context.all_positions[_SHARES] = self.shares
+        context.all_positions[_VIRTUAL_GROUPS] = self.virtual_groups
         job_of(context.manager).held_values.register(context.manager.state)  # It carries the terms.
         terms = JobTerms(context.manager, "torchtitan")
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
@@ -275,12 +298,12 @@ class ConstantSteps(GradientSteps):
         self._stand_in = held(audited[0])
         self._stand_in_contents: Contents | None = contents_of(self._stand_in)
         """None once a change has been reported."""
-        self._batch = _SharedBatch(
+        self._batch = _TitanBatch(
             self._readers,
             context.manager,
             torch.nn.ModuleList(self._port.model_parts),
-            self._full_shares,
-            load=lambda shard, position: audited,
+            self._full_micro_batches,
+            load=lambda virtual_group, position: audited,
             count=self._count,
             backward=self._backward,
             stride=context.batches_per_step,
@@ -289,10 +312,12 @@ class ConstantSteps(GradientSteps):
         )
 
     def _read_audited(self) -> list[Batch]:
-        """An audit's batch must not depend on the number of shares, which a joiner does not know yet."""
-        share = Share(0, self._full_shares)
+        """An audit's batch must not depend on the number of virtual groups, which a joiner does not know yet."""
+        virtual_group = VirtualGroup(0, self._full_micro_batches)
         with generators_kept():
-            reader = ShareReader(self._context, self._context.loaders.further(share), share)
+            reader = VirtualGroupReader(
+                self._context, self._context.loaders.further(virtual_group), virtual_group
+            )
             reader.seek(0)
             batches = reader.batches.prefetch(self._context.batches_per_step)
             reader.close()
@@ -321,8 +346,8 @@ class ConstantSteps(GradientSteps):
     def _start_step(self) -> StepPlan:
         manager = self._context.manager
         self._plan = manager.start_step()
-        self.shares = self._context.all_positions[_SHARES]
-        self._batch.begin(self._plan, self.shares)
+        self.virtual_groups = self._context.all_positions[_VIRTUAL_GROUPS]
+        self._batch.begin(self._plan, self.virtual_groups)
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
         return self._plan
 

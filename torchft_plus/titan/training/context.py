@@ -14,8 +14,8 @@ from torchft_plus.manager.manager import Manager
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.setup_errors import setting_up
-from torchft_plus.titan.training.data import Batch, Share
-from torchft_plus.titan.training.loaders import ShareLoaders
+from torchft_plus.titan.training.data import Batch, VirtualGroup
+from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.port import TrainerPort
 
 
@@ -25,8 +25,8 @@ class Context:
 
     plugin: TitanConfig
     port: TrainerPort
-    share: Share
-    loaders: ShareLoaders
+    virtual_group: VirtualGroup
+    loaders: VirtualGroupLoaders
     curves: Sequence[Curve]
     joined: Manager | None = None
     """The Manager, or None before training starts."""

@@ -1,7 +1,7 @@
-"""The batches that a replica group trains on: its share of the data, in order, each committed once.
+"""The batches that a replica group trains on, in order, each committed once.
 
-A group reads the share that matches its index, regardless of which other groups are present. The *position* of a
-share is its number of committed batches. Every group tracks the positions of all shares, so a restarted group
+A group reads the virtual group that matches its index, regardless of which other groups are present. The *position* of a
+virtual group is its number of committed batches. Every group tracks the positions of all virtual groups, so a restarted group
 resumes at its previous incarnation's last commit.
 """
 
@@ -16,7 +16,7 @@ Batch = object
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class VirtualGroup:
     """Which part of the data a group reads."""
 
     index: int
@@ -35,22 +35,22 @@ class GroupPlace:
     world_size: int
     pipeline_degree: int
 
-    def in_stock_job(self, share: Share) -> tuple[int, int]:
-        """Return the rank and the world size of the stock job's process that reads ``share`` in this place.
+    def in_stock_job(self, virtual_group: VirtualGroup) -> tuple[int, int]:
+        """Return the rank and the world size of the stock job's process that reads ``virtual_group`` in this place.
 
         torchtitan numbers its ranks by pipeline stage first, and by data-parallel rank within a stage.
         """
         stage_ranks = self.world_size // self.pipeline_degree
         stage, within_stage = divmod(self.rank, stage_ranks)
-        rank = (stage * share.size + share.index) * stage_ranks + within_stage
-        return rank, share.size * self.world_size
+        rank = (stage * virtual_group.size + virtual_group.index) * stage_ranks + within_stage
+        return rank, virtual_group.size * self.world_size
 
 
 class CommittedBatches:
-    """The batches of one rank's share. Batches of a step that was not committed are yielded again.
+    """The batches of one virtual rank. Batches of a step that was not committed are yielded again.
 
     Args:
-        load: Returns the share's batches from a given position on.
+        load: Returns the virtual group's batches from a given position on.
         prepare: torchtitan's generator around a reader, which records loading times.
     """
 
@@ -66,7 +66,7 @@ class CommittedBatches:
         self._sample: Batch | None = None
         self._given = 0
         self.committed = 0
-        """The number of committed batches of this share. The next step starts there."""
+        """The number of committed batches of this virtual group. The next step starts there."""
 
     @property
     def position(self) -> int:
@@ -110,7 +110,7 @@ class CommittedBatches:
         """Return the batches for one attempt at a step, starting with the first uncommitted one.
 
         Raises (in the iterator):
-            torchtitan's DataloaderExhaustedError: the share has no more batches.
+            torchtitan's DataloaderExhaustedError: the loader has no more batches.
         """
         self._given = 0
         return self._give()

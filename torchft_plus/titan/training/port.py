@@ -170,7 +170,7 @@ class TrainerPort(Protocol):
     # --- data ---
 
     loader: Loader
-    """The dataloader of this group's share."""
+    """The dataloader of this group's virtual group."""
     exhausted: type[Exception]
     """The exception that is raised at the end of the data."""
     has_global_batch: bool

@@ -14,30 +14,32 @@ from torchft_plus.data.sources.held import held
 from torchft_plus.data.streams.checked_reader import CheckedReader, Match
 from torchft_plus.manager.training.readers import ReaderState
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, CommittedBatches, Share
+from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup
 from torchft_plus.titan.training.port import Loader
 
 
-class ShareReader:
-    """Reads one rank's share of the data.
+class VirtualGroupReader:
+    """Reads the data of one virtual rank.
 
     Args:
         context: The rank's context.
-        loader: torchtitan's dataloader for that share.
-        share: The share that ``loader`` was built for.
+        loader: torchtitan's dataloader for that virtual group.
+        virtual_group: The virtual group that ``loader`` was built for.
         follows: Whether ``loader`` repeats what the trainer does to its own.
     """
 
-    def __init__(self, context: Context, loader: Loader, share: Share, follows: bool = False) -> None:
-        self.name = str(share.index)
-        """The name under which the Manager stores the share's position."""
+    def __init__(
+        self, context: Context, loader: Loader, virtual_group: VirtualGroup, follows: bool = False
+    ) -> None:
+        self.name = str(virtual_group.index)
+        """The name under which the Manager stores the virtual group's position."""
         self.reservations: DataReservations | None = None
         """Set with a constant batch, where even another augmentation of the same samples breaks the promise."""
         self._context = context
         self._loader = loader
         self.has_workers = bool(getattr(loader, "num_workers", 0))
-        self._share = share
-        self._identity = context.loaders.identity(share)
+        self._virtual_group = virtual_group
+        self._identity = context.loaders.identity(virtual_group)
         changes = context.loaders.changes
         self._unrecorded = changes if changes and loader is context.port.loader else nullcontext()
         """Keeps what reading does to the trainer's loader out of the record of the trainer's changes."""
@@ -57,7 +59,7 @@ class ShareReader:
             lambda kind, **fields: context.manager.events.emit(kind, **fields),
             saver=context.port.loader_state(loader),
             epochs=1,
-            # With a constant batch another group may take the share over at any step, and needs a recent state.
+            # With a constant batch another group may take the virtual group over at any step, and needs a recent state.
             note_every=1 if options.batching.is_constant else state_every,
             state_every=state_every,
             iterate=self._one_pass,
@@ -120,7 +122,7 @@ class ShareReader:
         self._read_to(position)
         if self._checked.position < position:
             raise ValueError(
-                f"data share {self.name} has only {self._checked.position} batches, but {position} were already committed:"
+                f"virtual group {self.name} has only {self._checked.position} batches, but {position} were already committed:"
                 " use the dataset that the run started with"
             )
         return self._remaining()
@@ -139,7 +141,7 @@ class ShareReader:
             if self.reservations is None:
                 self._checked.seek(position)
             elif self._checked.compared_seek(position) is not Match.ALL:
-                self.reservations.differs(self._share.index)
+                self.reservations.differs(self._virtual_group.index)
 
     @contextmanager
     def _one_pass(self, position: int) -> Generator[Iterator[Batch]]:

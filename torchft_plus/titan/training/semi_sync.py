@@ -22,7 +22,7 @@ from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.fragments import plain_name, split
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.outer_state import OuterState
-from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.reader import VirtualGroupReader
 
 
 class Windows:
@@ -33,13 +33,15 @@ class Windows:
 
     Args:
         context: The rank's context.
-        reader: The reader of this group's share.
+        reader: The reader of this group's virtual group.
         checkpoints: Saves the global weights and the outer momentum.
     """
 
     catching_up = False  # a group that lacks the state waits for it between two steps
 
-    def __init__(self, context: Context, reader: ShareReader, checkpoints: CommittedCheckpoints) -> None:
+    def __init__(
+        self, context: Context, reader: VirtualGroupReader, checkpoints: CommittedCheckpoints
+    ) -> None:
         table = context.plugin.fault_tolerance.windows
         self._context, self._port, self._reader, self._checkpoints = (
             context,
@@ -67,7 +69,7 @@ class Windows:
         self._synced = False
         """Whether this group held the state at its last sync."""
         self._head = Head()
-        self.shares: int = context.share.size
+        self.virtual_groups: int = context.virtual_group.size
 
     @property
     def loop(self) -> OuterLoop:
@@ -77,11 +79,11 @@ class Windows:
 
     # --- set-up ------------------------------------------------------------------------------------------------------
 
-    def follow_checkpoint(self, shares: int) -> None:
-        """Do nothing, because each group has one share."""
+    def follow_checkpoint(self, virtual_groups: int) -> None:
+        """Do nothing, because each group has one virtual group."""
 
     @property
-    def batches_per_share(self) -> int:
+    def batches_per_virtual_group(self) -> int:
         """See ``StepMode``."""
         return self._context.batches_per_step
 

@@ -44,11 +44,11 @@ from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckp
 from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, entry_in
 from torchft_plus.titan.training.constant_batch import ConstantSteps
 from torchft_plus.titan.training.context import Context
-from torchft_plus.titan.training.data import Batch, GroupPlace, Share
+from torchft_plus.titan.training.data import Batch, GroupPlace, VirtualGroup
 from torchft_plus.titan.training.disk import Disk, by_leader
-from torchft_plus.titan.training.loaders import ShareLoaders
+from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.port import Loader, TrainerPort
-from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.semi_sync import Windows
 from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
 
@@ -75,14 +75,14 @@ class Session:
     def __init__(self, plugin: TitanConfig, connect_manager: Callable[[], Manager] | None = None) -> None:
         require(Feature.TITAN)
         self.plugin = plugin
-        self.share = Share(plugin.replica_index, plugin.group_size)
+        self.share = VirtualGroup(plugin.replica_index, plugin.group_size)
         """This group's part of the data."""
         self.curves: list[Curve] = []
         """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
         self._place: GroupPlace
         self._data_rank: int | None = None
         """This rank's place among the data-parallel ranks of its group, if the config has built the loader."""
-        self._loaders: ShareLoaders | None = None
+        self._loaders: VirtualGroupLoaders | None = None
         self.relies_on_peers = False
         """Whether other groups hold the state, so that this one reads no checkpoint."""
         self._connect = connect_manager or (lambda: connect(plugin))
@@ -137,10 +137,10 @@ class Session:
     def build_shares(
         self, build: Callable[..., Loader], /, *, dp_world_size: int, dp_rank: int, **named: Any
     ) -> Loader:
-        """Call in place of torchtitan's dataloader ``build``. Return the dataloader for this group's share."""
+        """Call in place of torchtitan's dataloader ``build``. Return the dataloader for this group's virtual group."""
 
-        def build_loader(share: Share) -> Loader:
-            rank, size = share.shift(dp_rank, dp_world_size)
+        def build_loader(virtual_group: VirtualGroup) -> Loader:
+            rank, size = virtual_group.shift(dp_rank, dp_world_size)
             try:
                 return build(dp_world_size=size, dp_rank=rank, **named)
             except Exception as error:
@@ -151,14 +151,14 @@ class Session:
 
         self._data_rank = dp_rank
         stands_in = self.plugin.fault_tolerance.batching.is_constant
-        self._loaders = ShareLoaders(build_loader, self.share, self._place, stands_in)
+        self._loaders = VirtualGroupLoaders(build_loader, self.share, self._place, stands_in)
         return self._loaders.own
 
-    def build_loader(self, share: Share) -> Loader:
+    def build_loader(self, virtual_group: VirtualGroup) -> Loader:
         """Build a further dataloader like torchtitan's."""
-        return self.context.loaders.further(share)
+        return self.context.loaders.further(virtual_group)
 
-    def _loaders_of(self, port: TrainerPort) -> ShareLoaders:
+    def _loaders_of(self, port: TrainerPort) -> VirtualGroupLoaders:
         if self._loaders is not None:
             return self._loaders
         if self.plugin.fault_tolerance.batching.is_constant:
@@ -166,14 +166,16 @@ class Session:
                 'fault_tolerance.batch is "constant", but the trainer has not built its dataloader from its config, so'
                 " no group could build one for another: call config.dataloader.build."
             )
-        return ShareLoaders(lambda share: port.loader, self.share, self._place, stands_in=False)
+        return VirtualGroupLoaders(
+            lambda virtual_group: port.loader, self.share, self._place, stands_in=False
+        )
 
     def built(self, port: TrainerPort) -> None:
         """Take control of the finished trainer. A waiting standby, or a joiner that must compile, warms up first."""
         table = self.plugin.fault_tolerance
         self.port = port
         self.context = context = Context(self.plugin, port, self.share, self._loaders_of(port), self.curves)
-        self.reader = ShareReader(context, port.loader, self.share)
+        self.reader = VirtualGroupReader(context, port.loader, self.share)
         self._checkpoints = CommittedCheckpoints(port.checkpoints, _DataOnly(self))
         self._disk = Disk(context, self._checkpoints)
         self._mode: StepMode
@@ -397,7 +399,9 @@ class Session:
         head, manager = self._mode.head(), self.context.joined
         self._checkpoints.note_saved()
         positions = {} if manager is None else dict(self.context.all_positions)
-        saved = SavedHead(head.step, head.quorum_id, self._shares, positions, self._mode.steps_per_commit)
+        saved = SavedHead(
+            head.step, head.quorum_id, self._virtual_ranks, positions, self._mode.steps_per_commit
+        )
         norms = {} if manager is None else manager._loop.norms.get_values()  # pyright: ignore[reportPrivateUsage]
         if self.port.checkpoints is not None and self.port.checkpoints.excluded:
             saved = replace(saved, run=run_name())
@@ -431,9 +435,9 @@ class Session:
             return
         saved = SavedHead.from_text(text)
         if restarts_data:
-            saved = saved.without_data(self._shares)
-        self._follow_checkpoint(saved.shares)
-        saved = saved.for_shares(self._shares)
+            saved = saved.without_data(self._virtual_ranks)
+        self._follow_checkpoint(saved.virtual_ranks)
+        saved = saved.for_virtual_ranks(self._virtual_ranks)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         of_rank = state_dict.get(f"{READERS}{dist.get_rank()}", "[null, {}]")
         layout, readers = from_stored(of_rank)
@@ -444,13 +448,13 @@ class Session:
             self._saved_readers = {}
         elif saved.step and not saved.positions:
             self._data_doubt = (
-                f"the checkpoint of step {step} holds no data positions for {self._shares} shares: every group reads its"
-                " share from the beginning"
+                f"the checkpoint of step {step} holds no data positions for {self._virtual_ranks} virtual ranks: every group"
+                " reads its data from the beginning"
             )
         elif layout is not None and layout != self._data_layout and saved.positions:
             self._data_doubt = (
                 f"the checkpoint of step {step} was written with another parallelism, dataloader or torchtitan version:"
-                " each share skips its saved number of batches, which may not be the same samples"
+                " each virtual rank skips its saved number of batches, which may not be the same samples"
             )
 
     def _load_stock_head(self, step: int, restarts_data: bool) -> None:
@@ -458,24 +462,26 @@ class Session:
         ranks = data_ranks_of(self._disk.source) if self._disk.source and not restarts_data else 0
         self._follow_checkpoint(ranks)
         # A dataloader that does not name its ranks is taken to match, unless this run has to split its data further.
-        is_same_split = ranks == self._shares or (not ranks and self._mode.shares == 1)
+        is_same_split = ranks == self._virtual_ranks or (not ranks and self._mode.virtual_groups == 1)
         positions: dict[str, int] = {}
-        if not restarts_data and (is_same_split or self._mode.shares == 1):
+        if not restarts_data and (is_same_split or self._mode.virtual_groups == 1):
             positions = {
-                str(share): step * self._mode.batches_per_share for share in range(self._mode.shares)
+                str(virtual_group): step * self._mode.batches_per_virtual_group
+                for virtual_group in range(self._mode.virtual_groups)
             }
-        saved = SavedHead(step, 0, self._shares, positions)
+        saved = SavedHead(step, 0, self._virtual_ranks, positions)
         self._saved = saved.for_steps_per_commit(self._mode.steps_per_commit)
         self._saved_attributes = None
         self._data_doubt = ""
-        self._saved_readers = self._stock_readers(positions) if ranks == self._shares else {}
+        self._saved_readers = self._stock_readers(positions) if ranks == self._virtual_ranks else {}
         if step and not (is_same_split or restarts_data):
             effect = (
                 "skips as many batches as it would have read" if positions else "is read from the beginning"
             )
             self._data_doubt = (
                 f"the stock trainer's checkpoint of step {step} holds the data positions of {ranks} data-parallel ranks, but"
-                f" this run has {self._shares} shares: each {effect}, so samples may be repeated. To continue the data, use"
+                f" this run has {self._virtual_ranks} virtual ranks: each {effect}, so samples may be repeated."
+                " To continue the data, use"
                 ' batch = "constant" with the same global batch size, or as many data-parallel ranks in all groups together'
             )
 
@@ -484,15 +490,17 @@ class Session:
         readers: dict[str, Any] = {}
         if self._data_rank is None or self._disk.source is None:
             return readers
-        shares = self._mode.shares
+        virtual_groups = self._mode.virtual_groups
         for name, position in positions.items():
-            rank, ranks = Share(int(name), shares).shift(self._data_rank, self._shares // shares)
+            rank, ranks = VirtualGroup(int(name), virtual_groups).shift(
+                self._data_rank, self._virtual_ranks // virtual_groups
+            )
             read = partial(entry_in, self._disk.source, f"dataloader.dp_rank_{rank}")
             try:
                 state = self.port.stock_loader_state(read, rank, ranks)
             except CheckpointException as error:
                 self._data_doubt = (
-                    f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}): each share skips as"
+                    f"the stock trainer's state of the dataloader cannot be loaded ({cause_of(error)}): each virtual rank skips as"
                     " many batches as it would have read, which may not be the same samples"
                 )
                 return {}
@@ -510,11 +518,11 @@ class Session:
         """The settings that determine which data a rank reads. A reader's state is valid only for the same settings."""
         layout = self.port.layout
         degrees = (layout.dp_replicate, layout.dp_shard, layout.cp, layout.tp, layout.pp)
-        return [self._mode.shares, *degrees, self.port.loader_format()]
+        return [self._mode.virtual_groups, *degrees, self.port.loader_format()]
 
     @property
-    def _shares(self) -> int:
-        return self._mode.shares * self.port.layout.dp_replicate * self.port.layout.dp_shard
+    def _virtual_ranks(self) -> int:
+        return self._mode.virtual_groups * self.port.layout.dp_replicate * self.port.layout.dp_shard
 
     # --- end ---------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""The stock data sources that this process has opened. Each is unsplit, so the loaders of all shares can derive from it.
+"""The stock data sources that this process has opened. Each is unsplit, so the loaders of all virtual groups can derive from it.
 
 Opening one may list thousands of remote files, or scan the whole corpus. A rank that outlives its group keeps them.
 """

@@ -25,7 +25,7 @@ from torchft_plus.titan.training.experts import ExpertBalance
 from torchft_plus.titan.training.gradients import lay_out_gradient
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
-from torchft_plus.titan.training.reader import ShareReader
+from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.state import TrainingState
 
@@ -37,7 +37,7 @@ class StepMode(Protocol):
 
     steps_per_commit: int
     """The number of torchtitan steps per committed protocol step."""
-    shares: int
+    virtual_groups: int
     """The number of parts that the data is split into across groups, before each group's ranks split it further."""
     metrics: FaultToleranceMetrics
 
@@ -45,13 +45,13 @@ class StepMode(Protocol):
         """Called after the trainer is built and before any checkpoint is loaded."""
         ...
 
-    def follow_checkpoint(self, shares: int) -> None:
-        """Split the data into as many shares as a checkpoint has, if that is possible. 0 stands for an unknown number."""
+    def follow_checkpoint(self, virtual_groups: int) -> None:
+        """Split the data into as many virtual groups as a checkpoint has, if that is possible. 0 stands for an unknown number."""
         ...
 
     @property
-    def batches_per_share(self) -> int:
-        """The number of batches that one of torchtitan's steps takes from each share."""
+    def batches_per_virtual_group(self) -> int:
+        """The number of batches that one of torchtitan's steps takes from each virtual group."""
         ...
 
     def join(self) -> None:
@@ -130,12 +130,12 @@ class GradientSteps:
 
     Args:
         context: The rank's context.
-        reader: The reader of this group's share.
+        reader: The reader of this group's virtual group.
     """
 
     steps_per_commit = 1
 
-    def __init__(self, context: Context, reader: ShareReader) -> None:
+    def __init__(self, context: Context, reader: VirtualGroupReader) -> None:
         self._context, self._port, self._reader = context, context.port, reader
         self._outcome: StepOutcome | None = None
         self._catching_up = False
@@ -143,21 +143,21 @@ class GradientSteps:
         self._state = TrainingState(context.port.schedulers)
         self._experts = ExpertBalance(context.port.model_parts)
         self.metrics = FaultToleranceMetrics(context)
-        self.shares: int = context.share.size
+        self.virtual_groups: int = context.virtual_group.size
         self._options = context.plugin.fault_tolerance.batching
         self._budget: TokenBudget | None = None
         self._schedule_steps = 1
         """The number of scheduler steps for the committed step."""
-        self._full_shares = context.plugin.batch_groups
+        self._full_micro_batches = context.plugin.batch_groups
         """The number of contributions to a full batch: groups, or with a constant batch micro-batches."""
         self._was_short = False
         self._loss_differs = False
 
-    def follow_checkpoint(self, shares: int) -> None:
-        """Do nothing, because each group has one share."""
+    def follow_checkpoint(self, virtual_groups: int) -> None:
+        """Do nothing, because each group has one virtual group."""
 
     @property
-    def batches_per_share(self) -> int:
+    def batches_per_virtual_group(self) -> int:
         """See ``StepMode``."""
         return self._context.batches_per_step
 
@@ -184,7 +184,7 @@ class GradientSteps:
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
         self._join_data()
         if self._options.budget == "tokens":
-            step_tokens = self._full_shares * port.accumulation_steps * port.micro_batch_tokens
+            step_tokens = self._full_micro_batches * port.accumulation_steps * port.micro_batch_tokens
             self._budget = TokenBudget(port.total_steps, step_tokens)
             self._add_tokens(0, port.completed_steps)
 
@@ -268,7 +268,7 @@ class GradientSteps:
 
     def _report_other_loss(self, batches: Sequence[Batch]) -> None:
         """Give the verdict a reservation at the first step whose loss needs the whole batch. Any rank may see that."""
-        if self._loss_differs or self._full_shares == 1:
+        if self._loss_differs or self._full_micro_batches == 1:
             return
         if difference := next(filter(None, map(self._port.loss_difference, batches)), ""):
             self._loss_differs = True
@@ -280,12 +280,12 @@ class GradientSteps:
     def _report_short_step(self, outcome: StepOutcome) -> None:
         """Give the verdict a reservation at the first step that this process applies with a part of the batch."""
         present = outcome.micro_batches or outcome.contributors
-        if self._was_short or not outcome.applied or present >= self._full_shares:
+        if self._was_short or not outcome.applied or present >= self._full_micro_batches:
             return
         self._was_short = True
         advice = "" if self._options.is_constant else ' (fault_tolerance.batch = "constant" keeps it whole)'
         self._context.warn(
-            f"step {outcome.head.step} had only {present} of the {self._full_shares} parts of the global batch, so the "
+            f"step {outcome.head.step} had only {present} of the {self._full_micro_batches} parts of the global batch, so the "
             f"model differs from that of an undisturbed run{advice}",
             reservation=Reservation(Code.SHORT_STEPS, f"steps lacked a part of the global batch{advice}"),
         )
@@ -310,8 +310,8 @@ class GradientSteps:
         if self._outcome.applied:
             self._experts.find_moves()
             optimizers = list(self._port.optimizers)
-            share = (self._outcome.micro_batches or self._outcome.contributors) / self._full_shares
-            with scaled_rates(optimizers, self._options.lr_factor(share)):
+            fraction = (self._outcome.micro_batches or self._outcome.contributors) / self._full_micro_batches
+            with scaled_rates(optimizers, self._options.lr_factor(fraction)):
                 # Replay the container's stock step with its hooks, because its ``step`` attribute would call this
                 # method.
                 self._context.manager.record_or_step(optimizers, step, cast(Any, CheckedContainer(step)))

@@ -25,11 +25,11 @@ from torchft_plus.titan.v02.config import job_config
 
 
 class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
-    """torchtitan 0.2's trainer, reading one share of the data and committing steps through a quorum."""
+    """torchtitan 0.2's trainer, reading one virtual group's data and committing steps through a quorum."""
 
     @property
     def train_spec(self) -> Any:
-        """The stock trainer's components, with a dataloader that reads this group's share."""
+        """The stock trainer's components, with a dataloader that reads this group's virtual group."""
         return self._train_spec
 
     @train_spec.setter

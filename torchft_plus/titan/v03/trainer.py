@@ -28,7 +28,7 @@ from torchft_plus.titan.v03.function import with_trainer
 
 
 class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
-    """torchtitan 0.3's trainer, reading one share of the data and committing steps through a quorum."""
+    """torchtitan 0.3's trainer, reading one virtual group's data and committing steps through a quorum."""
 
     def __init__(self, config: Any) -> None:
         parallelize = without_drawing_weights(self, config.model_spec.parallelize_fn)
@@ -69,7 +69,7 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
 
 
 def sharded(config: Any, build_shares: Callable[..., Any]) -> Any:
-    """Return a copy of the dataloader config that builds the loader for one share of the data."""
+    """Return a copy of the dataloader config that builds the loader for one virtual group's data."""
     base = cast(type[Any], type(config))
 
     class Sharded(base):

@@ -1,4 +1,4 @@
-"""Makes the loaders of all shares use one instance of each stock source. A custom source may depend on the rank."""
+"""Makes the loaders of all virtual groups use one instance of each stock source. A custom source may depend on the rank."""
 
 from __future__ import annotations
 

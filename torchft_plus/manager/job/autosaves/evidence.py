@@ -84,7 +84,7 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The first batch of one shard in the step after an autosave. A job that resumes from there computes it anyway."""
+    """The first batch of one virtual group in the step after an autosave. A job that resumes from there computes it anyway."""
 
     step: int
     quorum_id: int

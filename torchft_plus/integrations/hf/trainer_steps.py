@@ -1,4 +1,4 @@
-"""Runs the turns of a constant batch within Trainer's loop, which sees only the first turn of each step."""
+"""Runs the accumulations of a constant batch within Trainer's loop, which sees only the first of each step."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.integrations.common.framework_steps import FrameworkLoader, FrameworkStep
 from torchft_plus.integrations.common.job import Job
-from torchft_plus.integrations.common.turns import FrameworkLoader, FrameworkStep
 from torchft_plus.integrations.hf.gradient_reads import noting_gradient_reads
 from torchft_plus.integrations.hf.trainer_totals import take_over_counts
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
@@ -20,14 +20,14 @@ _FIX = (
 )
 
 
-class TrainerTurns:
-    """Calls a trainer's ``get_batch_samples`` and ``training_step`` for every turn, and sums their results over the job.
+class TrainerSteps:
+    """Calls a trainer's ``get_batch_samples`` and ``training_step`` for every accumulation, and sums their results over the job.
 
     Args:
         trainer: a ``transformers.Trainer``.
         job: its job.
         train_on: runs ``training_step``.
-        scale: returns the weight of the turn, or None, and the factor that was applied to the loss.
+        scale: returns the weight of the accumulation, or None, and the factor that was applied to the loss.
     """
 
     def __init__(
@@ -43,8 +43,8 @@ class TrainerTurns:
         self._steps: Iterator[FrameworkStep] = iter(())
         self.step: FrameworkStep | None = None
         """The step whose batches are running."""
-        self._turn: tuple[list[Any], Any] = [], None
-        """What ``get_batch_samples`` has returned for the running turn."""
+        self._accumulation: tuple[list[Any], Any] = [], None
+        """What ``get_batch_samples`` has returned for the running accumulation."""
         self._calls = 0
         """How often Trainer has called ``training_step`` in the running step."""
         self._is_weighed = False
@@ -66,36 +66,39 @@ class TrainerTurns:
         self._steps = self._job.steps()
 
     def draw(self, step_begins: Callable[[], object]) -> tuple[list[Any], Any]:
-        """Begin a step, and return its first turn as ``get_batch_samples`` does. At the end of the epoch it is empty."""
+        """Begin a step, and return its first accumulation as ``get_batch_samples`` does. At the end of the epoch it is empty."""
         if (step := next(self._steps, None)) is None:
             return [], None
         assert isinstance(self._job.loader, FrameworkLoader)
-        self._job.loader.read_turns()  # What on_step_begin does to the data counts from the next step on.
+        self._job.loader.read_ahead()  # What on_step_begin does to the data counts from the next step on.
         step_begins()
         self.step, step.advice = step, f"Under Trainer, that loop calls training_step(). {_FIX}"
         step.let_fsdp_defer()
         next(step)
         self._calls = 0
-        return self._begin_turn(step)
+        return self._begin_accumulation(step)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
-        """Train on a batch of the first turn. After the last one, run the other turns, and return the job's loss.
+        """Train on a batch of the first accumulation. After the last one, run the other accumulations, and return the job's loss.
 
-        Trainer also makes this call for batches that other groups compute. This group's last batch of the turn waits for
+        Trainer also makes this call for batches that other groups compute. This group's last batch of the accumulation waits for
         the last call, in which Trainer lets the gradients be reduced.
         """
         step, state, loss = self.step, self._trainer.state, 0.0
         assert step is not None
         place, self._calls = self._calls, self._calls + 1
-        is_last = self._calls == len(step.turn)
-        if not is_last and (step.index != place or step.ends_turn):
+        is_last = self._calls == len(step.accumulation)
+        if not is_last and (step.index != place or step.ends_accumulation):
             return torch.full((), loss, device=self._trainer.args.device)
         self._compute(
-            step, model, inputs if step.index == place else self._turn[0][step.index], num_items_in_batch
+            step,
+            model,
+            inputs if step.index == place else self._accumulation[0][step.index],
+            num_items_in_batch,
         )
         if step.advance(lambda _: self._compute_further(step, model)):
             self.step, sums = None, step.sums
-            if step.has_split_turn:
+            if step.has_split_accumulation:
                 self._check_split()
             if step.outcome is not None and step.outcome.applied:
                 loss = sums["weighted_loss"] / sums["weight"] if sums["weight"] else 0.0
@@ -106,9 +109,9 @@ class TrainerTurns:
         return torch.full((), loss, device=self._trainer.args.device)
 
     def backward(self, tokens: float | None, run: Callable[[], object]) -> None:
-        """Weigh the turn by ``tokens``, and call ``run``, which is a backward."""
+        """Weigh the accumulation by ``tokens``, and call ``run``, which is a backward."""
         if self.step is not None and not self._is_weighed:
-            self.step.weigh_turn(1.0 if tokens is None else tokens)
+            self.step.weigh_accumulation(1.0 if tokens is None else tokens)
             self._is_weighed = True
         self._watching.close()
         run()
@@ -117,7 +120,7 @@ class TrainerTurns:
             self._watching.enter_context(noting_gradient_reads(parameters, self._gradient_readers))
 
     def _check_split(self) -> None:
-        """The groups have decided to split turns before the first step, but a callback may add code later."""
+        """The groups have decided to split accumulations before the first step, but a callback may add code later."""
         loader = self._job.loader
         assert loader is not None
         if not (self._has_unknown_code or loader._is_known_code()):  # pyright: ignore[reportPrivateUsage]
@@ -131,16 +134,20 @@ class TrainerTurns:
                 ),
             )
 
-    def _begin_turn(self, step: FrameworkStep) -> tuple[list[Any], Any]:
-        self._turn = self._collect(iter(step.turn), len(step.turn), self._trainer.args.device)
-        self._trainer.current_gradient_accumulation_steps = len(step.turn)
-        return self._turn
+    def _begin_accumulation(self, step: FrameworkStep) -> tuple[list[Any], Any]:
+        self._accumulation = self._collect(
+            iter(step.accumulation), len(step.accumulation), self._trainer.args.device
+        )
+        self._trainer.current_gradient_accumulation_steps = len(step.accumulation)
+        return self._accumulation
 
     def _compute_further(self, step: FrameworkStep, model: Any) -> None:
-        batches, items = self._begin_turn(step) if step.begins_turn else self._turn
+        batches, items = self._begin_accumulation(step) if step.begins_accumulation else self._accumulation
         accelerator = self._trainer.accelerator
-        accelerator.sync_gradients = step.ends_turn
-        syncs = step.ends_turn or accelerator.gradient_state.plugin_kwargs.get("sync_each_batch", False)
+        accelerator.sync_gradients = step.ends_accumulation
+        syncs = step.ends_accumulation or accelerator.gradient_state.plugin_kwargs.get(
+            "sync_each_batch", False
+        )
         with nullcontext() if syncs else accelerator.no_sync(model):
             self._compute(step, model, batches[step.index], items)
 
@@ -164,7 +171,7 @@ class TrainerTurns:
         step.note_loss(loss)
         step.add(
             weighted_loss=loss.detach().double() * (factor * weight),
-            weight=weight / len(step.turn),
+            weight=weight / len(step.accumulation),
             batches=1,
             flos=trainer.floating_point_ops(inputs),
             input_tokens=input_tokens / trainer.args.world_size,

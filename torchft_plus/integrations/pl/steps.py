@@ -13,7 +13,7 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map_only  # pyright: ignore[reportPrivateImportUsage]
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.integrations.common.turns import FrameworkStep
+from torchft_plus.integrations.common.framework_steps import FrameworkStep
 from torchft_plus.integrations.pl.frozen_weights import FrozenWeights
 from torchft_plus.integrations.pl.logs import JobLogs
 from torchft_plus.integrations.pl.package import package_of
@@ -21,7 +21,7 @@ from torchft_plus.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.composite import version_of
 
-_ONE_TURN_FIX = (
+_ONE_RANK_FIX = (
     "Under Lightning that loop is training_step and the backward, which a group runs for other groups' batches too. Move "
     'code that uses gradients to on_before_optimizer_step, or pass batch="wait" to the strategy'
 )
@@ -31,12 +31,12 @@ _SPLIT_TEACHER = (
 )
 
 
-class Turns:
-    """Runs the batches of a step. Lightning's loop gets the first turn, and the others see only the hooks of a batch.
+class LightningSteps:
+    """Runs the batches of a step. Lightning's loop gets the first accumulation, and the others see only the hooks of a batch.
 
-    If other groups compute some batches of the first turn, Lightning's loop still gets them, because its hooks expect
-    the outputs. Such a batch is only *shown*: it has no backward. This group's last batch of the turn is computed at the
-    turn's last place, where Lightning lets the gradients be reduced.
+    If other groups compute some batches of the first accumulation, Lightning's loop still gets them, because its hooks expect
+    the outputs. Such a batch is only *shown*: it has no backward. This group's last batch of the accumulation is computed at the
+    accumulation's last place, where Lightning lets the gradients be reduced.
 
     Args:
         trainer: Lightning's trainer.
@@ -49,9 +49,9 @@ class Turns:
         self.step: FrameworkStep
         """The running step, or the last one."""
         self._place: int | None = None
-        """The place of Lightning's batch in the first turn. None while this class feeds the batches itself."""
+        """The place of Lightning's batch in the first accumulation. None while this class feeds the batches itself."""
         self._places = 0
-        """The length of the first turn."""
+        """The length of the first accumulation."""
         self._hooked = [
             owner
             for owner in (*trainer.callbacks, trainer.lightning_module)
@@ -62,25 +62,25 @@ class Turns:
         self._before_hooks: list[tuple[Any, int]] = []
         self._hooks_change_batch = self._has_repeated_hooks = False
 
-    def first_turn(self, step: FrameworkStep) -> Iterator[Any]:
+    def first_accumulation(self, step: FrameworkStep) -> Iterator[Any]:
         """Begin ``step``, and yield the batches for Lightning's loop. Each backward advances the step."""
         self.step = step
         next(step)
-        self._places = len(step.turn)
-        for self._place, batch in enumerate(step.turn):
+        self._places = len(step.accumulation)
+        for self._place, batch in enumerate(step.accumulation):
             step.seed()
             # Hooks may change a batch, and this group may yet have to compute it.
             yield _copy_of(batch) if self._only_shows else batch
 
     @property
     def is_last_place(self) -> bool:
-        """Whether Lightning's batch is the last of the first turn."""
+        """Whether Lightning's batch is the last of the first accumulation."""
         return self._place == self._places - 1
 
     @property
     def _only_shows(self) -> bool:
         step = self.step
-        is_due = step.index == self._place and step.ends_turn == self.is_last_place
+        is_due = step.index == self._place and step.ends_accumulation == self.is_last_place
         return self._place is not None and not is_due
 
     def batch_moved(self, batch: Any) -> None:
@@ -88,7 +88,7 @@ class Turns:
         self._before_hooks = _contents(batch) if self._hooked else []
 
     def batch_begins(self, batch: Any) -> None:
-        """Call after the ``on_train_batch_start`` hooks. Once they have changed a batch, they get all turns' batches."""
+        """Call after the ``on_train_batch_start`` hooks. Once they have changed a batch, they get those of all virtual ranks."""
         before, self._before_hooks = self._before_hooks, []
         if not self._hooked or self._hooks_change_batch:
             return
@@ -103,18 +103,18 @@ class Turns:
     def training_step(self, run: Callable[[], Any], batch: Any) -> Any:
         """Return the result of ``run``, which calls the module's ``training_step``."""
         step = self.step
-        begins_further_turn = step.begins_turn and not step.is_first_turn
-        if begins_further_turn or self._place == 0:
-            self._turn_begins()
-        step.seed("forward")  # Only the first turn has run all hooks, which may draw random numbers.
+        begins_further_accumulation = step.begins_accumulation and not step.is_first_accumulation
+        if begins_further_accumulation or self._place == 0:
+            self._accumulation_begins()
+        step.seed("forward")  # Only the first accumulation has run all hooks, which may draw random numbers.
         if self._only_shows:
             with self._logs.showing():
                 return tree_map_only(torch.Tensor, torch.Tensor.detach, run())
-        with self._logs.recording(step, batch), self._gradients_hidden(begins_further_turn):
+        with self._logs.recording(step, batch), self._gradients_hidden(begins_further_accumulation):
             return run()
 
     def backward(self, loss: torch.Tensor, run: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
-        """Return ``run(loss)``, which is the backward of Lightning's batch. After the turn's last, finish the step."""
+        """Return ``run(loss)``, which is the backward of Lightning's batch. After the accumulation's last, finish the step."""
         step = self.step
         if self._place == 0:
             step.gradients_were_cleared()
@@ -130,18 +130,18 @@ class Turns:
         else:
             step.seed()
             self._place = None
-            run_noted(self._loss_of(step.turn[step.index]))
-        if step.ends_turn and self.is_last_place:
+            run_noted(self._loss_of(step.accumulation[step.index]))
+        if step.ends_accumulation and self.is_last_place:
             self._place = None
         try:
             has_ended = step.advance(lambda batch: run_noted(self._loss_of(batch)))
         except UnsupportedLoopError as error:
-            raise UnsupportedLoopError(f"{error}. {_ONE_TURN_FIX}") from error
+            raise UnsupportedLoopError(f"{error}. {_ONE_RANK_FIX}") from error
         if has_ended:
             self._logs.step_ended(step)
             assert self._frozen is not None
             self._frozen.check_sample()
-            if self._frozen.changes and step.has_split_turn:
+            if self._frozen.changes and step.has_split_accumulation:
                 self._warn(
                     _SPLIT_TEACHER,
                     Reservation(
@@ -153,7 +153,7 @@ class Turns:
 
     @contextmanager
     def _gradients_hidden(self, hides: bool) -> Generator[None]:
-        """A further turn begins without gradients, as its rank would, so that a ``zero_grad`` there drops none."""
+        """A further accumulation begins without gradients, as its rank would, so that a ``zero_grad`` there drops none."""
         hidden = [(optimized, optimized.grad) for optimized in _optimized(self._trainer)] if hides else []
         for parameter, _ in hidden:
             parameter.grad = None
@@ -161,15 +161,15 @@ class Turns:
         for parameter, gradient in hidden:
             parameter.grad = gradient
 
-    def _turn_begins(self) -> None:
+    def _accumulation_begins(self) -> None:
         trainer = self._trainer
         if self._frozen is None:
             reshard_all()  # After a validation, FSDP2 holds gathered parameters in place of the shards.
             self._frozen = FrozenWeights(trainer.lightning_module.parameters(), _optimized(trainer))
-        if self.step.is_first_turn:
+        if self.step.is_first_accumulation:
             self._frozen.step_begins(trainer.strategy.manager.is_participating())
         else:
-            self._frozen.further_turn_begins()
+            self._frozen.further_accumulation_begins()
 
     def _loss_of(self, batch: Any) -> torch.Tensor:
         trainer, index = self._trainer, self.step.first_batch + self.step.index

@@ -1,4 +1,4 @@
-"""Lets one rank compute the batches of several virtual ranks, one *turn* after the other, as if each had its own model."""
+"""Lets one rank compute the batches of several virtual ranks one after the other, as if each had its own model."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ _CLEARED = (
 )
 
 
-class TurnSums(ABC):
-    """Keeps the weighted sum of a step's batches in ``.grad``, and starts every turn from the step's buffers.
+class AccumulationSums(ABC):
+    """Keeps the weighted sum of a step's batches in ``.grad``, and starts every accumulation from the step's buffers.
 
     Args:
         reducers: the reducers of all wrapped models.
@@ -42,13 +42,13 @@ class TurnSums(ABC):
         self.in_batch = self.has_backward = False
         self._buffers_changed = False
         self._kept: tuple[int, list[torch.Tensor]] | None = None
-        """The lowest shard that was computed in this step, and the buffers after its turn."""
+        """The lowest virtual group that was computed in this step, and the buffers after its accumulation."""
 
     def step_begins(self) -> None:
         """Forget the last step."""
         self._kept, self._buffers_changed = None, False
 
-    def turn_begins(self, counts: bool) -> None:
+    def accumulation_begins(self, counts: bool) -> None:
         """Give the buffers the values that they had when the step began."""
         if self._buffers_changed:
             self.restore_buffers()
@@ -90,13 +90,13 @@ class TurnSums(ABC):
             torch.cuda.current_stream().synchronize()
         return read_scalars(scalars)
 
-    def turn_dropped(self) -> None:  # noqa: B027
-        """Call when the result of a turn that does not count has been examined."""
+    def accumulation_dropped(self) -> None:  # noqa: B027
+        """Call when the result of an accumulation that does not count has been examined."""
 
-    def turn_ended(self, shard: int) -> None:
-        """Keep the buffers if they are the ones that this group sends. Call only for a turn that counts."""
-        if self._kept is None or shard < self._kept[0]:
-            self._kept = shard, [buffer.clone() for buffer in self._buffers()]
+    def accumulation_ended(self, virtual_group: int) -> None:
+        """Keep the buffers if they are the ones that this group sends. Call only for an accumulation that counts."""
+        if self._kept is None or virtual_group < self._kept[0]:
+            self._kept = virtual_group, [buffer.clone() for buffer in self._buffers()]
 
     @torch.no_grad()
     def vote_begins(self) -> None:
@@ -109,7 +109,7 @@ class TurnSums(ABC):
                 reducer.contribution.take_buffers_of_one_group(self._kept is not None and self._kept[0] == 0)
 
     def step_was_short(self) -> None:
-        """Call after a step that lacked a shard. That may be shard 0, in which case no group has sent buffers."""
+        """Call after a step that lacked a virtual group. That may be virtual group 0, in which case no group has sent buffers."""
         if self._first_buffers:
             self.restore_buffers()
 
@@ -122,11 +122,11 @@ class TurnSums(ABC):
         return [buffer for reducer in self._reducers for buffer in reducer.kept_buffers()]
 
 
-class ModelSums(TurnSums):
+class ModelSums(AccumulationSums):
     """The sums of a loop that belongs to us. ``.grad`` is the mean over the tokens so far, and keeps its memory.
 
     Args:
-        reducers, first_buffers: see ``TurnSums``.
+        reducers, first_buffers: see ``AccumulationSums``.
         model: its gradients are zero or None when a step begins.
     """
 
@@ -135,11 +135,11 @@ class ModelSums(TurnSums):
         self._model = model
         self._had_none: list[bool] = []
         self._saved: dict[str, torch.Tensor] = {}
-        """During a turn that does not count, all buffers as they were before it. An expert layer counts its tokens in one."""
+        """All buffers from before an accumulation that does not count. An expert layer counts its tokens in one."""
 
-    def turn_begins(self, counts: bool) -> None:
-        """See ``TurnSums``."""
-        super().turn_begins(counts)
+    def accumulation_begins(self, counts: bool) -> None:
+        """See ``AccumulationSums``."""
+        super().accumulation_begins(counts)
         if not counts:
             self._had_none = [parameter.grad is None for parameter in self._parameters]
             self._saved = {name: local_part(buffer).clone() for name, buffer in self._model.named_buffers()}
@@ -155,11 +155,11 @@ class ModelSums(TurnSums):
             gradient.mul_(factor)
 
     def clear(self) -> None:
-        """Do nothing, because ``turn_dropped`` has left no gradient."""
+        """Do nothing, because ``accumulation_dropped`` has left no gradient."""
 
     @torch.no_grad()
-    def turn_dropped(self) -> None:
-        """Undo the turn."""
+    def accumulation_dropped(self) -> None:
+        """Undo the accumulation."""
         for parameter, had_none in zip(self._parameters, self._had_none, strict=False):
             if had_none:
                 parameter.grad = None
@@ -171,13 +171,13 @@ class ModelSums(TurnSums):
         self._had_none, self._saved = [], {}
 
 
-class ScriptSums(TurnSums):
+class ScriptSums(AccumulationSums):
     """The sums of a script's loop, which they check.
 
     They take over the reducers' gradient hooks, so that no backward ends a step.
 
     Args:
-        reducers, first_buffers: see ``TurnSums``.
+        reducers, first_buffers: see ``AccumulationSums``.
         misuse: the type of the errors about the script's loop.
     """
 

@@ -1,8 +1,8 @@
 """Pure functions that decide which samples a replica group trains on, and in which order.
 
-Each epoch is a permutation of the dataset that depends only on the seed and the epoch number. The *share* of group
-``g`` of ``n`` is every n-th sample of it, starting at ``g``. Shares differ by at most one sample, and nothing is
-repeated to make them equal. The *position* of a share counts its samples over all epochs.
+Each epoch is a permutation of the dataset that depends only on the seed and the epoch number. Virtual group
+``g`` of ``n`` has every n-th sample of it, starting at ``g``. Their sizes differ by at most one sample, and nothing is
+repeated to make them equal. The *position* of a virtual group counts its samples over all epochs.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import xxhash
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """One batch of a share."""
+class BatchRange:
+    """One batch of a virtual group."""
 
     start: int
     """Position of its first sample."""
@@ -26,7 +26,7 @@ class Part:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class GroupSamples:
     """The samples of one group.
 
     Raises:
@@ -38,7 +38,7 @@ class Share:
     group: int
     groups: int
     ranks: int = 1
-    """Data-parallel ranks of the group. They advance through the share together."""
+    """Data-parallel ranks of the group. They advance through the samples together."""
     seed: int = 0
     shuffle: bool = True
 
@@ -51,11 +51,11 @@ class Share:
             )
 
     def size(self, group: int) -> int:
-        """Return the number of samples per epoch in the share of ``group``."""
+        """Return the number of samples per epoch of virtual group ``group``."""
         return (self.samples - group + self.groups - 1) // self.groups
 
     def indices(self, epoch: int) -> torch.Tensor:
-        """Return this group's share of ``epoch``, in order, as int64 indices into the dataset."""
+        """Return this group's samples of ``epoch``, in order, as int64 indices into the dataset."""
         if not self.shuffle:
             return torch.arange(self.group, self.samples, self.groups)
         # A hash, because seed + epoch would give epoch 1 of seed 0 the order of epoch 0 of seed 1.
@@ -63,7 +63,7 @@ class Share:
         order = torch.randperm(self.samples, generator=torch.Generator().manual_seed(seed))
         return order[self.group :: self.groups].clone()
 
-    def parts(self, position: int, batch_size: int, epochs: int | None) -> Iterator[Part]:
+    def parts(self, position: int, batch_size: int, epochs: int | None) -> Iterator[BatchRange]:
         """Yield the group's batches from ``position`` on. No batch crosses the end of an epoch.
 
         The last batch of an epoch holds the remainder. A remainder with fewer samples than ranks is merged into the
@@ -88,7 +88,7 @@ class Share:
             end = min(position + whole, epoch_end)
             if epoch_end - end < self.ranks:
                 end = epoch_end
-            yield Part(position, end, end == epoch_end)
+            yield BatchRange(position, end, end == epoch_end)
             position = end
 
     def batches(

@@ -1,6 +1,6 @@
-"""Opens the readers of announced shards in the background, so that no group waits when a shard changes hands.
+"""Opens the readers of announced virtual groups in the background, so that no group waits when a virtual group changes hands.
 
-The loader of ``prepare`` opens a shard after its move, while the others wait.
+The loader of ``prepare`` opens a virtual group after its move, while the others wait.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ MAX_LAG = 4
 """A reader that is more micro-batches than this behind when it has opened is advanced once more before it is ready."""
 
 
-class ShardOpener:
-    """Runs ``open_shard(shard, position)`` on a helper thread. All methods are for the training thread.
+class BackgroundOpener:
+    """Runs ``open_shard(virtual_group, position)`` on a helper thread. All methods are for the training thread.
 
     Args:
-        open_shard: Prepares the reading of a shard from a position. None: shards need no preparation.
-        stride: How far one micro-batch advances the position of its shard.
-        openings: Reports failures and waits. A shard that fails to open is not ready, and is tried again.
+        open_shard: Prepares the reading of a virtual group from a position. None: virtual groups need no preparation.
+        stride: How far one micro-batch advances the position of its virtual group.
+        openings: Reports failures and waits. A virtual group that fails to open is not ready, and is tried again.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class ShardOpener:
         self._start_s = 0.0
         """When the last thread has started. After a failure, when the next one may."""
         self.running: dict[int, int] = {}
-        """The shards that the helper thread may be using, with their positions."""
+        """The virtual groups that the helper thread may be using, with their positions."""
         self._advanced: set[int] = set()
         self._ready: set[int] = set()
 
@@ -49,16 +49,19 @@ class ShardOpener:
         if self._thread is not None and not self._thread.is_alive():
             finished = self.running if self._failure is None else {}
             self.wait()
-            for shard, position in finished.items():
-                if shard in self._advanced or positions.get(str(shard), 0) - position <= self._max_lag:
-                    self._ready.add(shard)
-                self._advanced.add(shard)
+            for virtual_group, position in finished.items():
+                if (
+                    virtual_group in self._advanced
+                    or positions.get(str(virtual_group), 0) - position <= self._max_lag
+                ):
+                    self._ready.add(virtual_group)
+                self._advanced.add(virtual_group)
         self._ready.intersection_update(coming)
         self._advanced.intersection_update(coming)
-        wanted = [shard for shard in coming if shard not in self._ready]
+        wanted = [virtual_group for virtual_group in coming if virtual_group not in self._ready]
         if wanted and self._thread is None and time.monotonic() >= self._start_s:
             self._start_s = time.monotonic()
-            self.running = {shard: positions.get(str(shard), 0) for shard in wanted}
+            self.running = {virtual_group: positions.get(str(virtual_group), 0) for virtual_group in wanted}
             device = torch.accelerator.current_device_index() if torch.cuda.is_initialized() else None
             self._thread = threading.Thread(
                 target=self._run, args=(self._open_shard, self.running, device), name="open", daemon=True
@@ -95,7 +98,7 @@ class ShardOpener:
         try:
             if device is not None:  # A loader pins memory for the device of its thread.
                 torch.accelerator.set_device_index(device)
-            for shard, position in positions.items():
-                open_shard(shard, position)
+            for virtual_group, position in positions.items():
+                open_shard(virtual_group, position)
         except Exception as error:  # noqa: BLE001 - reported on the training thread
             self._failure = error

@@ -1,7 +1,8 @@
 """Steps for a loop that belongs to a framework.
 
-The framework sees one *turn* of each step, that is one virtual rank's batches, as under DDP. The further turns and the
-top-ups run within that turn's last backward, so callbacks, clipping and schedulers run as often as in the stock job.
+In each step, the framework sees one *accumulation*: the micro-batches of one virtual rank, as under DDP. Those of further
+virtual ranks, including top-ups, are computed within its last backward. Callbacks, clipping and schedulers therefore run as
+often as in the stock job.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ import torch
 
 from torchft_plus.data.sources.epoch_source import Split
 from torchft_plus.data.sources.function_source import FunctionSource, LoaderFunction
-from torchft_plus.data.step import Role, Step, Turns
+from torchft_plus.data.step import Role, Step, StepSetup
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.outcome import Left, UnsupportedLoopError
-from torchft_plus.reduce.turn_sums import ScriptSums
+from torchft_plus.reduce.accumulation_sums import ScriptSums
 
 
 class LoaderHooks(NamedTuple):
@@ -29,22 +30,22 @@ class LoaderHooks(NamedTuple):
     expected: Callable[[], Mapping[str, int]]
     """Returns the positions of a checkpoint that the Manager has not loaded yet."""
     before_vote: Callable[[], None]
-    """Runs once in a step, after its first turn."""
+    """Runs once in a step, after its first accumulation."""
     after_vote: Callable[[], None]
     leave: Callable[[Left], None] = lambda _: None
     """Saves the framework's checkpoint, if the group has to. It may be called twice."""
 
 
 class FrameworkStep(Step):
-    """A ``Step`` that shows its turns. ``next`` begins its first batch."""
+    """A ``Step`` that shows its accumulations. ``next`` begins its first batch."""
 
     def __init__(
-        self, turns: Turns, shards: Sequence[int], epoch: int, first_batch: int, hooks: LoaderHooks
+        self, setup: StepSetup, assigned: Sequence[int], epoch: int, first_batch: int, hooks: LoaderHooks
     ) -> None:
-        super().__init__(turns, shards, epoch, first_batch)
-        self.is_first_turn = True
-        self.has_split_turn = False
-        """Whether this group has computed only some batches of a turn that counts."""
+        super().__init__(setup, assigned, epoch, first_batch)
+        self.is_first_accumulation = True
+        self.has_split_accumulation = False
+        """Whether this group has computed only some batches of an accumulation that counts."""
         self.advice = ""
         """Ends the errors about what the script has done with a batch, and names the framework's way to do it."""
         self._batches = self._with_hooks(self._batches, hooks)
@@ -55,69 +56,69 @@ class FrameworkStep(Step):
         return self._first_batch
 
     @property
-    def turn(self) -> list[Any]:
-        """The batches of the running turn. If the groups split turns, others may compute some of them."""
-        return self._turn
+    def accumulation(self) -> list[Any]:
+        """The batches of the running accumulation. If the groups split accumulations, others may compute some of them."""
+        return self._accumulation
 
     @property
     def index(self) -> int:
-        """The place of the running batch in ``turn``."""
+        """The place of the running batch in ``accumulation``."""
         return self._index
 
     @property
-    def begins_turn(self) -> bool:
-        """Whether the running batch is this group's first of its turn."""
+    def begins_accumulation(self) -> bool:
+        """Whether the running batch is this group's first of its accumulation."""
         return self._index == self._played[0]
 
     @property
-    def ends_turn(self) -> bool:
-        """Whether the running batch is this group's last of its turn."""
+    def ends_accumulation(self) -> bool:
+        """Whether the running batch is this group's last of its accumulation."""
         return self._index == self._played[-1]
 
     @property
-    def is_whole_turn(self) -> bool:
-        """Whether this group computes all batches of the running turn."""
-        return len(self._played) == len(self._turn)
+    def is_whole_accumulation(self) -> bool:
+        """Whether this group computes all batches of the running accumulation."""
+        return len(self._played) == len(self._accumulation)
 
     @property
     def virtual_rank(self) -> int:
-        """The rank of the stock job whose turn is running."""
+        """The rank of the stock job whose accumulation is running."""
         return self._virtual_rank
 
     @property
     def counts(self) -> bool:
-        """False in a turn whose gradients are dropped: that of a group without work, an audit's or a proof's."""
+        """False in an accumulation whose gradients are dropped: that of a group without work, an audit's or a proof's."""
         return self._role is Role.COUNTS
 
     def note_loss(self, loss: torch.Tensor) -> None:
         """Give the running batch's loss, for the message about a returning group that computes another gradient."""
         self._note_loss(loss)
 
-    def weigh_turn(self, tokens: float | torch.Tensor) -> None:
-        """Say that the losses of this turn add up to a mean over ``tokens`` tokens. Call it before every backward."""
-        self._weigh(float(tokens), whole_turn=True)
+    def weigh_accumulation(self, tokens: float | torch.Tensor) -> None:
+        """Say that the losses of this accumulation add up to a mean over ``tokens`` tokens. Call it before every backward."""
+        self._weigh(float(tokens), whole_accumulation=True)
 
     def let_fsdp_defer(self) -> None:
-        """Say that the framework makes FSDP2 reduce the gradients with the last batch of each turn, which is enough."""
-        sums = self._turns.sums
+        """Say that the framework makes FSDP2 reduce the gradients with the last batch of each accumulation, which is enough."""
+        sums = self._setup.sums
         assert isinstance(sums, ScriptSums)
         sums.fsdp.may_defer = True
 
     def seed(self, *purpose: str) -> None:
-        """Seed the global generators for the running batch again, after code that does not run in every turn."""
+        """Seed the global generators for the running batch again, after code that does not run in every accumulation."""
         self._seed_batch(*purpose)
 
     def gradients_were_cleared(self) -> None:
         """Call before the step's first backward if the framework has called ``zero_grad``, which does no harm there."""
-        self._turns.sums.batch_begins()
+        self._setup.sums.batch_begins()
 
     def advance(self, compute: Callable[[Any], object]) -> bool:
-        """Call after each backward of the first turn. Return whether the step has ended.
+        """Call after each backward of the first accumulation. Return whether the step has ended.
 
         Args:
-            compute: runs the forward and the backward of a batch. After the first turn it gets all further batches.
+            compute: runs the forward and the backward of a batch. After the first accumulation it gets all further batches.
         """
-        if not self.ends_turn:
+        if not self.ends_accumulation:
             next(self)
             return False
         for batch in self:
@@ -134,10 +135,10 @@ class FrameworkStep(Step):
 
     def _with_hooks(self, batches: Iterator[Any], hooks: LoaderHooks) -> Iterator[Any]:
         for batch in batches:
-            self.has_split_turn |= self.counts and not self.is_whole_turn
+            self.has_split_accumulation |= self.counts and not self.is_whole_accumulation
             yield batch
-            if self.is_first_turn and self.ends_turn:
-                self.is_first_turn = False
+            if self.is_first_accumulation and self.ends_accumulation:
+                self.is_first_accumulation = False
                 hooks.before_vote()
         hooks.after_vote()
 
@@ -145,8 +146,8 @@ class FrameworkStep(Step):
 class FrameworkLoader(StepLoader):
     """A ``StepLoader`` of ``FrameworkStep`` objects.
 
-    ``splits_turns`` returns whether the framework can compute some batches of a turn without the others. ``options`` are
-    those of ``StepLoader``.
+    ``splits_turns`` returns whether the framework can compute some batches of an accumulation without the others.
+    ``options`` are those of ``StepLoader``.
     """
 
     _adds_script_seed = True
@@ -161,21 +162,21 @@ class FrameworkLoader(StepLoader):
     ) -> None:
         self._hooks = hooks
         self._splits_turns, self._filler_epoch = splits_turns, -1
-        self._dealt: Sequence[int] = ()
-        """The quorum's numbers for this group's work in the running step."""
+        self._assigned: Sequence[int] = ()
+        """The indices of this group's micro-batches in the running step."""
         self._read_early: dict[int, list[Any]] = {}
-        """By shard, the turns that ``read_turns`` has read, until the step takes them."""
+        """By virtual group, the accumulations that ``read_ahead`` has read, until the step takes them."""
         super().__init__(manager, data, **options)
 
-    def read_turns(self) -> None:
+    def read_ahead(self) -> None:
         """Read the batches of the step that was just yielded, for a loop that does so before its hooks run."""
-        assert self._turns is not None
+        assert self._setup is not None
         proof = self._calls.proof
         proven = [proof.shard] if proof is not None and proof.repeats else []
-        for shard in self._turns.by_shard([*self._dealt, *proven]):
-            self._open(shard)
+        for virtual_group in self._setup.by_virtual_group([*self._assigned, *proven]):
+            self._open(virtual_group)
             with self._calls.computing():
-                self._read_early[shard] = self._read(shard)
+                self._read_early[virtual_group] = self._read(virtual_group)
 
     def script_tells_epoch(self, part: object) -> bool:
         """Return whether the script has called ``set_epoch`` on this part of its loader."""
@@ -197,27 +198,31 @@ class FrameworkLoader(StepLoader):
     def _as_split(self, function: LoaderFunction) -> Split:
         return self._hooks.split()
 
-    def _step_after_leaving(self, turns: Turns, left: Left) -> Iterator[Step]:
+    def _step_after_leaving(self, setup: StepSetup, left: Left) -> Iterator[Step]:
         self._hooks.leave(left)
-        return super()._step_after_leaving(turns, left)
+        return super()._step_after_leaving(setup, left)
 
     def _is_known_code(self) -> bool:
         return self._splits_turns()
 
-    def _new_step(self, turns: Turns, shards: Sequence[int], first_batch: int) -> FrameworkStep:
-        self._dealt = shards
+    def _new_step(self, setup: StepSetup, assigned: Sequence[int], first_batch: int) -> FrameworkStep:
+        self._assigned = assigned
         self._read_early = {}
-        return FrameworkStep(turns, shards, self.epoch, first_batch, self._hooks)
+        return FrameworkStep(setup, assigned, self.epoch, first_batch, self._hooks)
 
-    def _open(self, shard: int, position: int | None = None) -> None:
-        if shard not in self._read_early:
-            super()._open(shard, position)
+    def _open(self, virtual_group: int, position: int | None = None) -> None:
+        if virtual_group not in self._read_early:
+            super()._open(virtual_group, position)
 
-    def _read(self, shard: int) -> list[Any]:
-        return self._read_early.pop(shard) if shard in self._read_early else super()._read(shard)
+    def _read(self, virtual_group: int) -> list[Any]:
+        return (
+            self._read_early.pop(virtual_group)
+            if virtual_group in self._read_early
+            else super()._read(virtual_group)
+        )
 
     def _fill(self) -> list[Any]:
-        """Return as many batches as a turn that counts has, because the framework counts them."""
+        """Return as many batches as an accumulation that counts has, because the framework counts them."""
         if self._filler_epoch != self.epoch and not self._source.is_stream:
             # The script's hooks may change the dataset in each epoch, and an audit needs the same batch in all groups.
             self._filler, self._filler_epoch = [], self.epoch
