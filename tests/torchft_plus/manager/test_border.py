@@ -62,7 +62,7 @@ def hellos(*ranks: int, **fields: Any) -> dict[str, Any]:
         (9, {"progress": {"working": b"\xff" * 100_000}}, "does not represent"),
         (8, {"block": {"work": [{"replica_rank": 0}]}}, "the micro-batches of a member"),
         (8, {"block": {"work": [WORK, WORK]}}, "the micro-batches of a member"),
-        (8, {"block": {"work": [WORK | {"shards": [1, 1]}]}}, "a shard twice"),
+        (8, {"block": {"work": [WORK | {"shards": [1, 1]}]}}, "a micro-batch twice"),
         (9, tally(cohort(raw(weight=1, work=[WORK]))), "the micro-batches of a member"),
         (9, tally(cohort(own=raw(work=[{"replica_rank": 6}]))), "the micro-batches of a member"),
         (9, tally(), "each member"),
