@@ -1,4 +1,4 @@
-"""One adapter for each supported torchtitan, behind one interface."""
+"""The adapters for the supported versions of torchtitan, behind one interface. 0.4 and 0.5 share one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.unused_keys import drop_unused
 from torchft_plus.titan.v04 import contract
 
-ADAPTERS = {(0, minor): f"torchft_plus.titan.v0{minor}.trainer" for minor in (2, 3, 4)}
+ADAPTERS = {(0, minor): f"torchft_plus.titan.v0{min(minor, 4)}.trainer" for minor in (2, 3, 4, 5)}
 
 
 class StockLoaders(NamedTuple):

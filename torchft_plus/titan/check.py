@@ -85,7 +85,7 @@ def micro_batches_of(run: RunFile, config: TitanConfig) -> tuple[int | None, int
     training: dict[str, Any] = config.tables.get("training", {})
     degrees = {name: max(1, table.get(f"{name}_degree", 1)) for name in _DEGREES}
     local = max(1, training.get("local_batch_size", 8))
-    sequences = local // config.made.training.max_context_length if config.batch_in_tokens else local
+    sequences = local // training["seq_len"] if config.batch_in_tokens else local
     parts = 1 if degrees["pipeline_parallel"] > 1 else max(1, sequences)
     if (size := training.get("global_batch_size", -1)) <= 0:
         return 0, parts
@@ -173,7 +173,7 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
     has_full_pass = validation.get("enable") and validation.get("steps", -1) == -1
     if has_full_pass and version >= (0, 4) and shard * degrees["data_parallel_replicate"] > 1:
         raise ConfigError(
-            f"{'validator' if config.function else 'validation'}.steps is -1 (the whole dataset), which torchtitan 0.4"
+            f"{'validator' if config.function else 'validation'}.steps is -1 (the whole dataset), which this torchtitan"
             " cannot validate with several data-parallel ranks in a group: set a positive number of steps."
         )
 

@@ -74,7 +74,7 @@ def prepare(torchtitan: tuple[int, int]) -> list[str]:
 
 @functools.cache
 def _fall_back_to_builtin_flash_attention() -> None:
-    """Use torch's own FlashAttention 2 if the package that torchtitan 0.4 requires on Hopper or Blackwell is missing.
+    """Use torch's own FlashAttention 2 if the package that torchtitan requires on Hopper or Blackwell is missing.
 
     The choice is made when a model is built, because it initializes the GPU driver.
     """
@@ -83,14 +83,14 @@ def _fall_back_to_builtin_flash_attention() -> None:
 
     @functools.cache
     def installed() -> str | None:
-        name = preferred()
         try:
+            name = preferred()  # Since 0.5, this raises ValueError if the package is missing.
             if name in FLASH_MODULES:
                 importlib.import_module(FLASH_MODULES[name])
-        except ImportError as error:
+        except (ImportError, ValueError) as error:
             logger.warning(
-                "torchtitan prefers %s on this GPU, but it cannot be imported (%s): using torch's slower FlashAttention 2",
-                name,
+                "the attention that torchtitan prefers on this GPU cannot be imported (%s): using torch's slower"
+                " FlashAttention 2",
                 error,
             )
             return None

@@ -7,9 +7,13 @@ import re
 
 from torchft_plus.config.strict_table import ConfigError
 
-LEAST_TORCHTITAN, NEWEST_TESTED_TORCHTITAN = (0, 2, 2), (0, 4, 0)
-"""A newer torchtitan runs with the newest adapter if it passes the check in ``v04.contract``."""
-TORCH_RANGES = {(0, 2): ((2, 13), (2, 14)), (0, 3): ((2, 13), (2, 14)), (0, 4): ((2, 15), (2, 16))}
+LEAST_TORCHTITAN = (0, 2, 2)
+TORCH_RANGES = {
+    (0, 2): ((2, 13), (2, 14)),
+    (0, 3): ((2, 13), (2, 14)),
+    (0, 4): ((2, 15), (2, 16)),
+    (0, 5): ((2, 16), (2, 16)),
+}
 """For each torchtitan: the oldest torch that works with it, and the newest that it was tested with."""
 BELOW_TOKENIZERS = (1, 0, 0)
 """torchtitan accepts any version, but tokenizers 1.0 has neither ``Tokenizer.encode`` nor trainers."""
@@ -54,8 +58,9 @@ def check(torchtitan: str | None, torch: str | None, tokenizers: str | None = No
     adapter = _adapter(torchtitan)
     least, tested = TORCH_RANGES[adapter]
     if numbers(torch)[:2] < least:
+        fitting = [other for other, (needed, _) in TORCH_RANGES.items() if needed <= numbers(torch)[:2]]
         keep_torch = (
-            ', or keep torch and pip install "torchtitan==0.3.*"' if numbers(torch) >= (2, 13) else ""
+            f', or keep torch and pip install "torchtitan=={_text(max(fitting))}.*"' if fitting else ""
         )
         raise ConfigError(
             f"torch {torch} is too old for torchtitan {torchtitan}, which needs {_text(least)} or newer:"
@@ -69,9 +74,11 @@ def check(torchtitan: str | None, torch: str | None, tokenizers: str | None = No
 
 
 def untested_torchtitan() -> str | None:
-    """Return the installed version of torchtitan if it is newer than any that this plugin was tested with."""
+    """Return the installed version of torchtitan if it must pass the check in ``v04.contract``."""
     torchtitan = installed("torchtitan")
-    return torchtitan if torchtitan and numbers(torchtitan) > NEWEST_TESTED_TORCHTITAN else None
+    if torchtitan is None or (adapter := _adapter(torchtitan)) < (0, 4):
+        return None
+    return torchtitan if numbers(torchtitan) > (*adapter, 0) else None
 
 
 def warnings() -> list[str]:
@@ -93,7 +100,7 @@ def warnings() -> list[str]:
 
 
 def _adapter(torchtitan: str) -> tuple[int, int]:
-    return min(numbers(torchtitan), NEWEST_TESTED_TORCHTITAN)[:2]
+    return min(numbers(torchtitan)[:2], max(TORCH_RANGES))
 
 
 def _text(version: tuple[int, int]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import os
 import re
 import time
 from collections.abc import Sequence
@@ -73,10 +74,10 @@ class StockCheckpoints:
         files, folder = url_to_fs(path)
         return any(files.isfile(f"{folder}/{mark}") for mark in _MARKS)
 
-    def _files_in(self, step: int) -> list[Any]:
+    def _files_in(self, path: str) -> list[Any]:
         """Return the names, sizes and times of a checkpoint's files."""
         with contextlib.suppress(Exception):
-            files, folder = url_to_fs(self.path_of(step))
+            files, folder = url_to_fs(path)
             return files.ls(folder, detail=True)
         return []
 
@@ -92,20 +93,22 @@ class StockCheckpoints:
         steps = {int(match[1]) for name in names if (match := re.fullmatch(r"step-(\d+)", name))}
         return sorted((step for step in steps if self._is_complete(self.path_of(step))), reverse=True)
 
-    def path_of(self, step: int) -> str:
-        return self._checkpointer._create_checkpoint_id(step)
+    def path_of(self, step: int, last_step: bool = False) -> str:
+        if last_step and hasattr(self._checkpointer, "_create_last_step_id"):
+            return self._checkpointer._create_last_step_id(step)
+        return os.path.join(self.folder, f"step-{step}")
 
     def is_export(self, step: int) -> bool:
         files, folder = url_to_fs(self.path_of(step))
         return files.isfile(f"{folder}/{_EXPORT_MARK}")
 
-    def remove(self, step: int) -> None:
-        path = self.path_of(step)
+    def remove(self, step: int, last_step: bool) -> None:
+        path = self.path_of(step, last_step)
         with contextlib.suppress(Exception):  # Each library behind fsspec has its own exceptions.
             files, folder = url_to_fs(path)
             files.invalidate_cache()
             # torchtitan overwrites in place, so an earlier checkpoint is intact only if the save has not touched it.
-            is_untouched = step > self._saving or self._files_in(step) == self._files_before
+            is_untouched = step > self._saving or self._files_in(path) == self._files_before
             if not (is_untouched and self._is_complete(path)):
                 remove_failed_save(folder, files if "://" in path else None)
 
@@ -148,7 +151,7 @@ class StockCheckpoints:
         self._saving = step
         url_to_fs(self.folder)[0].invalidate_cache()  # Other groups may have written since.
         is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
-        self._files_before = self._files_in(step) if is_first_rank else []
+        self._files_before = self._files_in(self.path_of(step, last_step)) if is_first_rank else []
         return bool(self._save(step, last_step=last_step))
 
     def is_asynchronous(self) -> bool:

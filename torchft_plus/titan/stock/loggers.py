@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import re
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
+from torchft_plus.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
@@ -25,9 +27,26 @@ def curves_for_loggers(module: str, plugin: TitanConfig, curves: list[Curve]) ->
         plugin: The validated configuration.
         curves: Receives the curves.
     """
-    stock: Any = importlib.import_module(module)
+    tensorboard, wandb = _builders(plugin, curves)
+    with replaced(importlib.import_module(module), TensorBoardLogger=tensorboard, WandBLogger=wandb):
+        yield
 
-    def tensorboard(log_dir: str, tag: str | None = None) -> Curve:
+
+def with_curves(metrics: Any, plugin: TitanConfig, curves: list[Curve]) -> Any:
+    """Return a copy of torchtitan 0.5's ``metrics`` config whose loggers are built as in ``curves_for_loggers``."""
+    stock = importlib.import_module("torchtitan.observability.metrics")
+    kinds = (stock.TensorBoardLogger.Config, stock.WandBLogger.Config)
+    shared = {
+        kind: type("Config", (kind,), {"build": staticmethod(build)})()
+        for kind, build in zip(kinds, _builders(plugin, curves), strict=True)
+    }
+    return dataclasses.replace(
+        metrics, loggers=[shared.get(type(config), config) for config in metrics.loggers]
+    )
+
+
+def _builders(plugin: TitanConfig, curves: list[Curve]) -> tuple[Callable[..., Curve], Callable[..., Curve]]:
+    def tensorboard(log_dir: str, tag: str | None = None, config_dict: Any = None) -> Curve:
         curves.append(Curve(TensorBoardSink(*_shared_folder(log_dir, plugin)), tag))
         return curves[-1]
 
@@ -37,12 +56,7 @@ def curves_for_loggers(module: str, plugin: TitanConfig, curves: list[Curve]) ->
         curves.append(Curve(WandbSink(log_dir, config, _shared_folder(log_dir, plugin)[1]), tag))
         return curves[-1]
 
-    loggers = stock.TensorBoardLogger, stock.WandBLogger
-    stock.TensorBoardLogger, stock.WandBLogger = tensorboard, wandb
-    try:
-        yield
-    finally:
-        stock.TensorBoardLogger, stock.WandBLogger = loggers
+    return tensorboard, wandb
 
 
 def _shared_folder(log_dir: str, plugin: TitanConfig) -> tuple[str, str]:

@@ -6,7 +6,7 @@ import itertools
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, SupportsFloat
 
 import torch
 
@@ -122,9 +122,13 @@ class StockPort(TrainerPort):
             self._checkpointer.save = lambda curr_step, last_step=False: events.save_checkpoint(
                 curr_step, last_step
             )
-        _intercept_log(self._trainer.metrics_processor, events)
+        self._intercept_log(events)
         if hasattr(self._trainer, "validator"):
             _intercept_validator(self._trainer.validator, events)
+
+    def _intercept_log(self, events: Events) -> None:
+        processor = self._trainer.metrics_processor
+        processor.log = committed_log(processor.log, processor, events)
 
     def _update(self, step_optimizers: Callable[[], object]) -> Callable[[], object]:
         """Return the function that applies one step's gradients. A joiner replays it for each recorded step."""
@@ -147,22 +151,22 @@ class StockPort(TrainerPort):
             vars(holder).clear()
 
 
-def _intercept_log(processor: Any, events: Events) -> None:
-    log = processor.log
+def committed_log(log: Callable[..., None], processor: Any, events: Events) -> Callable[..., None]:
+    """Wrap ``log`` of the metrics processor, so that it logs only committed steps, with the values of the whole run."""
 
     def log_committed(
-        step: int, global_avg_loss: float, global_max_loss: float, *rest: Any, **named: Any
+        step: int, global_avg_loss: SupportsFloat, global_max_loss: SupportsFloat, *rest: Any, **named: Any
     ) -> None:
-        if (found := events.values_to_log(global_avg_loss)) is None:
+        if (found := events.values_to_log(float(global_avg_loss))) is None:
             return
         loss, values = found
         # torchtitan divides by the number of batches read since the last log, which may be zero.
         if not processor.data_loading_times:
             processor.data_loading_times.append(0.0)
         more = {**(named.pop("extra_metrics", None) or {}), **values}
-        log(step, loss, max(loss, global_max_loss), *rest, extra_metrics=more, **named)
+        log(step, loss, max(loss, float(global_max_loss)), *rest, extra_metrics=more, **named)
 
-    processor.log = log_committed
+    return log_committed
 
 
 class _BatchCounter:

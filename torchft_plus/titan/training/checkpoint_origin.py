@@ -32,7 +32,7 @@ def other_version_advice(path: str) -> str | None:
     """Return how to resume from the checkpoint at ``path`` if another torchtitan wrote it, and otherwise None."""
     writer = written_by(_keys(path))
     installed = "{}.{}".format(*versions.check_installed())
-    if writer is None or writer == installed:
+    if writer is None or writer == min(installed, "0.4"):  # 0.5 has the keys of 0.4.
         return None
     return (
         f"torchtitan {writer} wrote it, and {installed} stores the weights differently. To continue this run, install"

@@ -164,7 +164,7 @@ class Disk:
                     port.wait_for_staging()
             else:
                 save.resumable = self._checkpoints.save(step, last_step)
-            if "://" not in (path := port.path_of(step)):
+            if "://" not in (path := port.path_of(step, last_step)):
                 save.paths = [os.path.abspath(path)]
             save.background = port.upload()
 
@@ -177,7 +177,7 @@ class Disk:
             periodic=port.is_asynchronous() and not every_group,
             probe=port.list_folder,  # torchtitan looks for old checkpoints on the training thread.
             # A partial checkpoint would use disk space and count among the newest ones that are kept.
-            discard=lambda: port.remove(step),
+            discard=lambda: port.remove(step, last_step),
         )
         if save.written and save.background is not None and not self._has_staged:
             # The first copy also pins its memory, which may take longer than a step is allowed to. The other groups wait: if

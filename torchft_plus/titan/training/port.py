@@ -59,15 +59,15 @@ class CheckpointPort(Protocol):
         """Return the steps of the completely written checkpoints, newest first."""
         ...
 
-    def path_of(self, step: int) -> str:
-        """Return the folder of a step's checkpoint."""
+    def path_of(self, step: int, last_step: bool = False) -> str:
+        """Return the folder of a step's checkpoint. Since 0.5, a final save of only the weights is in ``exports``."""
         ...
 
     def is_export(self, step: int) -> bool:
         """Return whether a step's folder holds weights in Hugging Face's format."""
         ...
 
-    def remove(self, step: int) -> None:
+    def remove(self, step: int, last_step: bool) -> None:
         """Remove what there is of a step's checkpoint, as far as the storage allows."""
         ...
 

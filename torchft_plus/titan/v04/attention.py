@@ -1,17 +1,20 @@
-"""Attention for torchtitan 0.4 on CPUs, where varlen attention has no kernel and flex attention has no backward."""
+"""Attention for torchtitan 0.4 and 0.5 on CPUs, where varlen attention has no kernel and flex attention has no backward."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any
+from typing import Any, cast
 
 import torch
+from torchtitan.models.common import attention
 from torchtitan.models.common.attention import (
     FlexInnerAttention,
     SlidingWindowFlexInnerAttention,
     VarlenInnerAttention,
 )
+
+from torchft_plus.titan.v04.new_names import SINCE_0_5
 
 
 def use_plain_attention(model: Any) -> None:
@@ -22,9 +25,17 @@ def use_plain_attention(model: Any) -> None:
     VarlenInnerAttention.forward = _forward
     for _, found, parent, key in list(model.traverse(FlexInnerAttention.Config)):
         if type(found) in (FlexInnerAttention.Config, SlidingWindowFlexInnerAttention.Config):
-            window = (getattr(found, "window_size", 0) - 1, 0)
-            varlen = VarlenInnerAttention.Config(sharding_config=found.sharding_config, window_size=window)
-            setattr(parent, key, varlen)
+            setattr(parent, key, _as_varlen(found))
+
+
+def _as_varlen(flex: Any) -> Any:
+    sharding = flex.sharding_config
+    if type(flex) is FlexInnerAttention.Config:
+        return VarlenInnerAttention.Config(sharding_config=sharding)
+    if SINCE_0_5:
+        sliding = cast(Any, attention).SlidingWindowVarlenInnerAttention
+        return sliding.Config(sharding_config=sharding, sliding_window_size=flex.sliding_window_size)
+    return VarlenInnerAttention.Config(sharding_config=sharding, window_size=(flex.window_size - 1, 0))
 
 
 def _forward(
@@ -53,7 +64,7 @@ def _forward(
     outputs: list[torch.Tensor] = []
     normalizers: list[torch.Tensor] = []
     for query, key, value in zip(q, k, v, strict=True):
-        mask = _window_mask(query.shape[1], *self.window_size)
+        mask = _window_mask(query.shape[1], *(attention_metadata if SINCE_0_5 else self).window_size)
         # With a batch dimension torch picks a kernel that does not store the scores.
         attended = torch.nn.functional.scaled_dot_product_attention(
             query[None], key[None], value[None], attn_mask=mask, scale=factor

@@ -1,10 +1,11 @@
-"""Converts the validated configuration, which uses torchtitan 0.2.2's names, to 0.4.x's ``Trainer.Config``."""
+"""Converts the validated configuration, which uses torchtitan 0.2.2's names, to the ``Trainer.Config`` of 0.4 or 0.5."""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
 import importlib
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -38,7 +39,6 @@ from torchtitan.models.common.attention.mla import MLAAttention
 from torchtitan.models.common.config_utils import decoder_vocab_size
 from torchtitan.models.common.moe import RoundRobinTokenChoiceTopKRouter, TokenChoiceTopKRouter
 from torchtitan.observability.metrics import MetricsProcessor
-from torchtitan.observability.profiler import Profiler
 from torchtitan.tools.garbage_collector import GarbageCollector
 from torchtitan.trainer import Trainer
 
@@ -50,9 +50,18 @@ from torchft_plus.titan.fields import with_values
 from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.v04.attention import use_plain_attention
 from torchft_plus.titan.v04.flags import parse_flags
+from torchft_plus.titan.v04.new_names import (
+    SINCE_0_5,
+    VERSION,
+    installed_name,
+    set_value,
+    translated,
+    value_of,
+)
 
-_table = functools.partial(Table, version="0.4")
+_table = functools.partial(Table, version=VERSION)
 
+_REGIONS = "model.local_compile_regions"
 _FIXED_BY_TABLES = (
     "dump_folder",
     "checkpointer",
@@ -60,15 +69,16 @@ _FIXED_BY_TABLES = (
     "parallelism.",
     "training.num_tokens_per_",
     "training.max_context_length",
+    "model.max_context_length",
 )
 """Fields from which the model, the batch or the groups' folders are derived before command line flags are applied."""
 
 
 def trainer_config(config: TitanConfig) -> Trainer.Config:
-    """Convert the run file's tables, and apply the flags in ``config.native``, which use the names of 0.4.
+    """Convert the run file's tables, and apply the flags in ``config.native``, which use the names of ``Trainer.Config``.
 
     Raises:
-        ConfigError: A value has no equivalent in torchtitan 0.4, or torchtitan rejects it.
+        ConfigError: A value has no equivalent in the installed torchtitan, or torchtitan rejects it.
     """
     flags = parse_flags(config.native)
     for name in flags:
@@ -88,14 +98,15 @@ def fit_to_machine(made: Any) -> list[str]:
     if torch.accelerator.is_available():
         return []
     use_plain_attention(made.model)
-    made.model.local_compile_regions = []
+    set_value(made, _REGIONS, [])
     return [
-        "without a GPU, attention runs in plain PyTorch and model.local_compile_regions is empty by default"
+        f"without a GPU, attention runs in plain PyTorch and {installed_name(_REGIONS)} is empty by default"
     ]
 
 
 def with_dotted_values(made: Any, values: dict[str, Any]) -> Any:
     """Return a validated copy of torchtitan's config ``made`` with ``values`` set. Raises ConfigError."""
+    made, values = translated(made, values)
     nested: dict[str, Any] = {}
     for name, value in values.items():
         *path, key = name.split(".")
@@ -124,7 +135,7 @@ def stock_dataset(name: str, key: str) -> Any:
 
 
 def _convert(tables: Tables) -> Trainer.Config:
-    conversion.refuse_dropped_tables(tables, "0.4")
+    conversion.refuse_dropped_tables(tables, VERSION)
     job, training, checkpoint, debug = (
         _table(tables, name) for name in ("job", "training", "checkpoint", "debug")
     )
@@ -141,6 +152,19 @@ def _convert(tables: Tables) -> Trainer.Config:
             setattr(parent, key, RoundRobinTokenChoiceTopKRouter.Config(**shared))
     assets = _table(tables, "model").rename(hf_assets_path="tokenizer_path")
     saves, seeds = checkpoint.take("enable"), checkpoint.take("create_seed_checkpoint", False)
+    metrics = _table(tables, "metrics")
+    # These are set afterwards, by their names in 0.4, because 0.5 keeps them elsewhere.
+    moved = {f"profiler.{key}": value for key, value in tables.get("profiling", {}).items()}
+    for key in ("dtype", "mixed_precision_param", "mixed_precision_reduce", "enable_cpu_offload"):
+        moved[f"training.{key}"] = training.take(key)
+    for key in ("enable_tensorboard", "enable_wandb"):
+        moved[f"metrics.{key}"] = metrics.take(key)
+    # 0.2.2 has no CUDA graphs, and gradient hooks do not run in a replay.
+    of_version = (
+        {"disable_accelerator_graphs": True}
+        if SINCE_0_5
+        else {"disable_cuda_graphs": True, "max_context_length": length}
+    )
     # The arguments are evaluated in order, and `training.build` needs the other keys of its table to be taken.
     made = Trainer.Config(
         model=model,
@@ -158,17 +182,15 @@ def _convert(tables: Tables) -> Trainer.Config:
         ),
         training=training.build(
             TrainingConfig,
-            max_context_length=length,
             num_tokens_per_microbatch_per_dp_rank=micro_rows * length,
             num_tokens_per_train_step=global_rows * length if global_rows > 0 else -1,
-            disable_cuda_graphs=True,  # 0.2.2 has none, and gradient hooks do not run in a replay.
+            **of_version,
         ),
         checkpointer=checkpoint.build(CheckpointManager.Config) if saves else None,
         create_seed_checkpoint=seeds,
         validator=_validator(tables),
         activation_remat=_activation_remat(tables.get("activation_checkpoint", {})),
-        metrics=_table(tables, "metrics").build(MetricsProcessor.Config),
-        profiler=_table(tables, "profiling").build(Profiler.Config),
+        metrics=metrics.build(MetricsProcessor.Config),
         comm=_comm(_table(tables, "comm")),
         debug=debug.build(
             DebugConfig,
@@ -180,7 +202,7 @@ def _convert(tables: Tables) -> Trainer.Config:
         ),
     )
     job.finish()
-    return made
+    return with_dotted_values(made, {key: value for key, value in moved.items() if value is not None})
 
 
 def _parallelism(table: Table, rows: int) -> tuple[ParallelismConfig, int]:
@@ -219,11 +241,13 @@ def _model(tables: Tables, length: int, parallelism: ParallelismConfig) -> Any:
         build, flavors = module.build_model_config, module.MODEL_FLAVORS
     except (ImportError, AttributeError) as error:
         raise ConfigError(
-            f"model.name is {name!r}, which torchtitan 0.4 cannot load here ({error})"
+            f"model.name is {name!r}, which torchtitan {VERSION} cannot load here ({error})"
             f"{': use torchtitan 0.2.2' if name == 'llama4' else ''}."
         ) from error
     flavor, options = conversion.split_flavor(table.get("flavor", "debugmodel"), flavors, name)
     has_gpu = torch.accelerator.is_available()
+    if SINCE_0_5 and has_gpu and name == "gpt_oss":
+        options.setdefault("attn_backend", "flex")  # With varlen attention, its sinks need FlashAttention 4.
     transforms: list[Any] = []
     if parallelism.context_parallel_degree > 1:
         # As in 0.2.2, keys and values are all-gathered. That needs flex attention, so CPUs use Ulysses.
@@ -234,6 +258,9 @@ def _model(tables: Tables, length: int, parallelism: ParallelismConfig) -> Any:
             VarlenInnerAttention: UlyssesVarlenInnerAttention,
             MLAAttention: AllGatherKVMLAFlexAttention if has_gpu else UlyssesMLAAttention,
         }
+        if SINCE_0_5:
+            stock: Any = importlib.import_module("torchtitan.models.common.attention.cp_attention")
+            kernels[stock.SlidingWindowVarlenInnerAttention] = stock.UlyssesSlidingWindowVarlenInnerAttention
         transforms.append(ContextParallelTransform(inner_attention_map=kernels))
     asynchronous = tables.get("parallelism", {}).get("enable_async_tensor_parallel")
     if asynchronous and parallelism.tensor_parallel_degree > 1:
@@ -245,11 +272,13 @@ def _model(tables: Tables, length: int, parallelism: ParallelismConfig) -> Any:
         use_plain_attention(model)
     compiler = tables.get("compile", {})
     components = compiler.get("components", ("model", "loss")) if compiler.get("enable") else ()
-    model.local_compile_regions = [
+    root = SimpleNamespace(model=model)
+    regions = [
         region
-        for region in model.local_compile_regions
+        for region in value_of(root, _REGIONS)
         if ("loss" if region == "loss" else "model") in components
     ]
+    set_value(root, _REGIONS, regions)
     return transform_model_config_(model, transforms)
 
 
@@ -278,7 +307,7 @@ def _validator(tables: Tables) -> Any:
     table = _table(tables, "validation")
     if not table.take("enable"):
         return None
-    conversion.take_validation_shape(table, tables, "0.4")
+    conversion.take_validation_shape(table, tables, VERSION)
     return table.build(Validator.Config, dataloader=_dataloader(table, "validation", "c4_validation"))
 
 
@@ -286,7 +315,7 @@ def _activation_remat(table: dict[str, Any]) -> Any:
     mode = table.get("mode", "selective")
     if mode == "memory_budget":
         raise ConfigError(
-            'activation_checkpoint.mode is "memory_budget", which has no counterpart in torchtitan 0.4:'
+            f'activation_checkpoint.mode is "memory_budget", which has no counterpart in torchtitan {VERSION}:'
             ' use "selective" or "full", or torchtitan 0.3.'
         )
     kind = FullActivationRematConfig if mode == "full" else DefaultActivationRematConfig
@@ -297,6 +326,6 @@ def _comm(table: Table) -> Any:
     mode = table.take("mode", "default")
     if mode == "local_tensor":
         raise ConfigError(
-            'comm.mode is "local_tensor", which has no counterpart in torchtitan 0.4: remove it, or use torchtitan 0.3.'
+            f'comm.mode is "local_tensor", which has no counterpart in torchtitan {VERSION}: remove it, or use torchtitan 0.3.'
         )
     return table.build(CommConfig, backend="fake" if mode == "fake_backend" else "default")

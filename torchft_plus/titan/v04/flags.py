@@ -34,7 +34,7 @@ def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:
         found = re.fullmatch(r"--(\w[\w.-]*)(?:=(.*))?", word, re.DOTALL)
         if found is None:
             raise ConfigError(
-                f"{word!r} is not understood with torchtitan 0.4: write --table.key value, or set it in the recipe."
+                f"{word!r} is not understood with this torchtitan: write --table.key value, or set it in the recipe."
             )
         name, text = found[1].replace("-", "_"), found[2]
         if text is None and rest and not re.match(f"--|{_SUBCOMMAND}", rest[0]):

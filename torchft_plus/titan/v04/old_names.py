@@ -1,4 +1,4 @@
-"""Translates the keys that override a torchtitan 0.3 config function, so that such a run file works on 0.4."""
+"""Translates the keys that override a torchtitan 0.3 config function, so that such a run file works on newer ones."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from torchtitan.components.data import (
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.fields import typed_value
 from torchft_plus.titan.v04.config import dataset_at, stock_dataset
+from torchft_plus.titan.v04.new_names import installed_name, value_of
 
 _RENAMED = {
     r"training\.seq_len$": "training.max_context_length",
@@ -34,13 +35,13 @@ _MICRO_ROWS = "pipeline_parallel_microbatch_size"
 
 
 def renamed(values: dict[str, Any]) -> dict[str, Any]:
-    """Return ``values``, whose keys are dotted names, with the names of 0.3 replaced where only the name changed."""
+    """Return ``values``, whose keys are dotted names, with older names replaced where only the name changed."""
     result: dict[str, Any] = {}
     for name, value in values.items():
         for old, new in _RENAMED.items():
             name = re.sub(f"^{old}", new, name)
         # This one is not a field of `parallelism` any more, and must not reach the recipe.
-        result[_MICRO_ROWS if name == f"parallelism.{_MICRO_ROWS}" else name] = value
+        result[_MICRO_ROWS if name == f"parallelism.{_MICRO_ROWS}" else installed_name(name)] = value
     return result
 
 
@@ -117,7 +118,7 @@ def _set_batch(made: Any, values: dict[str, Any]) -> bool:
     def take(key: str, default: int | None = None) -> Any:
         return typed_value(values.pop(key), int, key) if key in values else default
 
-    length = made.training.max_context_length
+    length = value_of(made, "training.max_context_length")
     rows, global_rows = take("training.local_batch_size"), take("training.global_batch_size")
     micro_rows = take(_MICRO_ROWS)
     key = "parallelism.pipeline_parallel_degree"

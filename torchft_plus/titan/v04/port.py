@@ -69,7 +69,7 @@ class Port(StockPort):
     def timed(self, batches: Iterable[Batch]) -> Iterator[Batch]:
         """Tokens are counted in ``compute`` instead: a step first resets the count, and its batches may be prefetched."""
         for batch in self._trainer.microbatch_generator(batches):
-            self.count_throughput(-self._training.num_tokens_per_microbatch_per_dp_rank)
+            self._processor.ntokens_since_last_log -= self._training.num_tokens_per_microbatch_per_dp_rank
             yield batch
 
     def loader_state(self, loader: Loader) -> Stateful:
@@ -113,10 +113,15 @@ class Port(StockPort):
     def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:
         """Run the ``forward_backward`` of the underlying engine class."""
         batches = sum(map(len, microbatch_groups))
-        self.count_throughput(batches * self._training.num_tokens_per_microbatch_per_dp_rank)
+        self._processor.ntokens_since_last_log += (
+            batches * self._training.num_tokens_per_microbatch_per_dp_rank
+        )
         return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
 
     def accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
+        return self._accumulate(batches, counts, valid_tokens).loss
+
+    def _accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> Any:
         """The result must not depend on which other micro-batches this group computes.
 
         The counts of routed tokens and of further objectives are therefore scaled like the valid tokens, and an
@@ -142,7 +147,11 @@ class Port(StockPort):
                 microbatch_groups=[list(batches)],
                 global_loss_token_counts=scaled[: losses.numel()].reshape(losses.shape),
                 global_routing_token_counts=scaled[losses.numel() :].reshape(routed.shape),
-            ).loss
+            )
+
+    def results_for(self, placeholder: Any) -> dict[str, Any]:
+        """Return the fields of ``ForwardBackwardResult`` besides the loss, for a step that was given placeholders."""
+        return {"loss_metrics": []}
 
     def loss_difference(self, batch: Batch) -> str:
         return self._batch_losses.difference(batch)

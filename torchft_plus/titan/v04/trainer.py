@@ -1,4 +1,4 @@
-"""The fault-tolerant trainer for torchtitan 0.4.x. It overrides public methods only."""
+"""The fault-tolerant trainer for torchtitan 0.4 and 0.5. It overrides public methods only."""
 
 from __future__ import annotations
 
@@ -23,13 +23,16 @@ from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
 from torchft_plus.titan.setup_errors import setting_up
-from torchft_plus.titan.stock.loggers import curves_for_loggers
+from torchft_plus.titan.stock.loggers import curves_for_loggers, with_curves
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.config import trainer_config
 from torchft_plus.titan.v04.hooks import refuse_qk_clip, refuse_unknown_hooks
 from torchft_plus.titan.v04.loader_state import LoaderState, to_stock, write_cursors_as_json
+from torchft_plus.titan.v04.new_names import SINCE_0_5, value_of
 from torchft_plus.titan.v04.port import Port
+from torchft_plus.titan.v04.port_0_5 import Port05
+from torchft_plus.titan.v04.refusals import refuse_cuda_graphs, refuse_features_of_0_5
 from torchft_plus.titan.v04.sources import with_shared_sources
 
 
@@ -43,14 +46,17 @@ class FaultTolerantEngine(TrainingEngine):
         # Logged auxiliary losses are divided by these counts, which an earlier incarnation in this process has left.
         AuxLoss._group_counts.clear()  # pyright: ignore[reportPrivateUsage]
         super().__init__(config, *arguments, **named)
-        compiles = bool(self.model_config.local_compile_regions)
+        compiles = bool(value_of(config, "model.local_compile_regions"))
         self.ft_session.groups_formed(
             self.device,
             trains=not config.create_seed_checkpoint,
             compiles=compiles,
             pipeline_degree=self.parallelism_context.pp,
         )
-        # Overrides have been applied by now, and the trainer builds its dataloader next.
+        # Overrides have been applied by now, and the trainer builds its loggers and its dataloader next.
+        refuse_features_of_0_5(config)
+        if SINCE_0_5:
+            config.metrics = with_curves(config.metrics, self.ft_session.plugin, self.ft_session.curves)
         config.dataloader = _sharded(config.dataloader, self.ft_session)
 
     def initialize(self, **named: Any) -> None:
@@ -76,7 +82,9 @@ class FaultTolerantEngine(TrainingEngine):
         if not results and not are_stock([self.ft_trainer]):
             self.ft_session.check_placeholders([one for group in named["microbatch_groups"] for one in group])
         self.ft_session.compute_and_vote()
-        return results[0]._replace(loss=self.loss) if results else ForwardBackwardResult(self.loss, [])
+        if results:
+            return results[0]._replace(loss=self.loss)
+        return ForwardBackwardResult(self.loss, **self._ft_port.results_for(named["microbatch_groups"][0][0]))
 
     def stock_forward_backward(self, **named: Any) -> ForwardBackwardResult:
         """Run the ``forward_backward`` of the underlying engine class."""
@@ -118,10 +126,8 @@ class FaultTolerantTrainer(Trainer):
         bases, members = (FaultTolerantEngine, self.engine_cls), {"ft_session": session, "ft_trainer": self}
         self.engine_cls = cast(Any, type(self.engine_cls.__name__, bases, members))
         write_cursors_as_json()
-        with (
-            setting_up(),
-            curves_for_loggers("torchtitan.observability.metrics", self.plugin, session.curves),
-        ):
+        patched_loggers = curves_for_loggers("torchtitan.observability.metrics", self.plugin, session.curves)
+        with setting_up(), nullcontext() if SINCE_0_5 else patched_loggers:
             super().__init__(config)
         if not isinstance(self.engine, FaultTolerantEngine):
             raise ConfigError(
@@ -130,12 +136,20 @@ class FaultTolerantTrainer(Trainer):
             )
         refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
         refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
-        session.built(Port(session, self))
+        session.built((Port05 if SINCE_0_5 else Port)(session, self))
 
     @property
     def manager(self) -> Manager:
         """The Manager of this rank. Available once training has started."""
         return self.ft_session.manager
+
+    def train(self) -> None:
+        """Train. Return normally if the group leaves with status 0, because only then does 0.5 close the trainer."""
+        try:
+            super().train()
+        except SystemExit as end:
+            if end.code != 0:
+                raise
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """See ``Session.train_step``. ``data_iterator`` is ignored, since the session provides the batches."""
@@ -177,26 +191,6 @@ def _sharded(config: Any, session: Session) -> Any:
     return _copy_as(type("Config", (type(config),), {"build": build}), config)
 
 
-def _check_cuda_graphs(config: TitanConfig, made: Any) -> None:
-    """Allow the graph of a whole forward and backward in windows, which have no gradient hooks and set weights in place."""
-    if made.training.disable_cuda_graphs:
-        return
-    if config.fault_tolerance.windows.semi_sync_method is None:
-        raise ConfigError(
-            "training.disable_cuda_graphs is false, but gradient hooks do not run in a CUDA graph replay: remove"
-            " the setting, or use DiLoCo."
-        )
-    for key, is_set in (
-        ("optim.enable_cuda_graph", made.optim.enable_cuda_graph),
-        ("training.cuda_graph_per_microbatch_group", made.training.cuda_graph_per_microbatch_group),
-    ):
-        if is_set:
-            raise ConfigError(
-                f"{key} is true, but that graph keeps gradients or optimizer state that a recovery frees: remove the"
-                " setting."
-            )
-
-
 def settings(config: TitanConfig) -> Any:
     """Build torchtitan's config for the fault-tolerant trainer or, if fault tolerance is off, for the stock one.
 
@@ -207,7 +201,8 @@ def settings(config: TitanConfig) -> Any:
         made: Any = config.made or trainer_config(config)
         if not config.fault_tolerance.enable:
             return made
-        _check_cuda_graphs(config, made)
+        refuse_cuda_graphs(config, made)
+        refuse_features_of_0_5(made)
         refuse_qk_clip(config, _configs_in(made.model))
         trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
         return _copy_as(type("Config", (type(made),), {"_owner": trainer}), made)
@@ -221,9 +216,12 @@ def stock_loaders(settings: Any) -> StockLoaders:
     build = partial(
         with_shared_sources(settings.dataloader).build,
         tokenizer=settings.tokenizer.build(tokenizer_path=settings.hf_assets_path),
-        max_context_length=settings.training.max_context_length,
+        max_context_length=value_of(settings, "training.max_context_length"),
         num_tokens_per_microbatch=settings.training.num_tokens_per_microbatch_per_dp_rank,
     )
+    if SINCE_0_5:
+        vision = settings.vision_processor
+        build = partial(build, vision_processor=vision and vision.build(), dp_ranks=None)
     return StockLoaders(build, LoaderState, lambda loader: to_stock(loader.state_dict()))
 
 
