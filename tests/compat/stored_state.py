@@ -181,7 +181,7 @@ def run_titan(folder):
     from torchft_plus.titan import cpu
     from torchft_plus.titan.__main__ import main
 
-    has_engine = has_titan("0.4")
+    has_engine = titan_version() >= (0, 4)
     cpu.prepare(titan_version())
     if has_engine:
         from torchtitan.training_engine import TrainingEngine as Trainer
@@ -280,7 +280,7 @@ if __name__ == "__main__":
         sys.exit(run_titan(sys.argv[2]))
     target = Path(sys.argv[1]).resolve()
     target.mkdir(parents=True, exist_ok=True)
-    prefix = {(0, 2): "titan02", (0, 3): "titan", (0, 4): "titan04"}[titan_version()]
+    prefix = {(0, 2): "titan02", (0, 3): "titan", (0, 4): "titan04", (0, 5): "titan05"}[titan_version()]
     if prefix == "titan":
         pack(target / "loops.tar.xz", write_loops)
     for titan_mode in TITAN_MODES:

@@ -107,7 +107,7 @@ if has_titan("0.2"):
         assert_titan_continues(FIXTURES / release / f"titan02_{mode}.tar.xz", tmp_path)
 
 
-if has_titan("0.4"):
+if has_titan("0.4") or has_titan("0.5"):
 
     @pytest.mark.titan
     @pytest.mark.long

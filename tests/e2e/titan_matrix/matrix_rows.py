@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 REPLAYED_STEPS = 4
 """The minimum number of steps that pass while the returning group waits for its state."""
-V02, V03, V04 = COLUMNS = ("0.2, torch 2.13", "0.3, torch 2.14", "0.4, torch 2.16")
+V02, V03, V04, V05 = COLUMNS = ("0.2, torch 2.13", "0.3, torch 2.14", "0.4, torch 2.16", "0.5, torch 2.16")
 
 
 @dataclass(frozen=True)
@@ -94,7 +94,7 @@ ROWS = [
         "compile (aot_eager), activation checkpointing by memory budget",
         f"--compile.enable --compile.backend aot_eager {RECOMPUTE} memory_budget",
         shows="Compiling",
-        lacking=(V04,),
+        lacking=(V04, V05),
     ),
     Row(
         "validation",
@@ -133,7 +133,7 @@ ROWS = [
         not_finite=True,
         shows="Applied full",
     ),
-    Row("llama4", "llama4", model="llama4", lacking=(V03, V04), short=(V02,)),
+    Row("llama4", "llama4", model="llama4", lacking=(V03, V04, V05), short=(V02,)),
     Row(
         "qwen3",
         "qwen3-moe, expert and tensor parallelism",
@@ -199,7 +199,7 @@ ROWS = [
         function="matrix_user:averaging",
         shows="averaging at 0.25 FSDPCappedModel CooledLoss RescalingOptimizers",
         lock_step=True,
-        lacking=(V02, V04),
+        lacking=(V02, V04, V05),
         short=(V03,),
     ),
     Row(
@@ -211,7 +211,7 @@ ROWS = [
         shows="averaging at 0.25 FSDPCappedModel CooledLoss RescalingOptimizers HalvingEngine",
         lock_step=True,
         lacking=BEFORE_0_4,
-        short=(V04,),
+        short=(V04, V05),
     ),
     Row(
         "ema",
@@ -220,7 +220,7 @@ ROWS = [
         ranks=2,
         function=LLAMA,
         lacking=BEFORE_0_4,
-        short=(V04,),
+        short=(V04, V05),
     ),
     Row("ema_diloco", "EMA with DiLoCo", EMA, own_keys=DILOCO, function=LLAMA, lacking=BEFORE_0_4),
     Row("stream", "a streamed dataset", function="matrix_v04:streamed", lacking=BEFORE_0_4),

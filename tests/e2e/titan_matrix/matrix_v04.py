@@ -1,4 +1,4 @@
-"""The matrix on torchtitan 0.4: a record that does not use the plugin's digests, and recipes for the new features."""
+"""The matrix on torchtitan 0.4 and 0.5: a record that does not use the plugin's digests, and recipes for the new features."""
 
 from __future__ import annotations
 
@@ -32,13 +32,15 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from torchft_plus.titan.training.session import Session
 from torchft_plus.titan.v04.config import fit_to_machine
+from torchft_plus.titan.v04.new_names import SINCE_0_5, set_value
 
 # Neither the two seconds for which rank 0 sleeps at the end nor inductor's C++ compiler is under test.
 torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda seconds: None)
 
 
 def compile_without_inductor(compile, function, *, options=None, **named):
-    print("compiling a region")
+    if function.__module__.startswith("torchtitan."):  # 0.5 always compiles torch's flex attention.
+        print("compiling a region")
     return compile(function, **named | {"backend": "aot_eager"})
 
 
@@ -117,10 +119,10 @@ def print_losses(wrap):
     """torchtitan's log has only five decimals."""
 
     def log(stock, processor, step, loss, largest, norm, **named):
-        print(f"exact {json.dumps([step, loss, norm])}")
+        print(f"exact {json.dumps([step, float(loss), float(norm)])}")
         stock(processor, step, loss, largest, norm, **named)
 
-    wrap(MetricsProcessor, "log", log)
+    wrap(MetricsProcessor, "log_async" if SINCE_0_5 else "log", log)
 
 
 def train_stock(arguments, wrap):
@@ -129,6 +131,7 @@ def train_stock(arguments, wrap):
     def load(stock, loader):
         config = stock(loader, arguments)
         fit_to_machine(config)
+        set_value(config, "training.mixed_precision_param", "float32")
         config.parallelism.data_parallel_replicate_degree, config.debug.seed = 2, 1
         config.training.num_tokens_per_train_step, config.comm.trace_buf_size = 256, 0
         return config

@@ -1,4 +1,4 @@
-"""One of torchtitan 0.4's own recipes, which ``FAMILY`` names, made small enough for a CPU. ``FAMILY_FOLDER`` has the assets."""
+"""One of torchtitan's own recipes, which ``FAMILY`` names, made small enough for a CPU. ``FAMILY_FOLDER`` has the assets."""
 
 import functools
 import importlib
@@ -6,6 +6,8 @@ import os
 
 from torchtitan.components import data
 from torchtitan.components.data.text_datasets import TextProcessor
+
+from torchft_plus.titan.v04.new_names import set_value
 
 TOKENS = 32
 SMALL = {
@@ -42,6 +44,13 @@ def recipe():
     config.comm.trace_buf_size = 0
     config.training.num_tokens_per_microbatch_per_dp_rank = TOKENS
     config.training.num_tokens_per_train_step = 4 * TOKENS
-    config.training.mixed_precision_param = "float32"
-    config.training.disable_cuda_graphs = True
+    set_value(config, "training.mixed_precision_param", "float32")
+    set_value(config, "training.disable_cuda_graphs", True)
+    return config
+
+
+def with_features_of_0_5():
+    config = recipe()
+    config.dataloader.balancer = data.LocalBalancer.Config(window_size=4)
+    config.loss.loss_fn.z_loss_weight = 1e-3
     return config

@@ -60,7 +60,11 @@ def watch(trainer_class, result: Path) -> None:
         note(Manager, "finish_step", "vote")
         note(importlib.import_module("torchtitan.distributed.utils"), "clip_grad_norm_", "clip")
         note(type(optim.lr_schedulers.schedulers[0]), "step", "schedule")
-        note(trainer.metrics_processor.logger, "log", "log")
+        if hasattr(trainer.metrics_processor, "loggers"):  # Since 0.5.
+            logger = types.SimpleNamespace(log=lambda *_: events.append("log"), close=lambda: None)
+            trainer.metrics_processor.loggers.append(logger)
+        else:
+            note(trainer.metrics_processor.logger, "log", "log")
         note(torch.distributed.checkpoint, "save", "checkpoint")
         if hasattr(engine, "optim"):
             note(engine.optim.ema, "_update", "ema")

@@ -1,6 +1,6 @@
 """TorchTitan's own fault-tolerant trainer, unmodified, under the alias.
 
-``experiments.torchft`` of 0.3.0 and 0.4.0, or ``experiments.ft`` of 0.2.2.
+``experiments.torchft`` of 0.3.0 and newer, or ``experiments.ft`` of 0.2.2.
 Only our patches for CPUs are applied.
 ``STOCK_FOLDER``: assets; ``STOCK_REPLICA``, ``STOCK_STEPS``; ``STOCK_RESULT``: where the outcome goes.
 """
@@ -75,7 +75,7 @@ def config_v04() -> Any:
     from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
     from torchtitan_recipes.tests.torchft.llama3 import llama3_torchft_debugmodel
 
-    from torchft_plus.titan.v04.config import fit_to_machine
+    from torchft_plus.titan.v04.config import fit_to_machine, with_dotted_values
 
     config = llama3_torchft_debugmodel(seq_len=32)
     fit_to_machine(config)
@@ -84,8 +84,10 @@ def config_v04() -> Any:
         FOLDER / "text/data.json"
     )
     config.training.steps, config.training.num_tokens_per_microbatch_per_dp_rank = STEPS, 32
-    config.training.mixed_precision_param, config.debug.seed = "float32", 42
-    config.profiler.enable_profiling, config.comm.trace_buf_size = False, 0
+    config.debug.seed, config.comm.trace_buf_size = 42, 0
+    config = with_dotted_values(
+        config, {"training.mixed_precision_param": "float32", "profiler.enable_profiling": False}
+    )
     config.checkpointer = TorchFTCheckpointManager.Config(
         interval=10_000, enable_ft_dataloader_checkpoints=False
     )
@@ -175,4 +177,4 @@ if __name__ == "__main__":
     file.write_text(TOML.format(folder=FOLDER, replica=REPLICA, steps=STEPS))
     sys.argv = ["train", "--job.config_file", str(file)]  # 0.2.2 reads it when it is imported
     cpu.prepare(version)
-    {(0, 2): run_v02, (0, 3): run_v03, (0, 4): run_v04}[version]()
+    {(0, 2): run_v02, (0, 3): run_v03}.get(version, run_v04)()

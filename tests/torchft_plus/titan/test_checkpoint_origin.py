@@ -16,13 +16,13 @@ KEYS = {
 }
 
 
-@pytest.mark.parametrize("installed", [2, 3, 4])
+@pytest.mark.parametrize("installed", [2, 3, 4, 5])
 @pytest.mark.parametrize("writer", KEYS)
 def test_the_advice_names_the_extra_of_the_writer(writer, installed, tmp_path, monkeypatch):
     monkeypatch.setattr(versions, "check_installed", lambda: (0, installed))
     dcp.save({key: torch.zeros(1) for key in KEYS[writer]}, checkpoint_id=tmp_path, no_dist=True)
     advice = other_version_advice(str(tmp_path))
-    if writer in ("custom", f"0{installed}"):
+    if writer in ("custom", f"0{min(installed, 4)}"):
         assert advice is None
     else:
         assert f'pip install ".[titan{writer}]"' in advice

@@ -147,7 +147,7 @@ def test_the_stock_job_continues_a_stream_from_an_export_and_we_from_its_states(
     assert distance(runs, "back", "whole") < 1e-7 and not reservations(runs)
 
 
-@pytest.mark.torchtitan("0.4")
+@pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize(("axis", "seeds_in_a_group"), [("pp", 1), ("dp_shard", 2)])
 def test_the_ranks_of_a_group_share_a_seed_only_if_they_do_in_the_stock_job(runs, axis, seeds_in_a_group):
     runs.text = f'debug.distinct_seed_mesh_axes = ["{axis}"]{RECIPE}batch = "constant"\nvirtual_groups = 2'
@@ -173,7 +173,7 @@ FAMILIES = {
 """The recipes of flux, kimi and qwen3_5 to qwen3_8 need torchvision, and muse_spark does not run in float32."""
 
 
-@pytest.mark.torchtitan("0.4")
+@pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize(("family", "doubt"), FAMILIES.items())
 def test_a_model_family_gives_the_stock_weights_or_a_reservation_in_the_first_step(runs, family, doubt):
     runs.text = RECIPE

@@ -87,7 +87,7 @@ def test_a_job_can_be_made_for_a_model_that_only_the_cluster_has() -> None:
 def test_a_newer_torch_is_a_warning(
     newer: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    tested = 16 if versions.check_installed() == (0, 4) else 14
+    tested = 16 if versions.check_installed() >= (0, 4) else 14
     torch = f"2.{tested + newer}.9.dev1+cu130"
     monkeypatch.setattr(
         versions, "installed", {"torch": torch, "torchtitan": versions.installed("torchtitan")}.get

@@ -154,6 +154,7 @@ def test_contradictions_are_named(tmp_path: Path, text: str, environment: dict[s
         ("0.2.1", "2.13.0", "torchtitan 0.2.1 is not supported"),
         ("0.4.0", "2.14.1", r'needs 2\.15 or newer: pip install "torch==2\.16\.\*", or .*"torchtitan==0\.3'),
         ("0.5.0", "2.13.0", "torch 2.13.0 is too old for torchtitan 0.5.0"),
+        ("0.5.0", "2.15.0", r'needs 2\.16 or newer: .*, or .*"torchtitan==0\.4'),
         ("0.0.0+unknown", "2.13.0", "torchtitan 0.0.0"),
         ("0.3.0", "2.12.1+cpu", "torch 2.12.1"),
         ("0.3.0", None, "torch is not installed"),
@@ -175,9 +176,9 @@ def test_supported_versions_are_accepted(torchtitan: str) -> None:
     assert versions.check(torchtitan, "2.13.0+cpu") in ((0, 2), (0, 3))
 
 
-@pytest.mark.parametrize("torchtitan", ["0.4.0", "0.4.1", "0.5.0.dev1", "1.0.0"])
+@pytest.mark.parametrize("torchtitan", ["0.5.0", "0.5.1", "0.6.0.dev1", "1.0.0"])
 def test_newer_versions_get_the_newest_adapter(torchtitan: str) -> None:
-    assert versions.check(torchtitan, "2.15.0") == (0, 4)
+    assert versions.check(torchtitan, "2.16.0") == (0, 5)
 
 
 def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
@@ -185,11 +186,16 @@ def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
         "optional-dependencies"
     ]
     candidates = {
-        "torchtitan": ["0.2.1", "0.2.2", "0.3.0", "0.4.0"],
+        "torchtitan": ["0.2.1", "0.2.2", "0.3.0", "0.4.0", "0.5.0"],
         "torch": ["2.12.0", "2.13.0", "2.14.1", "2.15.0", "2.16.0"],
         "tokenizers": ["0.22.0", "1.0.1"],
     }
-    for extra, adapter in (("titan04", (0, 4)), ("titan03", (0, 3)), ("titan02", (0, 2))):
+    for extra, adapter in (
+        ("titan05", (0, 5)),
+        ("titan04", (0, 4)),
+        ("titan03", (0, 3)),
+        ("titan02", (0, 2)),
+    ):
         allowed = {one.name: one.specifier for one in map(Requirement, extras[extra])}
         sets = itertools.product(*(allowed[name].filter(found) for name, found in candidates.items()))
         assert {versions.check(*one) for one in sets} == {adapter}
@@ -197,7 +203,12 @@ def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
     # pip keeps an installed package that the extra allows.
     allowed = {one.name: one.specifier for one in map(Requirement, extras["titan"])}
     assert "torch" not in allowed
-    assert list(allowed["torchtitan"].filter(candidates["torchtitan"])) == ["0.2.2", "0.3.0", "0.4.0"]
+    assert list(allowed["torchtitan"].filter(candidates["torchtitan"])) == [
+        "0.2.2",
+        "0.3.0",
+        "0.4.0",
+        "0.5.0",
+    ]
     with pytest.raises(ConfigError, match=r'or keep torch and pip install "torchtitan==0\.3'):
         versions.check("0.4.0", "2.13.0")
 

@@ -18,9 +18,10 @@ from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read
 
 pytestmark = pytest.mark.titan
-needs_0_3 = pytest.mark.torchtitan("0.3", "0.4")
+needs_0_3 = pytest.mark.torchtitan("0.3", "0.4", "0.5")
 only_0_3 = pytest.mark.torchtitan("0.3")
 VERSION = versions.check_installed()
+GRAPH = "accelerator_graph" if VERSION >= (0, 5) else "cuda_graph"
 LLAMA = "--module llama3 --config=llama3_debugmodel"
 EXAMPLE = """
 run = "llama3:llama3_debugmodel"
@@ -60,7 +61,7 @@ def test_a_command_line_of_torchtitan_needs_no_file() -> None:
     )
     stock = settings(theirs)
     assert (made.dump_folder, stock.dump_folder) == ("/out/replica_1", "/out")
-    assert made.training.disable_cuda_graphs
+    assert getattr(made.training, f"disable_{GRAPH}s")
     assert hasattr(made._owner, "manager") and not hasattr(stock._owner, "manager")
     if VERSION == (0, 3):
         assert (made.training.global_batch_size, stock.training.global_batch_size) == (16, 32)
@@ -95,10 +96,14 @@ def test_the_command_line_overrides_the_file_and_that_the_function() -> None:
         ("steps", "stepps", "such as training.steps."),
         ("20", "'20'", "training.steps is '20', expected int."),
         ("64", "'64'", "is '64', expected int."),
-        ("seq_len = 64", "dtype = 'int8'", "training.dtype is 'int8', expected"),
+        (
+            "seq_len = 64",
+            "dtype = 'int8'",
+            f"{'precision' if VERSION >= (0, 5) else 'training'}.dtype is 'int8', expected",
+        ),
         ("steps", "steps.a", "cannot be a table"),
         ("seq_len = 64", "global_batch_size = 3", "counts over all 2 groups"),
-        ("seq_len = 64", "disable_cuda_graphs = false", "training.disable_cuda_graphs is false"),
+        ("seq_len = 64", "disable_cuda_graphs = false", f"training.disable_{GRAPH}s is false"),
         ("assets/text", "none", "dataloader.dataset_path is 'outputs/none'"),
         ("[training]", "parallelism.tensor_parallel_degree = 2\n[training]", "needs 2 ranks"),
     ],
@@ -124,14 +129,14 @@ def test_a_module_without_a_config_and_an_older_torchtitan_are_refused() -> None
         complete(read(LLAMA.split(), {}), (0, 2))
 
 
-@pytest.mark.torchtitan("0.4")
+@pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize("key", ["optim.enable_cuda_graph", "training.cuda_graph_per_microbatch_group"])
 def test_diloco_allows_only_the_cuda_graph_of_the_forward_and_backward(key: str) -> None:
     Path("run.toml").write_text(
         EXAMPLE.replace("enable = true", 'enable = true\nsemi_sync_method = "diloco"\nsync_steps = 5')
     )
-    assert settings("--job.config_file run.toml").training.disable_cuda_graphs
+    assert getattr(settings("--job.config_file run.toml").training, f"disable_{GRAPH}s")
     line = "--job.config_file run.toml --training.disable_cuda_graphs false"
-    assert not settings(line).training.disable_cuda_graphs
-    with pytest.raises(ConfigError, match=f"{key} is true"):
+    assert not getattr(settings(line).training, f"disable_{GRAPH}s")
+    with pytest.raises(ConfigError, match=f"{key} is true".replace("cuda_graph", GRAPH)):
         settings(f"{line} --{key} true")

@@ -165,6 +165,19 @@ def test_a_save_that_fails_before_it_writes_leaves_the_earlier_checkpoint_of_its
     assert not sweep.save(NEW) and sweep.resume() == OLD
 
 
+@pytest.mark.torchtitan("0.5")
+def test_a_failed_export_is_removed_and_leaves_the_checkpoint_of_its_step(sweep, monkeypatch):
+    def refuse(*arguments, **named):
+        raise PermissionError
+
+    sweep.save(OLD)
+    sweep._disk._context.port.checkpoints._checkpointer.last_save_model_only = sweep.is_last = True
+    monkeypatch.setattr(FileSystemWriter, "finish", refuse)
+    with pytest.raises(BaseException, match="PermissionError"):
+        sweep.save(NEW)
+    assert list((sweep.root / "exports").iterdir()) == [] and sweep.resume() == OLD
+
+
 def disk_of(writer, port):
     context = SimpleNamespace(
         manager=writer,
@@ -197,6 +210,9 @@ def test_the_checkpoint_process_outlives_a_schedulers_signal_and_is_replaced_if_
     options = {"async_mode": "async_with_pinned_mem", "keep_latest_k": 0}
     stock = stock_checkpointer(tmp_path, torch.nn.Linear(4, 1), torch.zeros(4), **options)
     stock.stager = DefaultStager(StagingOptions(use_pinned_memory=False, use_non_blocking_copy=False))
+    if versions.check_installed() >= (0, 5):  # It makes the stager's GPU stream wait for the optimizer's.
+        stock.stager._staging_stream = torch.cpu.Stream()
+        monkeypatch.setattr(torch.accelerator, "current_stream", torch.cpu.current_stream)
     port = StockCheckpoints(stock, write_timeout_s=60)
     disk = disk_of(writer, port)
     try:

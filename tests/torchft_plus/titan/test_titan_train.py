@@ -130,10 +130,15 @@ def test_shipped_run_files_become_torchtitans_own_config(file: Path, settings: A
     config = settings(read(arguments, {"TORCHFT_LIGHTHOUSE": "lighthouse:1"}))
     large = "8b" in file.stem
     assert config.training.steps == 80
-    assert config.training.mixed_precision_param == ("bfloat16" if large else "float32")
+    dtype = (
+        config.precision.param_dtype
+        if versions.check_installed() >= (0, 5)
+        else config.training.mixed_precision_param
+    )
+    assert dtype == ("bfloat16" if large else "float32")
     if versions.check_installed() >= (0, 4):
         length, saves, schedule = (
-            config.training.max_context_length,
+            config.model.max_context_length,
             config.checkpointer,
             config.optim.lr_scheduler,
         )

@@ -1,4 +1,4 @@
-"""The parts of the adapter that only torchtitan 0.4 needs, against its real classes."""
+"""The parts of the adapter that only torchtitan 0.4 and 0.5 need, against its real classes."""
 
 from __future__ import annotations
 
@@ -17,16 +17,21 @@ from titan_runs import ROOT, Runs
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.data.streams.checked_reader import CheckedReader
 from torchft_plus.data.streams.reader_state import from_json, to_json
-from torchft_plus.titan import assets
+from torchft_plus.titan import assets, versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read
 
-pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4"), pytest.mark.e2e, pytest.mark.timeout(400)]
+pytestmark = [
+    pytest.mark.titan,
+    pytest.mark.torchtitan("0.4", "0.5"),
+    pytest.mark.e2e,
+    pytest.mark.timeout(400),
+]
 DILOCO = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
 
 
 def find(name):
-    load_adapter((0, 4))
+    load_adapter(versions.check_installed())
     module, _, member = name.partition(":")
     return getattr(importlib.import_module(module), member) if member else importlib.import_module(module)
 
@@ -106,11 +111,11 @@ def test_qk_clipping_is_refused_unless_groups_may_differ(tmp_path):
     refuse = find("torchft_plus.titan.v04.hooks:refuse_qk_clip")
     refuse(plugin(tmp_path, "", *DILOCO), [attention])
     run = 'run = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel"'
-    config = complete(plugin(tmp_path, run), (0, 4))
-    load_adapter((0, 4)).settings(config)
+    config = complete(plugin(tmp_path, run), versions.check_installed())
+    load_adapter(versions.check_installed()).settings(config)
     config.made.model.layers[0].attention.inner_attention = attention
     with pytest.raises(ConfigError, match="register_qk_clip_hook"):
-        load_adapter((0, 4)).settings(config)
+        load_adapter(versions.check_installed()).settings(config)
 
 
 def test_an_unknown_hook_of_torchtitan_is_refused_by_name_and_a_users_is_not(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import re
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -103,6 +104,9 @@ def test_a_damaged_checkpoint_is_skipped_and_a_model_only_one_is_refused(runs: R
     if runs.wandb:
         assert runs.wandb.points(LOSS) == list(straight[LOSS].items())
         assert "new ones follow from step 9" in runs.log("resumed")
+    if versions.check_installed() >= (0, 5):  # It keeps an export apart, where an older version did not.
+        shutil.rmtree(file.parent)
+        (file.parents[1] / "exports/step-8").rename(file.parent)
     assert run("after") == 2, runs.tails()
     assert "checkpoint.last_save_model_only" in runs.log("after") and "Traceback" not in runs.log("after")
 
@@ -136,7 +140,7 @@ def test_a_torchtitan_error_before_the_first_step_gives_status_2(runs: Runs) -> 
 
 
 @pytest.mark.e2e
-@pytest.mark.torchtitan("0.3", "0.4")
+@pytest.mark.torchtitan("0.3", "0.4", "0.5")
 def test_an_override_of_the_loader_keeps_the_share(runs: Runs) -> None:
     runs.start_lighthouse(expected=2)
     override = ("--override.imports", "own_loader.fresh")
