@@ -19,6 +19,7 @@ from torchft_plus.manager import survivor
 from torchft_plus.process import standby
 from torchft_plus.reduce.ordered_norms import ordered_norms
 from torchft_plus.script.schedulers import register_schedulers
+from torchft_plus.semi_sync.rate_schedule import RateSchedule
 from torchft_plus.state import StateError, StateRegistry
 
 VALUES = torch.tensor([1.0, -7.0, 2.0, 3.0, 0.5, 4.0])
@@ -78,6 +79,8 @@ def test_a_sequence_of_schedules_for_a_tensor_is_refused_only_where_torch_corrup
     with refused_by_torch_2_9("pass lr as a float") as refusal:
         register_schedulers(StateRegistry(), [optimizer], [sequence])
     assert (refusal is None) == (parts[1].base_lrs[0].item() == 1.0)
+    with refused_by_torch_2_9("pass lr as a float"):
+        RateSchedule("inner", [optimizer], StateRegistry()).follow([sequence])
 
 
 def test_the_advice_for_a_scheduler_that_saves_a_function_works():

@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.model.registry import StateRegistry
-from torchft_plus.state.model.schedulers import children_of
+from torchft_plus.state.model.schedulers import children_of, refuse_aliased_rate
 from torchft_plus.state.model.values import encode
 
 Options = dict[str, Any]
@@ -64,6 +64,8 @@ class RateSchedule:
 
     def follow(self, schedulers: Sequence[LRScheduler]) -> None:
         """Follow these schedulers from now on."""
+        for scheduler in schedulers:
+            refuse_aliased_rate(scheduler)
         self.schedulers = list(schedulers)
         self._own_saved = self._capture()
         if self._returning and len(self._targets) == len(schedulers):
