@@ -54,7 +54,7 @@ class BatchLoader(FrameworkLoader):
             )
             position = self._position()
             self._open(self._group, position)
-            reads = self._cursors.take(self._share(self._group), position, 1)
+            reads = self._cursors.take(self._virtual_rank_of(self._group), position, 1)
             if not reads:
                 raise self._no_batch(self._group, position)
             self.start = dict(self._manager.positions) if self.start is None else self.start
@@ -65,7 +65,11 @@ class BatchLoader(FrameworkLoader):
 
     def seed(self, *purpose: str) -> None:
         """Seed the global generators for the running batch."""
-        seed_all(seed_of(self._seed, self._share(self._group or 0), self.epoch, self.batches_done, *purpose))
+        seed_all(
+            seed_of(
+                self._seed, self._virtual_rank_of(self._group or 0), self.epoch, self.batches_done, *purpose
+            )
+        )
 
     def batch_ended(self, is_committed: bool) -> None:
         """Move on to the Manager's position, or else stay before the batch."""
