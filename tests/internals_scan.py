@@ -97,7 +97,7 @@ NOT_FOREIGN = {
     "process/patching.py": "replaced()",
     "process_group/__init__.py": "_ErrorSwallowingWork",
     "ranks.py": "without_communicator",
-    "recording/loops.py": "turn_begins",
+    "recording/loops.py": "accumulation_begins",
     "recording/trainers.py": "_dir",
     "saved_files.py": "exists",
     "script/loss_collectives.py": "_thread",
@@ -116,6 +116,7 @@ NOT_FOREIGN = {
     "titan/v04/contract.py": "_HostLRScheduler _create_checkpoint_id _group_counts _is_valid_checkpoint "
     "_maybe_wait_pending _reset_accumulators _should_save",
     "titan/v04/function.py": "_for_group()",
+    "titan/v04/new_names.py": "_switch_profilers() set_value()",
     "torchft_api/local_sgd.py": "windows _add",
     "torchft_api/manager.py": "_timeout",
     "verify/readers.py": "_step",

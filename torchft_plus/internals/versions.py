@@ -8,7 +8,7 @@ import sys
 
 TESTED = {
     "torch": (2, 16),
-    "torchtitan": (0, 4),
+    "torchtitan": (0, 5),
     "transformers": (5, 27),
     "accelerate": (1, 16),
     "lightning": (2, 6),

@@ -6,8 +6,8 @@ GUESSES = (
     Entry(
         "Code counts as a library's by the module that defines it. Only library code gets optimizations that"
         " other code could notice.",
-        if_wrong="Unknown code only costs time. Library code that treats micro-batches differently by their place could"
-        " train another model after a failure.",
+        if_wrong="Unknown code only costs time. **Library code that treats micro-batches differently by their place could"
+        " train another model after a failure.**",
         files="integrations/common/known_code.py process/code_origin.py",
         marks="closures walk",
     ),
@@ -103,7 +103,7 @@ GUESSES = (
     ),
     Entry(
         "Samples of the frozen parameters show whether the script updates them while it computes a batch.",
-        if_wrong="A group that stands in updates them twice, and the groups diverge.",
+        if_wrong="**A group that stands in updates them twice.**",
         files="integrations/pl/frozen_weights.py",
         marks="frozen",
     ),

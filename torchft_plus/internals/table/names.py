@@ -7,7 +7,7 @@ PRIVATE_NAMES = (
         "Version counters, views and hooks show whether a tensor has changed.",
         if_wrong="A snapshot or a step would fail.",
         files="data/copies/changes.py data/positions/committed.py integrations/hf/token_weights.py manager/survivor.py"
-        " reduce/fingerprints.py reduce/late_changes.py reduce/turn_sums.py script/layout.py"
+        " reduce/accumulation_sums.py reduce/fingerprints.py reduce/late_changes.py script/layout.py"
         " script/loss_collectives.py script/value_flow.py state/model/composite.py state/model/hooks.py"
         " state/model/marks.py state/model/movement.py",
         names=(
@@ -64,7 +64,7 @@ PRIVATE_NAMES = (
         "Many tensors are copied in one call, and nested batches are taken apart.",
         if_wrong="A step or a recovery would fail.",
         files="data/checks/resume_sample.py data/positions/committed.py integrations/hf/snapshot.py"
-        " integrations/pl/turns.py reduce/model_buffers.py reduce/staging.py reduce/within_group.py"
+        " integrations/pl/steps.py reduce/model_buffers.py reduce/staging.py reduce/within_group.py"
         " script/value_flow.py state/model/copies.py state/model/module_hooks.py state/model/segments.py"
         " titan/training/experts.py",
         names=(
@@ -280,8 +280,13 @@ PRIVATE_NAMES = (
             ),
             Names(
                 "torchtitan.components.checkpointer:BaseCheckpointManager",
-                has="_should_save _is_valid_checkpoint _create_checkpoint_id",
+                has="_should_save _is_valid_checkpoint",
                 since=(0, 4),
+            ),
+            Names(
+                "torchtitan.components.checkpointer:BaseCheckpointManager",
+                has="_create_last_step_id",
+                since=(0, 5),
             ),
             Names("torchtitan.components.optim:EMA", has="_maybe_wait_pending", since=(0, 4)),
             Names(
@@ -386,7 +391,7 @@ PRIVATE_NAMES = (
         files="autopatch/lightning_trainer.py integrations/lightning.py integrations/pl/checkpoints.py"
         " integrations/pl/entry.py integrations/pl/interruption.py integrations/pl/loaders.py"
         " integrations/pl/logs.py integrations/pl/manual.py integrations/pl/plateau.py integrations/pl/progress.py"
-        " integrations/pl/strategy.py integrations/pl/turns.py",
+        " integrations/pl/steps.py integrations/pl/strategy.py",
         names=(
             Names(
                 "lightning.pytorch.trainer.trainer:Trainer",
@@ -587,7 +592,7 @@ INTERFACES = (
         "The adapter calls, overrides or reads these. Its imports are checked too. A new field of `Optim.Config`"
         " may add state that changes in each step.",
         if_wrong="The job would fail later, or a restarted group would lack that state.",
-        files="titan/v04/config.py titan/v04/port.py titan/v04/trainer.py",
+        files="titan/v04/config.py titan/v04/port.py titan/v04/port_0_5.py titan/v04/trainer.py",
         names=(
             Names("torchtitan.train", has="main", since=(0, 4)),
             Names("torchtitan.train:ConfigLoader", has="load", since=(0, 4)),
@@ -676,6 +681,15 @@ INTERFACES = (
                 since=(0, 4),
                 before=(0, 5),
             ),
+            Names(
+                "torchtitan.observability.metrics:MetricsProcessor",
+                has="log_async(step,extra_metrics)",
+                since=(0, 5),
+            ),
+            Names("torchtitan.config:TrainingConfig", uses="disable_accelerator_graphs", since=(0, 5)),
+            Names("torchtitan.components.loss", has="loss_metric_reduce_op", since=(0, 5)),
+            Names("torchtitan.training_engine", has="ForwardBackwardResult(num_flops)", since=(0, 5)),
+            Names("torchtitan.training_engine:TrainingEngine", uses="flops_estimator", since=(0, 5)),
         ),
         checked_by=(Feature.UNTESTED_TITAN,),
     ),

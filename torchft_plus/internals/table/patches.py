@@ -146,7 +146,8 @@ LASTING_PATCHES = (
         "The trainer's own optimizers, schedulers, clipper, EMA, checkpointer, validator and metrics get methods"
         " that wait for the vote or for the writer's role. Their classes stay as they are.",
         if_wrong="An update, a save or a log line would happen for a step that was not committed.",
-        files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py",
+        files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py"
+        " titan/v04/port_0_5.py",
         names=(
             Names("torchtitan.components.checkpoint:CheckpointManager", has="load save", before=(0, 3)),
             Names("torchtitan.components.checkpointer:BaseCheckpointManager", has="load save", since=(0, 4)),
@@ -158,6 +159,7 @@ LASTING_PATCHES = (
             Names(
                 "torchtitan.observability.metrics:MetricsProcessor", has="log", since=(0, 4), before=(0, 5)
             ),
+            Names("torchtitan.observability.metrics:MetricsProcessor", has="log_async flush", since=(0, 5)),
         ),
         checked_by=(Feature.TITAN,),
         marks="put init_weights",
@@ -224,7 +226,7 @@ LASTING_PATCHES = (
         "The trainer object and its accelerator get methods that run the step through the Manager, and that count"
         " tokens and operations for the whole job.",
         if_wrong="Gradients would not be averaged over the groups, or the counts would cover one group.",
-        files="integrations/hf/trainer_totals.py integrations/hf/trainer_turns.py integrations/transformers.py",
+        files="integrations/hf/trainer_steps.py integrations/hf/trainer_totals.py integrations/transformers.py",
         names=(
             Names(
                 "transformers.trainer:Trainer",
@@ -506,7 +508,7 @@ SCOPED_PATCHES = (
         files="script/loss_collectives.py script/value_flow.py",
         names=(
             Names("torch.autograd", has="_engine_run_backward _get_sequence_nr"),
-            Names("torch.autograd.graph:Node", has="_sequence_nr"),
+            Names("torch.autograd.graph:Node", has="_sequence_nr", since=(2, 11)),
             Names("torch.distributed:group", has="WORLD"),
             Names("torch._dynamo.eval_frame", has="skip_code"),
         ),
