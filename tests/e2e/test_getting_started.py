@@ -1,4 +1,4 @@
-"""The commands of docs/quickstart.md and docs/torchtitan.md, as they are written there."""
+"""The commands of the README, docs/quickstart.md and docs/torchtitan.md, as they are written there."""
 
 import json
 import os
@@ -15,6 +15,7 @@ from torchft_plus.cli import main
 from torchft_plus.titan import versions
 
 QUICKSTART, TITAN = ((ROOT / "docs" / name).read_text() for name in ("quickstart.md", "torchtitan.md"))
+MAKE_ASSETS = re.search(r"^python .*titan.assets.*", QUICKSTART, re.MULTILINE)[0]
 
 
 def blocks(page, language):
@@ -24,12 +25,15 @@ def blocks(page, language):
 @pytest.fixture(autouse=True)
 def first(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    assert main(re.search(r"^torchft-plus (examples .*)", QUICKSTART, re.MULTILINE)[1].split()) == 0
+    assert main(re.search(r"^torchft-plus (examples \S+)", QUICKSTART, re.MULTILINE)[1].split()) == 0
     monkeypatch.chdir("first")
     capsys.readouterr()
 
 
+@pytest.mark.titan
+@pytest.mark.slow
 def test_check_prints_what_the_quickstart_shows(capsys):
+    run_line(MAKE_ASSETS)
     shown = re.findall(r"^\$ torchft-plus (check .*)\n([^$`]*)", QUICKSTART, re.MULTILINE)
     assert len(shown) == 2
     for command, output in shown:
@@ -37,16 +41,20 @@ def test_check_prints_what_the_quickstart_shows(capsys):
         assert "".join(capsys.readouterr()) == output
 
 
-def run_block(page):
-    """Run the page's commands that create the assets and train, and return the run's summary."""
-    (block,) = (one for one in blocks(page, "bash") if "titan.assets" in one)
+def run_line(line):
     programs = {"python": [sys.executable], "torchft-plus": [sys.executable, "-m", "torchft_plus"]}
     environment = os.environ | {"PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
-    for program, *arguments in (shlex.split(line, comments=True) for line in block.splitlines()):
-        ended = subprocess.run(
-            [*programs[program], *arguments], env=environment, capture_output=True, text=True, timeout=400
-        )
-        assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-3000:]
+    program, *arguments = shlex.split(line, comments=True)
+    ended = subprocess.run(
+        [*programs[program], *arguments], env=environment, capture_output=True, text=True, timeout=400
+    )
+    assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-3000:]
+
+
+def train(lines):
+    """Run the commands, of which one trains, and return that run's summary."""
+    for line in lines:
+        run_line(line)
     (summary,) = Path("outputs").rglob("summary.json")
     return json.loads(summary.read_text())
 
@@ -56,7 +64,9 @@ def run_block(page):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_quickstart_trains_with_torchtitan():
-    summary = run_block(QUICKSTART)
+    summary = train(
+        [MAKE_ASSETS, *re.findall(r"^\$ (torchft-plus (?:run|report) .*)", QUICKSTART, re.MULTILINE)]
+    )
     assert (summary["steps"], [failure["healed"] for failure in summary["failures"]]) == (40, [True])
 
 
@@ -69,4 +79,15 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
     def test_the_documented_recipe_trains():
         Path("my_recipes.py").write_text(blocks(TITAN, "python")[0])
         Path("my_run.toml").write_text(blocks(TITAN, "toml")[0])
-        assert run_block(TITAN)["steps"] == 10
+        (block,) = (one for one in blocks(TITAN, "bash") if "titan.assets" in one)
+        assert train(block.splitlines())["steps"] == 10
+
+    @pytest.mark.titan
+    @pytest.mark.slow
+    def test_the_run_file_of_the_readme_passes_check_and_renders(capsys):
+        readme = (ROOT / "README.md").read_text()
+        Path("my_run.toml").write_text(blocks(readme, "toml")[0])
+        Path("assets/hf/Llama-3.1-8B").mkdir(parents=True)
+        rehearsal, run = re.findall(r"^torchft-plus (slurm .*) \| sbatch", readme, re.MULTILINE)
+        for command in ("check my_run.toml", rehearsal, run):
+            assert main(command.split()) == 0, capsys.readouterr().err
