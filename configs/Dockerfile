@@ -21,7 +21,7 @@ COPY lighthouse lighthouse
 COPY torchft_plus torchft_plus
 COPY configs configs
 COPY docs docs
-# For torch 2.13 or 2.14, use titan03.
+# For torch 2.13 or 2.14, use titan03. titan05 needs torch 2.16.
 ARG EXTRA=titan04
 # Without these constraints, pip would silently replace a torch that is too old, or a prerelease, by PyPI's CUDA build.
 RUN python -m pip list --format=freeze | grep -iE '^(torch|torchvision|torchaudio|[a-z_-]*triton[a-z_-]*)==' > constraints.txt \

@@ -176,6 +176,8 @@ FAMILIES = {
 @pytest.mark.torchtitan("0.4", "0.5")
 @pytest.mark.parametrize(("family", "doubt"), FAMILIES.items())
 def test_a_model_family_gives_the_stock_weights_or_a_reservation_in_the_first_step(runs, family, doubt):
+    if family.startswith("deepseek_v4"):
+        pytest.importorskip("attn_gym")  # The environment of 0.5 lacks it.
     runs.text = RECIPE
     named = {"FAMILY": family, "FAMILY_FOLDER": str(runs.folder)}
     stock(runs, "stock", 3, ranks=2, **named)

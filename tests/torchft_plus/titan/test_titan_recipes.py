@@ -1,5 +1,6 @@
-"""Run files and recipes as torchtitan 0.4's config, its contract check, and its attention on CPUs."""
+"""Run files and recipes as the config of torchtitan 0.4 and 0.5, the contract check, and attention on CPUs."""
 
+import dataclasses
 import importlib
 import re
 import sys
@@ -19,7 +20,8 @@ from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read
 from torchft_plus.titan.schema import SECTIONS
 
-pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4")]
+pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
+VERSION = versions.check_installed()
 PAGE = (Path(__file__).parents[3] / "docs" / "torchtitan.md").read_text()
 RECIPE = "--module my_recipes --config small_llama"
 GROUPS = "--fault_tolerance.enable --fault_tolerance.group_size 2"
@@ -37,19 +39,23 @@ def project(tmp_path, monkeypatch):
     Path("my_recipes.py").write_text(f"{recipe}\n\ndef fixed():\n    return small_llama()\n")
     Path("my_run.toml").write_text(run)
     Path("tables.toml").write_text("training.steps = 7")
-    load_adapter((0, 4))
+    load_adapter(VERSION)
 
 
 def configured(line):
-    return complete(read(line.split(), {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "REPLICA_ID": "1"}), (0, 4))
+    return complete(read(line.split(), {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1", "REPLICA_ID": "1"}), VERSION)
 
 
 def settings(line):
-    return load_adapter((0, 4)).settings(configured(line))
+    return load_adapter(VERSION).settings(configured(line))
 
 
 def by_tables(flags=""):
     return settings(f"--job.config_file tables.toml {flags}")
+
+
+def regions(model):
+    return model.local_compile.regions if VERSION >= (0, 5) else model.local_compile_regions
 
 
 def stock(name):
@@ -83,21 +89,23 @@ def test_tables_keep_their_meaning():
         f" --checkpoint.enable --job.dump_folder /out --optim.ema.decays 0.9,0.99 {GROUPS}"
     )
     training, (optimizer,) = made.training, made.optim.optimizer.optimizers
-    assert training.max_context_length == made.model.max_context_length == 32
+    assert made.model.max_context_length == 32
+    assert VERSION >= (0, 5) or training.max_context_length == 32
     assert (training.num_tokens_per_microbatch_per_dp_rank, made.parallelism.num_pp_microbatches) == (64, 3)
     assert training.num_tokens_per_train_step == 12 * 32
     # These defaults are those of 0.2.2, not of 0.4's Adam.
     assert (optimizer._owner.__name__, optimizer.lr, optimizer.weight_decay) == ("Adam", 8e-4, 0.1)
     assert (optimizer.betas, made.optim.max_norm, made.optim.ema.decays) == ((0.9, 0.9), 0.5, [0.9, 0.99])
-    assert (made.model.local_compile_regions, made.dataloader.shuffle) == (["loss"], False)
+    assert (regions(made.model), made.dataloader.shuffle) == (["loss"], False)
     assert (made.dump_folder, made.checkpointer.folder) == ("/out/replica_1", "/out/checkpoint")
     plain = by_tables()
-    assert (plain.checkpointer, plain.validator, plain.model.local_compile_regions) == (None, None, [])
+    assert (plain.checkpointer, plain.validator, regions(plain.model)) == (None, None, [])
 
 
 CONTEXT = {
     "checkpoint": "--checkpoint.enable",
     "validation": "--validation.enable",
+    "profiling": "--profiling.enable_profiling --profiling.enable_memory_snapshot",
     "compile": "--compile.enable",
     "parallelism.pipeline_parallel_microbatch_size": "--parallelism.pipeline_parallel_degree 2",
     "parallelism.enable_async_tensor_parallel": "--parallelism.tensor_parallel_degree 2",
@@ -127,7 +135,7 @@ def test_no_key_is_silently_ignored():
     def outcome(flags):
         try:
             config = configured(f"--job.config_file tables.toml {flags}")
-            made = load_adapter((0, 4)).settings(config)
+            made = load_adapter(VERSION).settings(config)
         except ConfigError as error:
             return str(error)
         return re.sub("0x[0-9a-f]+", "", repr((config.warnings, made)))
@@ -267,12 +275,12 @@ def test_an_override_that_cannot_apply_is_refused(flags, named):
 @pytest.fixture
 def unknown_version(monkeypatch):
     require.cache_clear()
-    monkeypatch.setattr(versions, "installed", {"torchtitan": "0.5.0", "torch": "2.16.0"}.get)
+    monkeypatch.setattr(versions, "installed", {"torchtitan": "0.6.0", "torch": "2.16.0"}.get)
 
 
 def test_an_unknown_version_that_fits_gets_a_warning(unknown_version, capsys):
     assert main(["check", "my_run.toml"]) == 0
-    assert "torchtitan 0.5.0 is newer than 0.4" in capsys.readouterr().err
+    assert "torchtitan 0.6.0 is newer than 0.5" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("change", ["method", "parameter", "import", "field"])
@@ -316,6 +324,8 @@ def test_attention_on_a_cpu_equals_flex_attention(window):
     metadata = stock("models.common.attention.create_varlen_metadata_for_document")(
         positions, max_num_documents=5, max_context_length=12
     )
+    if VERSION >= (0, 5):
+        metadata = dataclasses.replace(metadata, window_size=(window, 0))
     output, normalizer = _forward(
         SimpleNamespace(window_size=(window, 0)),
         q,
