@@ -183,7 +183,7 @@ def _copy_as(kind: type, config: Any) -> Any:
 
 
 def _sharded(config: Any, session: Session) -> Any:
-    """Return a copy of the dataloader config that builds the loader for one share of the data."""
+    """Return a copy of the dataloader config that builds the loader for one virtual group's data."""
 
     def build(_: object, **named: Any) -> Any:
         return session.build_shares(with_shared_sources(config).build, **named)
