@@ -14,7 +14,7 @@ from torchft_plus import Manager, SettingsError
 from torchft_plus.internals import check, versions
 from torchft_plus.internals.check import Feature, require
 from torchft_plus.internals.entry import Names
-from torchft_plus.titan.versions import NEWEST_TESTED_TORCHTITAN
+from torchft_plus.titan.versions import TORCH_RANGES
 
 LIBRARY = """
 class Loop:
@@ -149,7 +149,7 @@ def test_a_name_of_another_feature_does_not_matter():
 
 
 def test_the_message_recommends_the_tested_torchtitan():
-    assert versions.TESTED["torchtitan"] == NEWEST_TESTED_TORCHTITAN[:2]
+    assert versions.TESTED["torchtitan"] == max(TORCH_RANGES)
 
 
 @pytest.mark.slow
