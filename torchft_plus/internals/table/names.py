@@ -220,7 +220,7 @@ PRIVATE_NAMES = (
         files="manager/survivor.py",
         names=(
             Names("torch.distributed.distributed_c10d", has="_abort_process_group"),
-            Names("torch.distributed.tensor.debug", has="_clear_sharding_prop_cache", since=(2, 12)),
+            Names("torch.distributed.tensor.debug", has="_clear_sharding_prop_cache", since=(2, 11)),
         ),
         checked_by=(Feature.RANK_RESTART,),
     ),
