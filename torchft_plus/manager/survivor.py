@@ -82,8 +82,8 @@ def run(program: Callable[[], T]) -> T:
     """
     if not os.environ.get(standby.SURVIVOR_VARIABLE):
         return program()
-    require(Feature.RANK_RESTART)
     clear_dtensor_caches = _find_cache_clearing()
+    require(Feature.RANK_RESTART)
     while True:
         _present[:] = [incarnation := _Incarnation()]
         try:

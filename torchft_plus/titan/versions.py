@@ -9,7 +9,7 @@ from torchft_plus.config.strict_table import ConfigError
 
 LEAST_TORCHTITAN = (0, 2, 2)
 TORCH_RANGES = {
-    (0, 2): ((2, 13), (2, 14)),
+    (0, 2): ((2, 10), (2, 14)),
     (0, 3): ((2, 13), (2, 14)),
     (0, 4): ((2, 15), (2, 16)),
     (0, 5): ((2, 16), (2, 16)),

@@ -156,7 +156,8 @@ def test_contradictions_are_named(tmp_path: Path, text: str, environment: dict[s
         ("0.5.0", "2.13.0", "torch 2.13.0 is too old for torchtitan 0.5.0"),
         ("0.5.0", "2.15.0", r'needs 2\.16 or newer: .*, or .*"torchtitan==0\.4'),
         ("0.0.0+unknown", "2.13.0", "torchtitan 0.0.0"),
-        ("0.3.0", "2.12.1+cpu", "torch 2.12.1"),
+        ("0.3.0", "2.12.1+cpu", r'torch 2\.12\.1.* keep torch and pip install "torchtitan==0\.2'),
+        ("0.2.2", "2.9.1", r'needs 2\.10 or newer: pip install "torch==2\.14\.\*"\.$'),
         ("0.3.0", None, "torch is not installed"),
     ],
 )
@@ -187,7 +188,7 @@ def test_the_extras_allow_only_versions_that_pass_the_check() -> None:
     ]
     candidates = {
         "torchtitan": ["0.2.1", "0.2.2", "0.3.0", "0.4.0", "0.5.0"],
-        "torch": ["2.12.0", "2.13.0", "2.14.1", "2.15.0", "2.16.0"],
+        "torch": ["2.9.1", "2.10.0", "2.12.0", "2.13.0", "2.14.1", "2.15.0", "2.16.0"],
         "tokenizers": ["0.22.0", "1.0.1"],
     }
     for extra, adapter in (
