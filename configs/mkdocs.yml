@@ -31,6 +31,7 @@ nav:
       - TorchTitan in detail: torchtitan-details.md
       - Data: data.md
       - Differences from the stock job: transparency.md
+      - Patches and guesses: internals.md
       - Large models: large-models.md
       - Checkpoints: checkpoints.md
       - Autosave: autosave.md
@@ -44,6 +45,7 @@ nav:
       - Other hosts: clusters/hosts.md
       - Workers: workers.md
       - Operations: operations.md
+      - Reservations: reservations.md
       - Several runs on one Lighthouse: shared-lighthouse.md
       - Hangs: hangs.md
       - Gradient spikes: spikes.md

@@ -8,7 +8,7 @@ from lighthouse.common.reservations import Code, Concern, Reservation
 from lighthouse.history.record import RunRecord
 
 HEADING = "THE MODEL OR ITS SAVES MAY BE AFFECTED"
-OF_INCIDENTS = {
+_OF_INCIDENTS = {
     "skip": Reservation(Code.STEPS_SKIPPED, "steps were skipped"),
     "nonfinite": Reservation(Code.NONFINITE_BATCHES, "batches were lost"),
     "not_compared": Reservation(Code.STATE_NOT_COMPARED, "not all of the state was compared"),
@@ -20,12 +20,23 @@ OF_INCIDENTS = {
     ),
     "crashed": Reservation(Code.CRASHED_WHILE_LEAVING, "ranks crashed while leaving"),
 }
+RANK_KINDS = {
+    *_OF_INCIDENTS,
+    "warning",
+    "not_saved",
+    "batches_skipped",
+    "spike",
+    "divergence",
+    "plan",
+    "quorum",
+}
+"""The events of one rank that bear on a reservation. With DiLoCo or LocalSGD, commits do too."""
 
 
 def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
     """Yield the reservations that do not depend on how the run ends. Until it is over, omit what is only pending."""
     kinds = {incident.kind for incident in record.incidents.values()}
-    yield from (reservation for kind, reservation in OF_INCIDENTS.items() if kind in kinds)
+    yield from (reservation for kind, reservation in _OF_INCIDENTS.items() if kind in kinds)
     yield from record.saves.reservations(is_over)
     yield from _of_batches(record)
     if is_over:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
+from summaries import codes_of, texts_of
 
 from lighthouse.calls import fetch_report, scale
 from lighthouse.tools import locate
@@ -56,7 +57,7 @@ def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRu
     summary = json.loads((run.folder / "summary.json").read_text())
     assert (summary["failures"], summary["lost_steps"], summary["digests"]["unequal"]) == ([], [], 0)
     assert summary["digests"]["compared"] > 100
-    assert not [text for text in summary["reservations"] if "stalled" not in text and "waiting" not in text]
+    assert set(codes_of(summary)) <= {"stall", "slow_group"}
     assert [run.life(f"replica_{index}")["life"] for index in range(4)] == [1] * 4
     for name in run.names:
         assert json.loads((tmp_path / f"{name}.json").read_text()) == [2] * 601
@@ -76,7 +77,9 @@ def test_a_slow_group_moves_to_a_spare_that_has_passed_its_check(make_run: MakeR
     run.await_life("replica_1", run.events("launcher", "slow", action="replaced")[0]["time"])
     assert {host for name in run.names for host in run.life(name)["hosts"]} == {"host_2", "host_3"}
     summary = run.finish()
-    assert summary["failures"] == [] and not [text for text in summary["reservations"] if "without" in text]
+    assert summary["failures"] == [] and not texts_of(
+        summary, "group_absent", "ended_short", "late_writer", "data_not_repeatable"
+    )
     texts = {one["kind"]: one["text"] for one in reversed(summary["incidents"])}  # The first of each kind.
     assert texts["slow"].startswith("replica_1 is slow") and texts["host_check"].endswith("status 1: no GPU")
     assert len(run.events("launcher", "host_check", host="host_1", passed=True)) == 2
@@ -158,4 +161,6 @@ def test_scaling_waits_for_late_agents_and_the_next_launcher_keeps_the_group_cou
     scale_and_wait(2)
     assert not run.events("launcher", "host", state="lost")
     summary = run.finish()
-    assert summary["failures"] == [] and not [text for text in summary["reservations"] if "without" in text]
+    assert summary["failures"] == [] and not texts_of(
+        summary, "group_absent", "ended_short", "late_writer", "data_not_repeatable"
+    )

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from cluster_run import ROOT, ClusterRun, kill
+from summaries import codes_of
 
 from torchft_plus.titan import assets
 
@@ -111,7 +112,7 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
         "only the kills"
     )
 
-    assert any("shares" in text for text in summary["reservations"]) == (batch != "constant")
+    assert ("shares_unread" in codes_of(summary)) == (batch != "constant")
 
     lines = [
         json.loads(line) for file in tmp_path.glob("*.batches") for line in file.read_text().splitlines()

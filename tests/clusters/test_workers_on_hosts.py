@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
+from summaries import texts_of
 
 from lighthouse.calls import LighthouseUnreachable, fetch_report
 from lighthouse.common.security import Security
@@ -70,7 +71,7 @@ def await_weights(run: ClusterRun) -> None:
 
 def check_the_end(run: ClusterRun, **restarts: int) -> None:
     summary = run.finish()
-    assert summary["failures"] == [] and not [text for text in summary["reservations"] if "worker" in text]
+    assert summary["failures"] == [] and not texts_of(summary, "worker_given_up", "worker_without_host")
     expected = dict.fromkeys(("reader_0", "sleeper_0", "sleeper_1"), 0) | restarts
     assert summary["workers"] == {name: {"state": "stopped", "restarts": n} for name, n in expected.items()}
 

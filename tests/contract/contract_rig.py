@@ -25,6 +25,7 @@ from pathlib import Path
 import forks
 import torch
 from contract_probe import read_rows
+from summaries import codes_of
 
 HERE = Path(__file__).parent
 FRONT_ENDS = {
@@ -55,6 +56,7 @@ class Run:
         self.console = without_noise(folder / "console.txt")
         summary = folder / "run/summary.json"
         self.summary = json.loads(summary.read_text()) if summary.exists() else {}
+        self.codes = codes_of(self.summary) if self.summary else []
         self.verdict = " ".join(self.console.splitlines()[-2:])
         self.logs = {file.stem: without_noise(file) for file in sorted(folder.glob("run/logs/replica_*.log"))}
 

@@ -15,7 +15,6 @@ KILLS = [("kill", 0, 7, 2), ("kill", 1, 27, 1)]
 """Each kills the writer. An epoch has 12 steps, so the second group returns in the third epoch."""
 BOTH_GROUPS = "fault_tolerance.min_replica_size = 2\n"
 """No step is taken while a group is down, so the faults do not depend on timing."""
-WRONG_COUNTER = "any step counter of the script's own"
 
 
 def run_original(folder, world_size):
@@ -95,5 +94,5 @@ def test_with_only_the_import_no_checkpoint_is_wrong_and_the_verdict_has_a_reser
     found, expected = checkpoints(tmp_path), checkpoints(original)
     assert_close(found, expected)
     assert [step for step, _ in curves(tmp_path)["ema"]] == [0, 1, 2]
-    assert WRONG_COUNTER in run.console.splitlines()[-1], run
+    assert "[own_counter]" in run.console.splitlines()[-1], run
     assert any("register_for_checkpointing" in event["text"] for event in run.events("warning")), run

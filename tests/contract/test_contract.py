@@ -7,7 +7,7 @@ import torch
 from contract_probe import Fault, damage
 from contract_recipe import KEEP, SAVE_EVERY, STEPS, plain_torch
 
-NOT_WRITTEN = "checkpoints were not written"
+NOT_WRITTEN = "checkpoints_not_written"
 FRAMEWORKS = ("trainer", "accelerate", "lightning")
 
 # --- without a failure ---
@@ -27,7 +27,7 @@ def undisturbed_run(once):
 @pytest.mark.feature("A slow final save is waited for")
 def test_a_slow_final_save_is_waited_for(undisturbed_run):
     job, run = undisturbed_run
-    assert run.status == 0 and NOT_WRITTEN not in run.verdict and not run.summary["failures"], run
+    assert run.status == 0 and NOT_WRITTEN not in run.codes and not run.summary["failures"], run
     job.assert_right_output()
     assert (run.folder / "exported").exists()
     assert not list(job.output.rglob("*.partial"))
@@ -56,7 +56,7 @@ def test_barriers_before_and_after_training_cover_the_job(undisturbed_run):
 @pytest.mark.front_ends("trainer", "accelerate", ranks=(2,))
 def test_a_save_that_is_local_in_the_framework_may_be_called_on_the_main_process_only(job):
     run = job.launch(saves_on_main_only=True)
-    assert run.status == 0 and NOT_WRITTEN not in run.verdict, run
+    assert run.status == 0 and NOT_WRITTEN not in run.codes, run
     assert sorted(job.checkpoints()) == [STEPS - SAVE_EVERY, STEPS]
     job.assert_right_output()
 
@@ -64,7 +64,7 @@ def test_a_save_that_is_local_in_the_framework_may_be_called_on_the_main_process
 @pytest.mark.front_ends("lightning", ranks=(1,))
 def test_a_save_that_only_another_group_asks_for_is_not_missing(job):
     run = job.launch(own_metric=True)
-    assert run.status == 0 and NOT_WRITTEN not in run.verdict, run
+    assert run.status == 0 and NOT_WRITTEN not in run.codes, run
     assert [path.name for path in job.output.glob("best/*")] == ["own=0.0.ckpt"]
     job.assert_right_output()
 
@@ -96,7 +96,7 @@ def test_a_url_as_the_folder_works_or_is_refused(job):
 @pytest.mark.policy
 def test_training_continues_after_a_failed_save(job):
     run = job.launch(Fault("full_disk", "write", 2 * SAVE_EVERY, rank=None, always=True))
-    assert run.status == 0 and NOT_WRITTEN in run.verdict and not run.summary["failures"], run
+    assert run.status == 0 and NOT_WRITTEN in run.codes and not run.summary["failures"], run
     job.assert_right_output()
     assert 2 * SAVE_EVERY not in job.checkpoints()
 
@@ -116,7 +116,7 @@ def interrupted_run(once):
 def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_reported(interrupted_run):
     job, run = interrupted_run
     assert run.status == 0 and run.killed_groups_returned(), run
-    assert NOT_WRITTEN in run.verdict or 2 * SAVE_EVERY in job.front_end.checkpoints(run.folder / "copy"), run
+    assert NOT_WRITTEN in run.codes or 2 * SAVE_EVERY in job.front_end.checkpoints(run.folder / "copy"), run
     job.assert_right_output()
 
 
@@ -124,7 +124,7 @@ def test_a_writer_that_dies_in_a_save_returns_and_the_checkpoint_is_written_or_r
 @pytest.mark.front_ends("plain", "titan", *FRAMEWORKS)
 def test_another_group_takes_over_a_periodic_save(interrupted_run):
     job, run = interrupted_run
-    assert NOT_WRITTEN not in run.verdict, run
+    assert NOT_WRITTEN not in run.codes, run
     assert sorted(job.front_end.checkpoints(run.folder / "copy")) == [SAVE_EVERY, 2 * SAVE_EVERY], run
 
 
@@ -147,7 +147,7 @@ def assert_best(job, run, step):
 def test_the_best_checkpoint_outlives_a_writer_that_dies_in_its_evaluation(job):
     best = 2 * SAVE_EVERY
     run = job.launch(Fault("kill", "evaluation", best, group=0), best=best)
-    assert run.status == 0 and NOT_WRITTEN not in run.verdict, run
+    assert run.status == 0 and NOT_WRITTEN not in run.codes, run
     assert_best(job, run, best)
     assert len(list(job.output.glob("best/*.ckpt"))) == (job.name == "lightning")
 
@@ -158,14 +158,14 @@ def test_a_checkpoint_that_could_not_be_written_is_not_the_best(job):
     """Lightning compares later steps with the lost one, so it saves none of them."""
     best = 2 * SAVE_EVERY
     run = job.launch(Fault("full_disk", "write", best, rank=None, always=True), best=best)
-    assert run.status == 0 and NOT_WRITTEN in run.verdict and "is missing" in run.console, run
+    assert run.status == 0 and NOT_WRITTEN in run.codes and "is missing" in run.console, run
     assert_best(job, run, best + SAVE_EVERY if job.name == "trainer" else best - SAVE_EVERY)
 
 
 @pytest.mark.front_ends("plain", "trainer", "accelerate", ranks=(1,))
 def test_a_checkpoint_counts_as_written_if_its_writer_dies_while_removing_an_older_one(job):
     run = job.launch(Fault("kill", "prune"))
-    assert run.status == 0 and run.killed_groups_returned() and NOT_WRITTEN not in run.verdict, run
+    assert run.status == 0 and run.killed_groups_returned() and NOT_WRITTEN not in run.codes, run
     job.assert_right_output()
 
 
@@ -183,7 +183,7 @@ def test_another_group_takes_over_if_the_writer_dies_in_the_final_save(job, tmp_
     run = job.launch(Fault("kill", "write", STEPS))
     assert run.status == 0, run
     job.assert_right_output()
-    assert STEPS in job.checkpoints() or NOT_WRITTEN in run.verdict, run
+    assert STEPS in job.checkpoints() or NOT_WRITTEN in run.codes, run
     for state in tmp_path.rglob("trainer_state.json"):
         assert '"is_world_process_zero": false' not in state.read_text(), state
 
@@ -223,7 +223,7 @@ def test_a_job_that_resumes_from_its_last_step_writes_its_output(job, undisturbe
         final.rename(job.folder / final.name)
     run = job.launch(Fault("sleep", "start", group=0, seconds=8))
     assert run.status == 0 and run.first_step() is None and not run.summary["failures"], run
-    assert "took no step" in run.verdict and (run.folder / "exported").exists(), run
+    assert "no_step_taken" in run.codes and (run.folder / "exported").exists(), run
     job.assert_right_output()
 
 

@@ -23,7 +23,7 @@ def interrupt_and_resume(job, step, **options):
     first.folder = first.folder.rename(job.folder / "interrupted")
     job._launches = 0
     second = job.launch(**options)
-    assert second.status == 0 and "not written" not in second.verdict, second
+    assert second.status == 0 and "checkpoints_not_written" not in second.codes, second
     return first, second
 
 
@@ -84,7 +84,7 @@ def test_a_signal_to_one_rank_interrupts_the_evaluation_of_its_group(job):
     step = 2 * SAVE_EVERY
     signal = Fault("terminate", "evaluation batch", step, index=1, group=0, rank=1)
     run = job.launch(signal, slow_evaluation(step), best=step, evaluation_batches=BATCHES)
-    assert run.status == 0 and "not written" not in run.verdict, run
+    assert run.status == 0 and "checkpoints_not_written" not in run.codes, run
     assert "asked to leave" in (run.folder / "run/events/replica_0.0.jsonl").read_text(), run
     assert_best(job, run, step)
 

@@ -17,7 +17,7 @@ DRAIN, NOTICE = Fault("drain", "step", 2, group=0), Fault("notice", "step", 2, g
 
 def check_moves(job, *faults):
     run = job.launch(*faults, keys=KEYS, moves=len(faults))
-    assert run.status == 0 and not run.summary["failures"] and "not written" not in run.verdict, run
+    assert run.status == 0 and not run.summary["failures"] and "checkpoints_not_written" not in run.codes, run
     job.assert_right_output()
     assert (run.folder / "exported").exists(), run
     moved = {one["replica_id"] for one in launcher_events(run.folder, "moved")}
@@ -44,7 +44,7 @@ def test_successors_take_over_from_a_drained_group_and_from_one_with_a_notice(jo
 @pytest.mark.long
 def test_a_writer_that_leaves_after_a_step_saves_that_steps_checkpoint(job):
     run = job.launch(Fault("terminate", "step", SAVE_EVERY - 1, group=0))
-    assert run.status == 0 and "not written" not in run.verdict, run
+    assert run.status == 0 and "checkpoints_not_written" not in run.codes, run
     events = events_in(run.folder / "run/events/replica_0.0.jsonl")
     first_steps = [next(one["step"] for one in events if one["kind"] == kind) for kind in ("saved", "end")]
     assert first_steps == [SAVE_EVERY, SAVE_EVERY], run

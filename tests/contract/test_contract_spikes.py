@@ -40,7 +40,7 @@ def test_by_default_a_spike_is_applied_and_named_in_the_verdict(job):
     """It comes in the last step, because these models would not recover from it."""
     run = job.launch(Fault("spike", "step", recipe.STEPS - 1, group=1, rank=job.ranks - 1))
     assert run.status == 0 and spikes(run) == [("replica_1", recipe.STEPS, "applied")], run
-    assert "spikes of replica_1 were applied" in run.verdict and "all promises kept" not in run.verdict, run
+    assert "spikes_applied" in run.codes and "spikes of replica_1 were" in run.verdict, run
     assert f"replica_1: gradient spike in {'sync' if job.name == 'diloco' else 'step'} 24" in run.console, run
     assert job.name == "diloco" or "up to position" in run.console, run
     with pytest.raises(AssertionError, match="not close"):
@@ -53,7 +53,7 @@ def test_a_faulty_host_does_not_change_the_result(job):
     run = job.launch(faulty_host(job), keys=skipping(job))
     action = "recomputed" if job.name in RECOMPUTING else "dropped"
     assert spikes(run) == [("replica_1", AFTER + 1, action)], run
-    assert run.status == 0 and ("were dropped" in run.verdict) == (action == "dropped"), run
+    assert run.status == 0 and ("spikes_dropped" in run.codes) == (action == "dropped"), run
     job.assert_right_output()
 
 
@@ -64,9 +64,8 @@ def test_a_bad_batch_is_left_out(job):
     run, recomputes = job.launch(keys=skipping(job), bad_batch=10), job.name in RECOMPUTING
     action = "skipped" if recomputes else "dropped"
     assert run.status == 0 and [one[1:] for one in spikes(run)] == [(11, action), (23, action)], run
-    assert f"were {action}" in run.verdict and "absent" not in run.verdict and not run.summary["failures"], (
-        run
-    )
+    assert ("steps_skipped" if recomputes else "spikes_dropped") in run.codes, run
+    assert "batches_skipped" not in run.codes and not run.summary["failures"], run
     expected = recipe.plain_torch(without=10 if recomputes else None)
     torch.testing.assert_close(job.front_end.final_weights(job.output), dict(expected), rtol=0, atol=1e-5)
 
@@ -80,7 +79,7 @@ def test_steps_with_a_spike_in_all_groups_are_left_out(job):
     assert spikes(run) == [(f"replica_{group}", step + 1, "skipped") for group in (0, 1) for step in steps], (
         run
     )
-    assert run.status == 0 and "steps were skipped" in run.verdict, run
+    assert run.status == 0 and "steps_skipped" in run.codes, run
     expected = job.front_end.expected_weights(job, recipe.STEPS - len(steps))
     torch.testing.assert_close(job.front_end.final_weights(job.output), expected, rtol=0, atol=1e-5)
 

@@ -101,6 +101,7 @@ def test_elastic_fails_the_comparison_and_says_so(tmp_path, stock):
     # Each of the 9 steps of an epoch has 16 samples of each group, but the last has 6.
     absent = {row["step"]: 3 - row["groups"] for row in run.steps}
     samples = sum(count * (16 if step % 9 else 6) for step, count in absent.items())
+    assert "[batches_skipped]" in run.console.splitlines()[-1], run
     assert f"with {samples} samples were skipped" in run.console.splitlines()[-1], run
 
 

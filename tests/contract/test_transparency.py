@@ -85,7 +85,7 @@ def test_what_torchtitans_constant_batch_cannot_follow_is_in_the_verdict(tmp_pat
     jobs.our_record(Case("titan", "stream"), tmp_path, tmp_path / "meddling.py")
     console = " ".join((tmp_path / "console.txt").read_text().split())
     for cause in ("has replaced its dataloader", "has changed its batches"):
-        assert f"{cause}, which a constant batch does not follow" in console
+        assert f"{cause}, which a constant batch does not follow [trainer_not_followed]" in console
 
 
 def calls_of(name, calls):

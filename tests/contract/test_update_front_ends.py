@@ -11,6 +11,7 @@ import safetensors.torch
 import torch
 from contract_rig import ENVIRONMENT, HERE, preload_for
 from forks import LAUNCHER, Forked
+from summaries import codes_of
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 sys.path += [str(HERE.parent / name) for name in ("clusters", "e2e")]
@@ -183,7 +184,7 @@ def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, shared,
         run.close()
     print_gaps(run)
     summary = json.loads((run.folder / "summary.json").read_text())
-    assert summary["exit_code"] == 0 and not any("program" in one for one in summary["reservations"])
+    assert summary["exit_code"] == 0 and "other_program" not in codes_of(summary)
     assert [one["version"] for one in commits(run) if one["step"] == STEPS] == [2] * 3
     assert min(one["contributors"] for one in commits(run)) >= (2 if way == "standbys" else 3)
     weights = saved_weights(run.directory, name)

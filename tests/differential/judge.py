@@ -10,6 +10,7 @@ from pathlib import Path
 from differential import other_runs, outputs
 from differential.jobs import SAVE_EVERY, STEPS, WINDOW
 from differential.jobs.outer_loop import DELAY
+from differential.known import known_for
 from differential.traits import LIGHTNINGS
 
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
@@ -25,6 +26,7 @@ _STATUSES = {
     "total_loss": [4],
 }
 """Those of docs/configuration.md, for each launch."""
+_DOUBTS = {"proof_untested", "proof_noisy", "proof_drifts", "proof_near", "proof_disputed"}
 _OUR_FILES = re.compile(r"(.*/)?torchft_plus[^/]*")
 
 
@@ -34,7 +36,8 @@ class Record:
 
     status: int
     reports: list
-    reservations: tuple[str, ...] = ()
+    reservations: tuple[tuple[str, str], ...] = ()
+    """The code and the text of each."""
 
 
 @dataclass(frozen=True)
@@ -69,18 +72,23 @@ def status(case, stock, ours):
 
 def verdict(case, stock, ours):
     """A result that may differ has a reservation with the cause, and no healthy group is doubted."""
-    text = "; ".join(one for launch in ours.launches for one in launch.reservations)
-    if case.shortens_steps() and 'fault_tolerance.batch = "constant"' not in text:
-        return f"no reservation names the short steps: {text!r}"
-    if case.windows != "none" and "not compared" in " ".join(ours.launches[-1].reservations):
+    found = [one for launch in ours.launches for one in launch.reservations]
+    texts = dict(found)
+    if case.shortens_steps() and 'fault_tolerance.batch = "constant"' not in texts.get("short_steps", ""):
+        return f"no reservation names the short steps and their remedy: {found}"
+    if case.windows != "none" and "replicas_not_compared" in dict(ours.launches[-1].reservations):
         return "the replicas were not compared"
-    if case.hidden_state != ("replica_0 stayed out" in text):
-        return f"the reservations are wrong about a group that stays out: {text!r}"
+    kept_out = {text.split()[0] for code, text in found if code == "group_kept_out"}
+    if kept_out != ({"replica_0"} if case.hidden_state else set()):
+        return f"the reservations are wrong about a group that stays out: {found}"
+    if silent := [one.code for one in known_for(case) if one.code and one.code not in texts]:
+        return f"a known defect lacks its reservation {silent}: {found}"
+    doubts = texts.keys() & _DOUBTS
     if case.has(moment="recovery", paused="one_rank", groups=2) and _returning_group_trained_alone(
         stock, ours
     ):
-        text = text.replace("a returning group's gradient could not be checked", "")
-    return "a returning group's gradient" in text and f"a healthy group is doubted: {text!r}"
+        doubts.discard("proof_untested")
+    return doubts and f"a healthy group is doubted: {found}"
 
 
 def _returning_group_trained_alone(stock, ours):

@@ -17,12 +17,14 @@ class Known:
         when: arguments of ``Case.has``.
         fails: the check of ``judge.py`` that always fails.
         may_fail: the checks that can fail as a consequence.
+        code: the reservation with which the run must admit it, if any.
     """
 
     name: str
     when: dict
     fails: str
     may_fail: tuple[str, ...] = ()
+    code: str = ""
 
 
 _READ_AHEAD = ("torch", "webdataset", "torchdata", "one_buffer")
@@ -34,7 +36,7 @@ KNOWN: list[Known] = [
         may_fail=("weights",),
     ),
     Known(
-        "an autosave lacks a change that reaches a stream through an enclosing variable, which is a reservation",
+        "an autosave lacks a change that reaches a stream through an enclosing variable",
         {
             "front_end": "accelerate",
             "shuffle_buffer": True,
@@ -44,9 +46,10 @@ KNOWN: list[Known] = [
         },
         fails="samples",
         may_fail=("weights",),
+        code="data_change_restarted",
     ),
     Known(
-        "an autosave lacks a change that reaches a stream's collator through an enclosing variable, which is a reservation",
+        "an autosave lacks a change that reaches a stream's collator through an enclosing variable",
         {
             "front_end": "plain",
             "reader": "litdata",
@@ -56,6 +59,7 @@ KNOWN: list[Known] = [
         },
         fails="samples",
         may_fail=("weights",),
+        code="data_change_restarted",
     ),
 ]
 

@@ -251,5 +251,7 @@ def _window_keys(case):
 
 def _record(launch):
     summary = launch.folder / "run/summary.json"
-    reservations = json.loads(summary.read_text())["reservations"] if summary.exists() else ()
-    return Record(launch.process.returncode, launch.reports, tuple(reservations))
+    reservations = json.loads(summary.read_text())["coded_reservations"] if summary.exists() else ()
+    return Record(
+        launch.process.returncode, launch.reports, tuple((one["code"], one["text"]) for one in reservations)
+    )

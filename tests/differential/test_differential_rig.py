@@ -158,17 +158,19 @@ def test_short_steps_need_a_reservation_and_a_healthy_group_none(tmp_path):
         return "verdict" in judge(case, stock, ours)
 
     elastic = Case("titan", batch="unset", fault="kill")
-    assert verdict_fails(elastic) and not verdict_fails(elastic, 'set fault_tolerance.batch = "constant"')
-    assert verdict_fails(Case(), "a returning group's gradient could not be checked")
+    assert verdict_fails(elastic) and not verdict_fails(
+        elastic, ("short_steps", 'set fault_tolerance.batch = "constant"')
+    )
+    assert verdict_fails(Case(), ("proof_untested", ""))
 
 
 @pytest.mark.parametrize(
     ("moment", "trains_alone", "doubt", "is_accepted"),
     [
-        ("recovery", True, "could not be checked", True),
-        ("recovery", False, "could not be checked", False),
-        ("recovery", True, "differed from the others'", False),
-        ("step", True, "could not be checked", False),
+        ("recovery", True, "proof_untested", True),
+        ("recovery", False, "proof_untested", False),
+        ("recovery", True, "proof_disputed", False),
+        ("step", True, "proof_untested", False),
     ],
 )
 def test_a_returning_group_is_unchecked_only_without_a_witness(
@@ -177,7 +179,7 @@ def test_a_returning_group_is_unchecked_only_without_a_witness(
     stock = result(tmp_path / "stock")
     batch_of_group_0 = Report(1, 0, 11, 9, [18], b"")
     reports = trace() + [batch_of_group_0] * trains_alone
-    ours = Result(stock.output, [Record(0, reports, (f"a returning group's gradient {doubt}",))])
+    ours = Result(stock.output, [Record(0, reports, ((doubt, ""),))])
     case = Case(condition="gil_pause", paused="one_rank", moment=moment)
     assert ("verdict" not in judge(case, stock, ours)) == is_accepted
 

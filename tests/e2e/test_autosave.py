@@ -74,7 +74,10 @@ def test_a_time_limit_costs_no_step_and_a_finished_job_leaves_no_autosave(stoppe
     assert stopped.steps() == list(range(1, STEPS + 1))
     stopped.assert_stock_model()
     assert not stopped.autosave.parent.exists()
-    assert f"resumed by itself from step {stopped.saved}" in console and "not proven" not in console
+    assert (
+        f"resumed by itself from step {stopped.saved} [resumed]" in console
+        and "[autosave_unproven]" not in console
+    )
 
 
 @pytest.mark.long
@@ -149,7 +152,7 @@ def test_a_crash_of_all_groups_costs_only_the_steps_since_the_autosave(tmp_path)
     status, console = job.launch(
         "--fault_tolerance.autosave_every_s=0.001", groups=2, ranks=1, AT="2:SIGKILL"
     )
-    assert status == 0 and "steps were computed again" in console, console
+    assert status == 0 and "[steps_recomputed]" in console, console
     assert job.steps().count(1) == 1
     job.assert_stock_model()
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import forks
 import pytest
 import torch
+from summaries import texts_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -114,8 +115,8 @@ def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(
     counted = [one for one in commits(updated) if one["contributed"]]
     assert {one["version"] for one in counted} == {1, 5} and all(one["micro_batches"] == 6 for one in counted)
     assert [one["version"] for one in counted if one["step"] == last] == [5, 5, 5]
-    reservations = json.loads((updated / "run/summary.json").read_text())["reservations"]
-    assert [one for one in reservations if "version" in one or "program" in one] == [
+    summary = json.loads((updated / "run/summary.json").read_text())
+    assert texts_of(summary, "update_not_applied", "update_left_traces", "other_program") == [
         f"the update to version {number} was reverted" for number in (2, 3, 4)
     ]
     (plain / "last").write_text(str(last))
@@ -159,8 +160,8 @@ def finish(folder: Path, run: subprocess.Popen[bytes], status: int = 0) -> tuple
     (folder / "next").write_text(str(last))
     (folder / "next").rename(folder / "last")
     assert run.wait(120) == status
-    reservations = json.loads((folder / "run/summary.json").read_text())["reservations"]
-    return last, [one for one in reservations if "version" in one or "program" in one]
+    summary = json.loads((folder / "run/summary.json").read_text())
+    return last, texts_of(summary, "update_not_applied", "update_left_traces", "other_program")
 
 
 def assert_trained_by_torch_alone(folder: Path, steps: int) -> None:

@@ -11,6 +11,7 @@ import forks
 import pytest
 import torch
 from ports import free_port
+from summaries import codes_of
 
 from torchft_plus.autopatch import job_size
 
@@ -56,9 +57,7 @@ def test_a_tool_with_a_generated_folder_leaves_the_stock_jobs_files(framework, r
     console = finished([forks.LAUNCHER, "run", *flags, SCRIPT, framework, ours], forks.FRAMEWORKS, tmp_path)
 
     assert console.count("is restarted") == 2, console
-    assert all(
-        "stalled" in one for one in json.loads((tmp_path / "run/summary.json").read_text())["reservations"]
-    )
+    assert set(codes_of(json.loads((tmp_path / "run/summary.json").read_text()))) <= {"stall"}
     assert console.count(f"training for 24 steps with a global batch of {4 * ranks} samples") == 1
     assert files_in(ours) == files_in(stock)
     torch.testing.assert_close(*(torch.load(root / "predictions.pt") for root in (ours, stock)))

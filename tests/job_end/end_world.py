@@ -642,6 +642,8 @@ class World:
         self.is_intact = True
         """False if an exception has interrupted a ``tick``."""
         self.has_failures = False
+        self.is_excused = False
+        """The run has finished without some of its output, and passes only because of a reservation."""
         """Whether a script has been killed by the test, has met an error, or has begun again without a launcher."""
         self.first_shutdown_s = math.inf
         self._all: list[Process] = []
@@ -724,7 +726,8 @@ class World:
         overran = [event for event in self.launcher.log if event.fields.get("cause") == "unfinished"]
         assert not overran, "no script waits until the launcher's limit"
         missing = self.job.outputs - self.disk
-        if any("own code" in text for text in summary.reservations):
+        if {one.code for one in summary.coded_reservations} & {"late_writer", "incomplete_takeover"}:
+            self.is_excused = bool(missing) and summary.exit_code in (0, 4)
             if "own_code" in self.job.script:
                 missing.discard("model")
             if self._no_survivor_took_the_last_step():

@@ -40,6 +40,8 @@ FAILURES = [(place, "kill") for place in PLACES] + [
 ]
 TRAPS = st.sampled_from(FAILURES + [(place, "slow") for place in PLACES])
 SEARCH = settings(max_examples=400 if RANDOM_SEED is None else 3_000, stateful_step_count=5)
+MOST_EXCUSED = 0.01
+"""The share of drawn runs that may finish without some of their output, and say so in a reservation."""
 Trap = tuple[int, str, str]
 
 
@@ -121,7 +123,16 @@ def same_draws(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_rules_hold() -> None:
-    run_state_machine_as_test(EndOfJob, settings=SEARCH)
+    excused: list[bool] = []
+
+    class Counted(EndOfJob):
+        def teardown(self) -> None:
+            super().teardown()
+            if self.world is not None and self.world.has_ended:
+                excused.append(self.world.is_excused)
+
+    run_state_machine_as_test(Counted, settings=SEARCH)
+    assert sum(excused) <= MOST_EXCUSED * len(excused), "a reservation is no substitute for the output"
 
 
 def test_a_group_that_joins_after_the_last_step_saves_the_model_and_names_what_may_be_missing() -> None:
@@ -133,7 +144,7 @@ def test_a_group_that_joins_after_the_last_step_saves_the_model_and_names_what_m
     finally:
         world.close()
     assert (summary.exit_code, world.disk) == (0, {"model"})
-    assert any("whatever that code writes may be missing" in text for text in summary.reservations)
+    assert "incomplete_takeover" in [one.code for one in summary.coded_reservations]
 
 
 def test_a_launcher_that_adopts_the_run_does_not_restart_a_group_that_has_completed() -> None:

@@ -276,6 +276,15 @@ def test_an_open_page_shows_the_verdict_or_else_that_its_server_has_gone(
     assert ("does not answer" in page.locator("#status").inner_text()) != has_ended and not wrong
 
 
+def test_a_running_job_shows_its_reservations_about_the_model(browser: Any) -> None:
+    history = with_a_death()
+    history.add(event("a", 72.5, "warning", text="", reservation="a doubt", code="same_data"))
+    with served(history) as (link, _):
+        page, wrong = visit(browser, link)
+        page.locator("#verdict.bad", has_text="MAY BE AFFECTED: a doubt [same_data].").wait_for()
+    assert not wrong
+
+
 def test_the_timeline_marks_versions_migrations_and_spikes_and_shows_their_text_as_text(browser: Any) -> None:
     names, markup = ["replica_0", "replica_1", "replica_2"], "<img src=x onerror=alert(1)>"
     changes = {

@@ -28,6 +28,7 @@ from torchft_plus.manager.agent.thread_watch import ThreadWatch
 from torchft_plus.manager.agent.transfer_watch import TransferWatch
 from torchft_plus.manager.end import exit_report
 from torchft_plus.manager.injected import faults
+from torchft_plus.manager.rank_events import RankEvents
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.manager.start import group_store, same_program
 from torchft_plus.manager.start.state_settings import StateSettings
@@ -234,7 +235,7 @@ class Runtime:
         transfers = StateSettings.resolve(settings, note_training_thread())
         raise_descriptor_limit()
         name = f"{settings.replica_id}.{settings.group_rank}"
-        events = EventLog(None, name)
+        events = RankEvents(None, name)
         events.share = self.unsent_events.put
         own_stacks.serve(settings.replica_id, settings.group_rank)
         faults.listen(state, lambda: self.communicators.current())

@@ -6,6 +6,7 @@ import bisect
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 from torchft_plus.process.verify_orders import Kill
 from torchft_plus.verify.testimony import Testimony
@@ -50,6 +51,7 @@ class Record:
 
     failure: str = ""
     """Why the run did not end well, if it did not."""
+    reservations: list[Reservation] = field(default_factory=list[Reservation])
     commit_times_s: dict[int, float] = field(default_factory=dict[int, float])
     contributors: int = 0
     """The most that any step had."""
@@ -116,6 +118,9 @@ def record_of(events: Iterable[Event]) -> Record:
             record.contributors = max(record.contributors, event.integer("contributors"))
             if not event.fields.get("skipped"):
                 sizes[step] = event.integer("micro_batches") or event.integer("contributors")
+        elif event.kind == "over":
+            codes = map(Code.read, event.texts("reservation_codes"))
+            record.reservations = list(map(Reservation, codes, event.texts("reservations")))
         elif event.kind == "save_due":
             due.add((event.integer("commit"), bool(event.fields.get("last"))))
         elif event.kind in ("saving", "saved"):

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.reservations import Concern
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.cluster import ClusterOptions
 from torchft_plus.config.run_file import LighthouseTable
@@ -80,6 +81,9 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
         record, files = trials.start(name, orders)
         output = Output.of(record, files, options.ignored)
         _say(f"  steps: {record.last_step - record.first_step}, files: {len(output.files)}")
+        for reservation in record.reservations:
+            if reservation.code.concerns is not Concern.TIME:
+                _say(f"  reservation about the model or its saves: {reservation}")
         return output
 
     groups = trials.run.replica_ids

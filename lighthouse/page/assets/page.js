@@ -14,9 +14,14 @@ const seemsGone = (group) => ["lost", "silent", "frozen", "restarting"].includes
 
 function drawVerdict(report) {
   const verdict = byId("verdict");
-  verdict.hidden = report.state === "running";
-  verdict.className = report.exit_code ? "bad" : report.reservations?.length ? "busy" : "good";
-  update(verdict, verdict.hidden ? "" : report.summary.at(-1));
+  const ofModel = (report.coded_reservations ?? []).filter((one) => one.concerns === "model");
+  const sentences = report.state === "running" ? [] : [report.summary.at(-1)];
+  if (ofModel.length && report.exit_code !== 0) { // With status 0, the last line lists them.
+    sentences.push(`THE MODEL OR ITS SAVES MAY BE AFFECTED: ${ofModel.map((one) => `${one.text} [${one.code}]`).join("; ")}.`);
+  }
+  verdict.hidden = !sentences.length;
+  verdict.className = report.exit_code || ofModel.length ? "bad" : report.reservations?.length ? "busy" : "good";
+  update(verdict, sentences.join(" "));
 }
 
 function drawGlance(report) {

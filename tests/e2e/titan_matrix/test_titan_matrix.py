@@ -23,6 +23,7 @@ import pytest
 from event_logs import events_in
 from forks import KEEP_FREED_MEMORY
 from ports import free_port
+from summaries import codes_of, texts_of
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
@@ -142,16 +143,20 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     assert summary["steps"] * summary["steps_per_commit"] == int(os.readlink(folder / "end")), said
     assert summary["digests"]["compared"] and not summary["divergences"], said
     # Step times on a busy machine are not under test here.
-    reservations = [one for one in summary["reservations"] if "stalled for" not in one]
-    short = [one for one in reservations if one.startswith("steps lacked a part of the global batch")]
+    codes = [code for code in codes_of(summary) if code != "stall"]
+    short = texts_of(summary, "short_steps")
     is_elastic = summary["steps_per_commit"] == 1 and "batch constant" not in row.arguments
     assert bool(short) == is_elastic, said
-    of_loss = [one for one in reservations if "BatchWiseLoadBalanceLoss" in one]
+    of_loss = texts_of(summary, "loss_needs_whole_batch")
+    assert all("BatchWiseLoadBalanceLoss" in one for one in of_loss), said
     assert bool(of_loss) == (COLUMN == V04 and row.model in ("qwen3", "gpt_oss")), said
-    missing = [one for one in reservations if one.startswith(f"{summary['missing_contributions']} of ")]
+    missing = texts_of(summary, "contributions_missing")
+    assert all(one.startswith(f"{summary['missing_contributions']} of ") for one in missing), said
     assert bool(missing) == bool(summary["missing_contributions"]), said
-    others = [one for one in reservations if one not in short + of_loss + missing]
-    assert others == (["steps were skipped", "batches were lost"] if row.not_finite else []), said
+    others = [
+        one for one in codes if one not in ("short_steps", "loss_needs_whole_batch", "contributions_missing")
+    ]
+    assert others == (["steps_skipped", "nonfinite_batches"] if row.not_finite else []), said
     spawns = [
         one["replica_id"] for one in lines(folder / "events" / "launcher.jsonl") if one["kind"] == "spawn"
     ]

@@ -107,17 +107,19 @@ def test_a_return_costs_the_survivor_one_micro_batch():
     assert_as_torch_alone(first)
 
 
-@pytest.mark.parametrize(("noise", "text"), [("loss_noise", "too noisy"), ("data_noise", "training data")])
-def test_noise_that_hides_the_answer_is_a_reservation(noise, text, tmp_path):
+@pytest.mark.parametrize(
+    ("noise", "code"), [("loss_noise", "proof_noisy"), ("data_noise", "proof_other_data")]
+)
+def test_noise_that_hides_the_answer_is_a_reservation(noise, code, tmp_path):
     _, _, ended = play(Script(**{noise: 3.0}), Script(**{noise: 3.0}))
     [warning] = events(tmp_path, "warning")
-    assert ended is None and text in warning["reservation"]
+    assert ended is None and warning["code"] == code
 
 
 def test_a_value_that_each_forward_advances_is_not_taken_for_noise(tmp_path):
     _, _, ended = play(Script(scale=1.003), Script(ramp=1e-3))
     [warning] = events(tmp_path, "warning")
-    assert ended is None and "each forward changes" in warning["reservation"]
+    assert ended is None and warning["code"] == "proof_drifts"
 
 
 @pytest.mark.parametrize(("scale", "outcome"), [(1 - 1e-4, "passed"), (1.01, "failed")])

@@ -38,5 +38,5 @@ def test_identical_batches_are_a_reservation(manager, monkeypatch, tmp_path, kin
             model(torch.randn(4)).sum().backward()
     manager.shutdown()
     events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
-    found = [event["reservation"] for event in events if "reservation" in event]
-    assert found == ["groups trained on the same data"] * (kind == "global generator")
+    found = [event["code"] for event in events if "reservation" in event]
+    assert found == ["same_data"] * (kind == "global generator")

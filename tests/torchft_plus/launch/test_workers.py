@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from launching import NO_LIGHTHOUSE, eventually, launch
+from summaries import texts_of
 
 from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
@@ -280,9 +281,10 @@ def test_workers_are_restarted_alone_and_ended_with_the_run(tmp_path: Path, is_b
     status, printed = run.finish()
     summary = run.summary()
     assert (status, summary["failures"], len(run.events("spawn"))) == (0, [], 2), printed
-    assert [text for text in summary["reservations"] if "worker" in text] == [
-        "it gave up the worker broken_0"
-    ] * is_broken
+    assert (
+        texts_of(summary, "worker_given_up", "worker_without_host")
+        == ["it gave up the worker broken_0"] * is_broken
+    )
     assert {name: tuple(one.values()) for name, one in summary["workers"].items()} == {
         "rollout_0": ("stopped", 0),
         "rollout_1": ("stopped", 2),

@@ -28,7 +28,7 @@ from torchft_plus.manager.job.saves.folder import RankFolder
 from torchft_plus.manager.job.services import job_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
-OF_ANY_RESUME = ("the job resumed by itself", "the autosave is not proven")
+OF_ANY_RESUME = ("resumed", "resumed_after_change", "autosave_unproven")
 TAKEN = "another run has taken the autosave folder"
 
 
@@ -53,7 +53,7 @@ def reports_of(job):
     texts = []
 
     def on_event(kind, fields):
-        if kind in ("not_saved", "warning") and not fields["text"].startswith(OF_ANY_RESUME):
+        if kind in ("not_saved", "warning") and fields.get("code") not in OF_ANY_RESUME:
             texts.append(fields["text"] + fields.get("reservation", ""))
 
     job_of(job.manager).listeners[:] = [on_event]

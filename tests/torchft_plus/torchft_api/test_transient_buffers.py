@@ -45,7 +45,7 @@ def reported(tmp_path, monkeypatch):
 
     def reported():
         events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
-        return [event["text"] for event in events if "buffers" in event.get("reservation", "")]
+        return [event["text"] for event in events if event.get("code") == "buffers_differ"]
 
     return reported
 

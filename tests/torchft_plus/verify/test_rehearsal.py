@@ -76,6 +76,7 @@ class Script:
             finished=finished,
             steps=self.step,
             divergences=[],
+            coded_reservations=[],
             forked_steps=[],
             digests=digests,
             reason="SIGINT",

@@ -16,6 +16,7 @@ from lighthouse.common.deadlines.service import LOGS_AT_EXIT
 from lighthouse.common.spool import Spool
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
+from lighthouse.history.model_reservations import Announcer, known_so_far
 from lighthouse.history.programs import Programs
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress
 from lighthouse.history.run import RunHistory
@@ -30,6 +31,7 @@ from torchft_plus.launch.display.launcher_page import LauncherPage
 _REFRESH_EVERY_S = 0.5
 _PLAIN_LINE_EVERY_S = 5.0
 _MOST_NAMES = 4
+_MODEL_STYLE = "bold red"
 _SINGLE_STEPS = StepUnit()
 
 _STARTS = {
@@ -201,6 +203,8 @@ class View:
         """The last message about a trainer's steps and batch. Each group reports the same."""
         self._began = time.time()
         self._shown_at = 0.0
+        self._announcer = Announcer()
+        self._announced_at = 0.0
         self._skipped_step = 0
         self._slowdown, self._programs = Slowdown(), Programs()
         self._done_step: int | None = None
@@ -255,15 +259,21 @@ class View:
             self._print(event.time, text)
 
     def refresh(self, history: RunHistory) -> None:
-        """Update the status, unless that was done very recently."""
+        """Announce new reservations about the model and update the status, unless that was done very recently."""
         now, progress = time.monotonic(), history.progress
         if self.page is not None:
             self.page.refresh(history, now)
+        if now - self._announced_at >= _REFRESH_EVERY_S:
+            self._announced_at = now
+            for message in self._announcer.news(history.record):
+                self._print(time.time(), message, _MODEL_STYLE)
         if now - self._shown_at < (_REFRESH_EVERY_S if self._live is not None else _PLAIN_LINE_EVERY_S):
             return
         self._shown_at = now
         if self._live is not None:
             status = Text("\n").join(self._status(history))
+            if codes := list(dict.fromkeys(one.code.value for one in known_so_far(history.record))):
+                status.append(f"\nreservations about the model: {_some(codes)}", _MODEL_STYLE)
             self._printer.submit(partial(self._live.update, status, refresh=True), len(status))
         elif progress.step and not all(group.done for group in progress.included.values()):
             self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
@@ -301,12 +311,12 @@ class View:
             return f"{'finished' if replica.done else 'left'} at step {self._unit.steps(replica.step)}"
         return replica.state.value
 
-    def _print(self, moment: float, text: str) -> None:
+    def _print(self, moment: float, text: str, style: str = "") -> None:
         gap = (
             f"--- {self._dropped} messages were dropped, because the output was blocked\n"
             if self._dropped
             else ""
         )
-        line = Text(f"{gap}{max(0.0, moment - self._began):7.2f} s  {text}")
+        line = Text(f"{gap}{max(0.0, moment - self._began):7.2f} s  {text}", style)
         is_queued = self._printer.submit(partial(self._console.print, line, soft_wrap=True), len(line))
         self._dropped = 0 if is_queued else self._dropped + 1

@@ -25,9 +25,9 @@ from typing import Any, NoReturn
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, tell_events_of
 from lighthouse.common import exit_status, wire
 from lighthouse.common.deadlines import ranks as deadlines
-from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from torchft_plus.manager.end import process_end
+from torchft_plus.manager.rank_events import RankEvents
 from torchft_plus.manager.settings import Settings
 from torchft_plus.process import succession
 
@@ -68,7 +68,7 @@ def emit_after_shutdown(settings: Settings, kind: str, **fields: Any) -> None:
     if succession.overlaps():
         return
     name, lines = f"{settings.replica_id}.{settings.group_rank}", list[bytes]()
-    events = EventLog.from_environment(name, name)
+    events = RankEvents.from_environment(name, name)
     events.share = lines.append
     events.emit(kind, **fields)
     events.close()

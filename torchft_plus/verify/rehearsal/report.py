@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from lighthouse.history.summary import Summary
+from lighthouse.history.summary_text import reservation_lines
 from lighthouse.history.units import duration
 from torchft_plus.config import RunFile
 from torchft_plus.render.slurm import WARNING_S
@@ -66,6 +67,7 @@ def conclude(
         _table(_cost_rows(measured, stock))
         + [f"The stock job was not timed: {stock.obstacle}."] * bool(stock.obstacle),
         [f"Warning: {text}" for text in measured.warnings],
+        reservation_lines(summary.coded_reservations) if summary else [],
         [verdict],
     )
     return outcome, "\n\n".join("\n".join(lines) for lines in parts if lines)

@@ -1,0 +1,152 @@
+"""The codes of reservations, and how the verdict tells the model from the time."""
+
+import ast
+import io
+import json
+import re
+from pathlib import Path
+
+import pytest
+from made_up import event, history_of, step
+from rich.console import Console
+
+from lighthouse.common import event_link
+from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.history.model_reservations import HEADING, known_so_far
+from lighthouse.history.report import report_of
+from lighthouse.history.summary import End
+from lighthouse.history.summary_text import summary_lines
+from torchft_plus.launch.display.view import View
+from torchft_plus.launch.events.event_folder import read_history
+from torchft_plus.launch.verdict import verdict_of
+from torchft_plus.manager.rank_events import RankEvents
+
+ROOT = Path(__file__).parents[2]
+AB = ["a", "b"]
+CATALOGUE = {code.value: code.concerns.value for code in Code}
+DOUBT = warning_fields("the details", Reservation(Code.SAME_DATA, "a doubt"))
+FINISHED = End(True, "")
+
+
+def run_with(*more):
+    """Nine steps of a second, and a tenth that stalls."""
+    return history_of(
+        [event("launcher", 0, "run", groups=AB)],
+        [event(name, 0, "quorum", quorum_id=1, in_sync=True, members=AB) for name in AB],
+        [event(name, 0, "digest", step=0, digest="x") for name in AB],
+        *(step(AB, number, number) for number in range(1, 10)),
+        step(AB, 10, 29),
+        more,
+    )
+
+
+def test_a_code_keeps_its_name_and_its_concern():
+    """Add new codes to the file. Its existing lines are public, and never change."""
+    pinned = (ROOT / "tests/compat/reservation_codes.txt").read_text().splitlines()
+    assert dict(map(str.split, pinned)) == CATALOGUE
+
+
+def test_the_manual_gives_each_code_a_meaning_and_a_remedy_under_its_concern():
+    concerns = {"The model and its saves": "model", "Time and operation": "time", "Other releases": "unknown"}
+    listed = [
+        (code, concerns[section.partition("\n")[0]])
+        for section in (ROOT / "docs/reservations.md").read_text().split("\n## ")
+        for code in re.findall(r"(?m)^\| `(\w+)` \| [^|]+ \| [^|]+ \|$", section)
+    ]
+    assert sorted(listed) == sorted(CATALOGUE.items())
+
+
+def test_every_code_is_raised_and_no_event_gets_a_reservation_without_one():
+    used = set()
+    for path in [*ROOT.glob("lighthouse/**/*.py"), *ROOT.glob("torchft_plus/**/*.py")]:
+        source = path.read_text()
+        if path.parent == ROOT / "lighthouse/common" or "reservation" not in source:
+            continue
+        used.update(re.findall(r"\bCode\.([A-Z_]+)\b", source))
+        assert '"reservation":' not in source, f"{path}: use warning_fields"
+        for call in ast.walk(ast.parse(source)):
+            if isinstance(call, ast.Call) and any(one.arg == "reservation" for one in call.keywords):
+                assert ast.unparse(call.func).endswith("warn"), f"{path}:{call.lineno}: use warning_fields"
+    assert used == {code.name for code in Code}
+
+
+def test_a_stall_and_a_doubt_about_the_model_read_differently(tmp_path):
+    stall = "Time and operation: healthy groups stalled for up to 20.0 s [stall]."
+    slow = verdict_of(run_with().summary(FINISHED), tmp_path)
+    assert slow.message == f"Exit status 0: the run finished with no reservation about the model. {stall}"
+    assert (slow.model_codes, slow.time_codes) == ((), ("stall",))
+    both = verdict_of(run_with(event("a", 30, "warning", **DOUBT)).summary(FINISHED), tmp_path)
+    assert both.message == f"Exit status 0: the run finished, but {HEADING}: a doubt [same_data]. {stall}"
+    assert (both.model_codes, both.time_codes) == (("same_data",), ("stall",))
+    assert both.summary["reservations"] == ["a doubt", "healthy groups stalled for up to 20.0 s"]
+
+
+def test_a_run_that_goes_on_or_has_failed_shows_its_reservations_too():
+    history = run_with(event("a", 30, "warning", **DOUBT))
+    report = report_of(history)
+    assert report["coded_reservations"] == [{"code": "same_data", "concerns": "model", "text": "a doubt"}]
+    assert report["reservations"] == []
+    for lines in (report["summary"], summary_lines(history.summary(End(False, "stopped")))):
+        assert f"{HEADING}: a doubt [same_data]." in lines
+
+
+@pytest.mark.parametrize(("micro_batches", "code"), [(2, "group_absent"), (0, "ended_short")])
+def test_an_absent_group_costs_only_time_if_its_batch_was_computed(micro_batches, code):
+    summary = run_with(*step(["a"], 11, 30, micro_batches=micro_batches)).summary(FINISHED)
+    assert [one.code for one in summary.coded_reservations] == [code, "stall"]
+
+
+@pytest.mark.parametrize("stored", [{}, {"code": "of_a_later_release"}])
+def test_a_reservation_without_a_known_code_is_never_only_time(stored, tmp_path):
+    history = run_with(event("a", 30, "warning", text="", reservation="a doubt", **stored))
+    verdict = verdict_of(history.summary(FINISHED), tmp_path)
+    assert "the run finished, but a doubt; " in verdict.message and verdict.model_codes == ("unknown",)
+
+
+@pytest.mark.parametrize("run", ["plain_kill", "plain_total_loss", "diloco_kill", "diloco_crash"])
+def test_a_stored_run_without_codes_keeps_its_reservations_unclassified(run):
+    folder = ROOT / "tests/compat/fixtures/0.4.0/runs" / run
+    then = json.loads((folder / "summary.json").read_text())["reservations"]
+    report = report_of(read_history(folder))
+    assert set(then) <= set(report["reservations"])
+    assert {one["concerns"] for one in report["coded_reservations"]} <= {"unknown"}
+    assert "no reservation" not in report["summary"][-1]
+
+
+def test_a_save_is_not_announced_as_missing_while_it_may_still_be_written():
+    history = run_with(event("a", 30, "saving", step=10, commit=10, name="x"))
+    assert not known_so_far(history.record)
+    history.add(event("launcher", 31, "exit", replica_id="a", first=True))
+    assert not known_so_far(history.record), "b may take it over"
+    for one in step(["b"], 11, 32):
+        history.add(one)
+    assert [one.code for one in known_so_far(history.record)] == ["checkpoints_not_written"]
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_the_console_announces_each_reservation_about_the_model_once(is_terminal, monkeypatch):
+    monkeypatch.setattr("torchft_plus.launch.display.view._REFRESH_EVERY_S", 0)
+    monkeypatch.setenv("TERM", "xterm")
+    history = run_with(*(event(name, 30, "warning", **DOUBT) for name in AB))
+    output = io.StringIO()
+    with View(Console(file=output, force_terminal=is_terminal, width=200), None) as view:
+        for number in (11, 12):
+            history.add(event("a", 30, "batches_skipped", step=number, groups=1))
+            view.refresh(history)
+    assert re.findall(rf"{HEADING}: .*?\[(\w+)\]", output.getvalue()) == ["batches_skipped", "same_data"]
+    assert ("about the model: batches_skipped, same_data" in output.getvalue()) == is_terminal
+
+
+@pytest.mark.parametrize("has_launcher", [False, True])
+def test_a_rank_announces_them_once_unless_it_has_a_launcher(has_launcher, caplog):
+    events = RankEvents(None, "a.0", {event_link.VARIABLE: "name:folder"} if has_launcher else {})
+    events.emit("plan", steps_per_commit=4)
+    events.emit("quorum", members=AB)
+    for number in (1, 2):
+        events.emit("warning", **DOUBT)
+        events.emit("warning", **warning_fields("", Reservation(Code.RESUMED, "it resumed")))
+        events.emit("nonfinite", step=number)
+        events.emit("not_saved", step=number, name="x", text="the disk is full")
+        events.emit("commit", step=number, contributors=1)
+    codes = ["same_data", "nonfinite_batches", "checkpoints_not_written", "contributions_missing"]
+    assert re.findall(rf"{HEADING}: .*\[(\w+)\]", caplog.text) == ([] if has_launcher else codes)
