@@ -28,7 +28,7 @@ from summaries import codes_of, texts_of
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
-from matrix_rows import COLUMNS, REPLAYED_STEPS, ROWS, V04, Row
+from matrix_rows import COLUMNS, REPLAYED_STEPS, ROWS, V04, V05, Row
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.titan import assets, versions
@@ -149,7 +149,7 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
     assert bool(short) == is_elastic, said
     of_loss = texts_of(summary, "loss_needs_whole_batch")
     assert all("BatchWiseLoadBalanceLoss" in one for one in of_loss), said
-    assert bool(of_loss) == (COLUMN == V04 and row.model in ("qwen3", "gpt_oss")), said
+    assert bool(of_loss) == (COLUMN in (V04, V05) and row.model in ("qwen3", "gpt_oss")), said
     missing = texts_of(summary, "contributions_missing")
     assert all(one.startswith(f"{summary['missing_contributions']} of ") for one in missing), said
     assert bool(missing) == bool(summary["missing_contributions"]), said
@@ -181,7 +181,7 @@ def play(row: Row, arguments: str, folder: Path, forks: tuple[str, Path]) -> str
         if row.model != "llama3":
             steps = [step for path in folder.glob(f"*.{rank}.steps") for step in lines(path)]
             judge_routed_tokens(steps)
-    if COLUMN == V04:
+    if COLUMN in (V04, V05):
         judge_own_record(row, folder, summary["steps_per_commit"])
     return (folder / "logs" / "replica_0.0.log").read_text()
 
@@ -282,7 +282,7 @@ def losses_without_failures(
     return [json.loads(one) for one in re.findall(r"exact (\[.*?\])", logs[0].read_text())]
 
 
-if COLUMN == V04:
+if COLUMN in (V04, V05):
 
     def test_without_failures_the_losses_are_those_of_the_stock_trainer(forks, tmp_path) -> None:
         """Two groups of one rank against one job of two ranks, with two micro-batches per rank and step."""
@@ -290,6 +290,7 @@ if COLUMN == V04:
         ranks = [job | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
         stock = losses_without_failures(forks, tmp_path / "stock", "", ranks)
         flags = "--debug.seed 1 --training.num_tokens_per_train_step 256 --comm.trace_buf_size 0"
+        flags += " --training.mixed_precision_param float32"
         flags += (
             " --fault_tolerance.enable --fault_tolerance.group_size 2 --fault_tolerance.min_replica_size 2"
         )
