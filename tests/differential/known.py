@@ -36,7 +36,7 @@ KNOWN: list[Known] = [
         may_fail=("weights",),
     ),
     Known(
-        "an autosave lacks a change that reaches a stream through an enclosing variable",
+        "an autosave lacks a change that reaches a stream through an enclosing variable, which is a reservation",
         {
             "front_end": "accelerate",
             "shuffle_buffer": True,
@@ -46,7 +46,6 @@ KNOWN: list[Known] = [
         },
         fails="samples",
         may_fail=("weights",),
-        code="data_change_restarted",
     ),
     Known(
         "an autosave lacks a change that reaches a stream's collator through an enclosing variable",
@@ -59,7 +58,7 @@ KNOWN: list[Known] = [
         },
         fails="samples",
         may_fail=("weights",),
-        code="data_change_restarted",
+        code="data_not_repeatable",
     ),
 ]
 
