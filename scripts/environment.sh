@@ -46,7 +46,7 @@ install_torch() {
     echo "$torch" >"$folder/.torch"
 }
 
-# share_oldest_torch FOLDER: create an environment that sees the oldest supported torch, which is installed only once.
+# share_oldest_torch FOLDER: create an environment that sees the oldest torch of --ci, which is installed only once.
 share_oldest_torch() {
     local folder=$1 torch=${TORCH_FOR[0.2.2]}
     install_torch .venv-oldest-torch "$torch"

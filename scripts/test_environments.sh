@@ -1,9 +1,12 @@
 # Sourced by scripts/test, after environment.sh: the environments that only --ci and --long need.
 
-# layer_on_main FOLDER: create an empty environment, whose packages go in front of those of .venv.
-layer_on_main() {
-    .venv/bin/python -m venv --clear --without-pip "$1"
-    echo "import site; site.addsitedir('$(site_packages .venv)')" >"$(site_packages "$1")/shared.pth"
+# in_front_of FOLDER OTHER: let the environment in FOLDER also see the packages of OTHER, after its own.
+in_front_of() { echo "import site; site.addsitedir('$(site_packages "$2")')" >"$(site_packages "$1")/shared.pth"; }
+
+# make_layer FOLDER OTHER: create an empty environment in front of OTHER.
+make_layer() {
+    "$2/bin/python" -m venv --clear --without-pip "$1"
+    in_front_of "$1" "$2"
 }
 
 # torchtitan 0.3 needs a torch of its own anyway, so its environment also stands for the newer Pythons.
@@ -27,7 +30,7 @@ make_titan_0_5() {
     stamp=$(cat "$CONSTRAINTS" $pins | sha256sum)
     grep -qsxF "$stamp" $folder/.made && return
     echo "installing torchtitan 0.5 into $folder"
-    layer_on_main $folder
+    make_layer $folder .venv
     $folder/bin/python -m pip install -qq --no-compile --no-deps -r $pins
     # It runs without attn-gym, but not with the older one in .venv.
     echo 'raise ModuleNotFoundError("No module named attn_gym", name="attn_gym")' >"$(site_packages $folder)/attn_gym.py"
@@ -40,7 +43,7 @@ make_monarch() {
     stamp=$(cat pyproject.toml "$CONSTRAINTS" $pins | sha256sum)
     grep -qsxF "$stamp" $folder/.made && return
     echo "installing Monarch into $folder"
-    layer_on_main $folder
+    make_layer $folder .venv
     $folder/bin/python -m pip install -qq --no-compile -c "$CONSTRAINTS" -c $pins \
         $(from_pyproject "project['optional-dependencies']['monarch']")
     echo "$stamp" >$folder/.made
@@ -67,4 +70,22 @@ make_oldest_frameworks() {
     .venv-frameworks/bin/pip --python $folder/bin/python install -qq --no-compile --no-deps -r $pins -e .
     printf '%s\n' "$(site_packages .venv-frameworks)" "$(site_packages .venv-oldest-torch)" >"$(site_packages $folder)/newest.pth"
     echo "$stamp" >$folder/.made
+}
+
+# Older versions of torch in front of torchtitan 0.2.2 and of the frameworks. Those environments must exist.
+make_older_torches() {
+    [[ -e .venv-torch210/.made ]] && return
+    require_disk 16
+    install_torch .venv-torch29 torch==2.9.1
+    in_front_of .venv-torch29 .venv-022
+    install_torch .venv-torch212 torch==2.12.1
+    in_front_of .venv-torch212 .venv-022
+    make_layer .venv-torch29-frameworks .venv-frameworks
+    # Python reads these files in the order of their names.
+    site_packages .venv-torch29 >"$(site_packages .venv-torch29-frameworks)/older.pth"
+    # 2.10 can use the CUDA libraries of 2.9.
+    make_layer .venv-torch210 .venv-022
+    .venv-torch210/bin/python -m pip install -qq --no-compile --no-deps --ignore-installed torch==2.10.0
+    ln -s "$(site_packages .venv-torch29)/nvidia" "$(site_packages .venv-torch210)/nvidia"
+    touch .venv-torch210/.made
 }
