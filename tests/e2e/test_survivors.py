@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -90,4 +91,6 @@ def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None
     ids=["fsdp", "tp", "pp", "fsdp-tp"],
 )
 def test_each_layout_continues_with_one_new_rank(deaths: str, more: str, tmp_path: Path) -> None:
+    if "pipeline" in more and version("torchtitan").startswith("0.2."):
+        more += " --fault_tolerance.batch elastic"  # Its pipeline is refused with a constant batch.
     train(tmp_path, deaths, 9 if WAITING in more else 30, more)

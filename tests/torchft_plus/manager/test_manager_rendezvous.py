@@ -7,6 +7,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from file_calls import until
 from torch.distributed import TCPStore
 
 from lighthouse.common.timeouts import Timeouts
@@ -63,6 +64,8 @@ def test_the_store_of_communicators_keeps_only_the_keys_of_the_last_quorum() -> 
             )
         assert [reports.get(timeout=60).failure for _ in builders] == ["", ""]
         first = first or set(store.list_keys())
+    # Old keys are deleted after the report, and closing would cancel that.
+    until(lambda: len(store.list_keys()) == len(first), 60)
     for builder in builders:
         builder.close(60_000)
     assert len(store.list_keys()) == len(first)
