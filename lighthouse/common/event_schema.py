@@ -72,6 +72,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "waited_s": _NUMBER | None,
         # This field and the next need a constant batch.
         "micro_batches": int | None,
+        "short": bool | None,
         "spare": bool | None,
         # The time that the group worked on the step, without its waits.
         "own_s": _NUMBER | None,

@@ -27,7 +27,7 @@ class Code(StrEnum):
     BATCHES_SKIPPED = "batches_skipped"
     ENDED_SHORT = "ended_short"
     CONTRIBUTIONS_MISSING = "contributions_missing"
-    SHARES_UNREAD = "shares_unread"
+    DATA_UNREAD = "data_unread"
     SAMPLES_LOST = "samples_lost"
     SAME_DATA = "same_data"
     OTHER_ORDER = "other_order"

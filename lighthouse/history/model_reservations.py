@@ -53,6 +53,8 @@ def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
 
 
 def _of_batches(record: RunRecord) -> Iterator[Reservation]:
+    if record.has_short_steps and not any(one.code is Code.SHORT_STEPS for one in record.reservations):
+        yield Reservation(Code.SHORT_STEPS, "steps lacked a part of the global batch")
     samples = f" with {record.skipped_samples} samples" if record.skipped_samples else ""
     for skip in record.incidents.values():
         # A loader takes a group whose batch was dropped for an absent one.
@@ -91,7 +93,7 @@ class Announcer:
         for reservation in known_so_far(record):
             # Unless it comes from a warning, the text may hold a count that keeps growing.
             key = reservation if reservation in record.reservations else reservation.code
-            if key not in self._told:
-                self._told.add(key)
+            if self._told.isdisjoint((key, reservation)):
+                self._told.update((key, reservation))
                 messages.append(f"{HEADING}: {reservation}. See docs/reservations.md")
         return messages

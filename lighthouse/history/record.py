@@ -105,6 +105,7 @@ class RunRecord:
         """The groups with a spike that reached the model while most others had none. Their hosts may be faulty."""
         self.reservations: dict[Reservation, None] = {}
         """What the warnings ask the verdict to say, in the order of their first occurrence."""
+        self.has_short_steps = False
         self.unseen_events = 0
         self.skipped_samples = 0
         """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
@@ -324,6 +325,7 @@ class RunRecord:
     def _commit(self, event: Event) -> None:
         step, quorum_id = event.integer("step"), event.integer("quorum_id")
         self.groups.add(event.replica_id)
+        self.has_short_steps |= bool(event.fields.get("short"))
         self.first_step = step - 1 if self.first_step is None else min(self.first_step, step - 1)
         if step >= self.step:
             self.step, self.last_commit = step, event

@@ -49,7 +49,7 @@ class OwnShares:
             return []
         return [
             Reservation(
-                Code.SHARES_UNREAD,
+                Code.DATA_UNREAD,
                 f"samples may have been skipped or repeated ({self._unread(self.fewest_groups)})",
             )
         ]

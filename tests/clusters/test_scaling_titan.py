@@ -112,7 +112,7 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
         "only the kills"
     )
 
-    assert ("shares_unread" in codes_of(summary)) == (batch != "constant")
+    assert ("data_unread" in codes_of(summary)) == (batch != "constant")
 
     lines = [
         json.loads(line) for file in tmp_path.glob("*.batches") for line in file.read_text().splitlines()

@@ -150,3 +150,8 @@ def test_a_rank_announces_them_once_unless_it_has_a_launcher(has_launcher, caplo
         events.emit("commit", step=number, contributors=1)
     codes = ["same_data", "nonfinite_batches", "checkpoints_not_written", "contributions_missing"]
     assert re.findall(rf"{HEADING}: .*\[(\w+)\]", caplog.text) == ([] if has_launcher else codes)
+
+
+def test_a_short_step_of_a_constant_batch_concerns_the_model():
+    summary = run_with(*step(["a"], 11, 30, micro_batches=1, short=True)).summary(FINISHED)
+    assert summary.coded_reservations[0].code == "short_steps"

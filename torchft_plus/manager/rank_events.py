@@ -30,8 +30,8 @@ class RankEvents(EventLog):
         """See ``EventLog``."""
         super().emit(kind, **fields)
         # An ordinary step raises no reservation, and must stay cheap.
-        is_sync = kind == "commit" and self._record.unit.is_sync
-        if self._has_launcher or not (kind in RANK_KINDS or is_sync):
+        may_lack_data = kind == "commit" and (self._record.unit.is_sync or "short" in fields)
+        if self._has_launcher or not (kind in RANK_KINDS or may_lack_data):
             return
         if event := parse_event(*source_of(self._process), event_line(self._process, kind, **fields)):
             with self._lock:

@@ -184,3 +184,9 @@ def test_with_exact_sums_a_step_that_lacks_dropped_shards_is_skipped(exact_sums:
 
     assert commit(has(1, 2, 3, abstains=True, dropped=True) | {"finite": False}).skip == exact_sums
     assert not commit(has(1, 2, 3)).skip
+
+
+def test_only_a_step_that_lacks_micro_batches_is_logged_as_short() -> None:
+    assert group(top_up=False).step(has(1, 3), shards=[0]).of["log commit"]["short"]
+    assert group(max_micro_batches=1).step(has(1, 3), shards=[0]).of["log commit"]["short"]
+    assert "short" not in group(top_up=False).step(has(1, 2, 3), shards=[0, 1]).of["log commit"]

@@ -686,6 +686,10 @@ class Voting:
             spare = assignment.get(self._member.rank) == [] and not command.coming
             spare &= self._member.rank not in proof.kept_out(coverage.proofs)
             sharing = {"micro_batches": coverage.covered, "spare": spare}
+            policy = self._group.batch
+            may_be_short = policy.max_micro_batches or not (policy.top_up or policy.wait)
+            if may_be_short and coverage.covered < policy.shards and not summary.skip:
+                sharing["short"] = True
         if self._group.version:
             on_trial = self._is_canary or self._replica.returned_at is not None or not self._replica.in_sync
             on_trial |= self._group.batch.proves and self._replica.proof_need != pb.Proof.NONE
