@@ -64,6 +64,7 @@ nav:
       - Changelog: changelog.md
   - Evaluate:
       - Limits: limits.md
+      - Versions: versions.md
       - Benchmarks: benchmarks.md
       - Benchmark tables: benchmark-tables.md
   - Develop:
