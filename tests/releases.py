@@ -5,6 +5,7 @@ import os
 import subprocess
 import tarfile
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -21,13 +22,18 @@ ALL_COMMITS = {
     "0.4.0": "93b950a5",
 }
 """The commit of every release."""
-STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0")
+STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0", "0.5.0")
 """The releases with a snapshot and fixtures in tests/compat. Those are written before the release has a commit."""
 
 
 def stored_since(release: str) -> tuple[str, ...]:
     """Return ``release`` and the later ones, for a fixture that earlier releases lack."""
     return STORED_RELEASES[STORED_RELEASES.index(release) :]
+
+
+def long_except(in_ci: str, releases: Iterable[str]) -> list[object]:
+    """Return the parameters of a costly test, which CI runs for only one release."""
+    return [pytest.param(one, marks=[] if one == in_ci else [pytest.mark.long]) for one in releases]
 
 
 def launcher_environment(commit: str) -> dict[str, str]:

@@ -23,15 +23,27 @@ from torchft_plus.manager.job.autosaves.autosave import autosave_of
 STEPS = 9
 
 
+class Curriculum:
+    def __init__(self):
+        self.level = 0
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        return index + self.level
+
+
 def job():
-    """The first layer is frozen, so the autosave omits it."""
+    """The first layer is frozen, so the autosave omits it. Since 0.5.0, it has the data's level."""
     with lone_manager(autosave="autosave") as manager:
         net = make_model()
         net[0].requires_grad_(False)
+        data = Curriculum()
         parts = (
             net,
             torch.optim.AdamW(net[2].parameters(), 0.05),
-            DataLoader(list(range(12)), 2, shuffle=True),
+            DataLoader(data, 2, shuffle=True),
         )
         model, optimizer, loader = prepare(manager, *parts, batch="constant", virtual_groups=2)
         steps = []
@@ -40,11 +52,13 @@ def job():
                 loss_of(model, numbers).backward()
             optimizer.step()
             steps.append(step.number)
+            if step.number == 1:
+                data.level = 5
             if "CRASH" in os.environ and len(steps) == SAVED_STEP - 1:
                 autosave_of(manager).hasten()
             if "CRASH" in os.environ and len(steps) == SAVED_STEP + 1:
                 for thread in threading.enumerate():
-                    if thread.name == "checkpoint-writer":
+                    if thread.name in ("checkpoint-writer", "storage-reader"):
                         thread.join(100)
                 os._exit(0)
     Path("observed.json").write_text(json.dumps({"steps": steps, "weights": weights_of(net)}))

@@ -3,11 +3,12 @@
     PYTHONPATH=CHECKOUT python tests/compat/stored_jobs.py tests/compat/fixtures/RELEASE
 
 These are ``save_checkpoint`` and ``progress()`` with a prepared loader, and ``save_checkpoint`` under DiLoCo, under
-LocalSGD and at a URL. The tests run the same loops with today's code.
+LocalSGD and at a URL, and the save on leaving. The tests run the same loops with today's code.
 """
 
 import json
 import os
+import random
 import sys
 import uuid
 from functools import partial
@@ -18,9 +19,10 @@ import fsspec
 import torch
 from stored_state import lone_manager, pack
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from torchft_plus import DiLoCo, LocalSGD, prepare
+from torchft_plus.manager.job.saves.script_checkpoints import checkpoints_of
 
 SAVED_STEP = 4
 """With a loader, this is within the second epoch."""
@@ -87,9 +89,58 @@ def at_url(manager, folder, save):
     return observed
 
 
-def with_windows(manager, folder, save, diloco):
+class RandomStream(IterableDataset):
+    def __init__(self, rank):
+        self.rank = rank
+        self.level = 0
+
+    def __iter__(self):
+        return (random.randrange(100) + self.rank + self.level for _ in range(40))
+
+
+def with_stream(manager, folder, save):
+    """The reader states have the stream's generator, and the script's change to the stream."""
+    random.seed(int(save))
+    net = make_model()
+    optimizer = torch.optim.AdamW(net.parameters(), 0.05)
+    model, optimizer, loader = prepare(
+        manager, net, optimizer, lambda rank, _: DataLoader(RandomStream(rank), 2), batch="constant"
+    )
+    manager.load_checkpoint(folder)
+    first_step = manager.current_step()
+    for step in loader.steps(7):
+        for numbers in step:
+            loss_of(model, numbers).backward()
+        optimizer.step()
+        if step.number == 1:
+            loader.dataset.level = 5
+        if save and manager.current_step() == SAVED_STEP:
+            manager.save_checkpoint(folder)
+    return {"first_step": first_step, "weights": weights_of(net)}
+
+
+def after_leaving(manager, folder, save):
+    """The name of this save is a digest of the script's name and of its last checkpoint."""
+    net = make_model()
+    optimizer = torch.optim.AdamW(net.parameters(), 0.05)
+    model, optimizer, loader = prepare(manager, net, optimizer, DataLoader(range(20), 2), batch="constant")
+    with mock.patch("sys.argv", ["train.py"]):
+        manager.load_checkpoint(folder)
+        first_step = manager.current_step()
+        for step in loader.steps(7):
+            for numbers in step:
+                loss_of(model, numbers).backward()
+            optimizer.step()
+            if save and manager.current_step() == 2:
+                manager.save_checkpoint(folder)
+            if save and manager.current_step() == SAVED_STEP:
+                checkpoints_of(manager).save_last_state(within_step=False)
+    return {"first_step": first_step, "weights": weights_of(net)}
+
+
+def with_windows(manager, folder, save, diloco, inner_class=torch.optim.SGD):
     model = make_model()
-    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    inner = inner_class(model.parameters(), lr=0.1)
     if diloco:
         outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
         windows = DiLoCo(manager, [model], inner, outer, sync_every=2)
@@ -107,7 +158,13 @@ def with_windows(manager, folder, save, diloco):
     return {"first_step": first_step, "weights": weights_of(model)}
 
 
+SINCE_0_5 = {
+    "stream": with_stream,
+    "left": after_leaving,
+    "diloco_adam": partial(with_windows, diloco=True, inner_class=torch.optim.AdamW),
+}
 JOBS = {
+    **SINCE_0_5,
     "constant": partial(with_loader, batch="constant"),
     "elastic": partial(with_loader, batch="elastic"),
     "progress": partial(with_loader, batch="constant", own_format=True),

@@ -21,7 +21,7 @@ from types import SimpleNamespace
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from lighthouse.common.messages import Head, Member, Process, Quorum
-from lighthouse.core.interface import Record
+from lighthouse.core.interface import FinishedRun, Record
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import SqliteStorage
 from torchft_plus.data import CommittedStream
@@ -100,13 +100,17 @@ def write_run(run_file, target):
 # --- Lighthouse stores -------------------------------------------------------------------------------------------------
 
 QUORUM_ID = (1000 << 22) + 1
+FINISHED = FinishedRun(QUORUM_ID, 40, {"a torchrun": 2})
+"""In the stores since 0.5.0."""
 
 
-def record_of(quorum_id):
+def record_of(quorum_id, finished=None):
     """Return the record after three members formed a quorum, and the exit of one was reported."""
     members = tuple(Member(Process(name, "1"), "127.0.0.1:9", True) for name in "abc")
     quorum = Quorum(quorum_id, members, Head(0, 0, "d0"), reason="first quorum")
-    return Record(quorum_id >> 22, quorum, gone=((Process("c", "1"), "its exit was reported"),))
+    return Record(
+        quorum_id >> 22, quorum, gone=((Process("c", "1"), "its exit was reported"),), finished=finished
+    )
 
 
 class OneRegister:
@@ -124,13 +128,13 @@ class OneRegister:
 def write_stores(target):
     with tempfile.TemporaryDirectory() as scratch:
         store = SqliteStorage(path := Path(scratch, "store"))
-        assert store.store("job", None, record_of(QUORUM_ID))
+        assert store.store("job", None, record_of(QUORUM_ID, FINISHED))
         store.close()
         with contextlib.closing(sqlite3.connect(path)) as database:
             database.execute("VACUUM")  # The free pages hold a MiB of random bytes, which reserve disk space.
         (target / "lighthouse.sqlite.gz").write_bytes(gzip.compress(path.read_bytes(), mtime=0))
     register = OneRegister("")
-    assert SharedStorage(register, "etcd").store("job", None, record_of(QUORUM_ID))
+    assert SharedStorage(register, "etcd").store("job", None, record_of(QUORUM_ID, FINISHED))
     (target / "lighthouse-etcd-record.json").write_text(anonymous(register.value, scratch))
 
 

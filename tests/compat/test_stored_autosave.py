@@ -7,13 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from releases import stored_since
+from releases import long_except, stored_since
 from stored_autosave import SAVED_STEP, STEPS, run_job
 from stored_state import unpack
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", stored_since("0.4.0"))
+@pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.4.0")))
 def test_a_job_continues_from_the_autosave(tmp_path, release):
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave.tar.xz", tmp_path)
     run_job(tmp_path)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from releases import checkout, stored_since
-from stored_runs import QUORUM_ID, OneRegister, record_of
+from stored_runs import FINISHED, QUORUM_ID, OneRegister, record_of
 
 from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
 from lighthouse.server.storage import SqliteStorage, StorageError
@@ -25,7 +25,7 @@ def test_the_sqlite_store_of_a_release_loads_completely(tmp_path, release, quoru
     path = tmp_path / "store"
     path.write_bytes(gzip.decompress((FIXTURES / release / "lighthouse.sqlite.gz").read_bytes()))
     store = SqliteStorage(path)
-    assert store.load("job") == record_of(quorum_id)
+    assert store.load("job") == record_of(quorum_id, FINISHED if release in stored_since("0.5.0") else None)
     assert store.store("job", quorum_id >> 22, record_of(quorum_id + 1))
     store.close()
 
@@ -33,7 +33,9 @@ def test_the_sqlite_store_of_a_release_loads_completely(tmp_path, release, quoru
 @pytest.mark.parametrize(("release", "quorum_id"), [("bf1a26e", 7723537669875040257), *WITH_FIXED_ID])
 def test_the_etcd_record_of_a_release_loads_completely(release, quorum_id):
     stored = (FIXTURES / release / "lighthouse-etcd-record.json").read_text()
-    assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_of(quorum_id)
+    assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_of(
+        quorum_id, FINISHED if release in stored_since("0.5.0") else None
+    )
 
 
 def test_bf1a26e_reads_the_etcd_record_that_is_written_today(tmp_path):

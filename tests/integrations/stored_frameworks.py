@@ -110,6 +110,25 @@ def with_lightning(manager, model, save):
     return trainer.global_step
 
 
+def with_logger(manager, model, save):
+    """Only the note beside the logger's versions leads the second launch to the checkpoint."""
+    saver = ModelCheckpoint(every_n_train_steps=SAVED_STEP, filename="last")
+    saver.state_dict = dict  # Its state has absolute paths.
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=1,
+        strategy=FaultTolerantStrategy(manager=manager),
+        max_epochs=EPOCHS,
+        callbacks=[saver],
+        logger=lightning.pytorch.loggers.CSVLogger("logger"),
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    with mock.patch("sys.argv", ["train.py", "--seed=0"]):
+        trainer.fit(model, DataLoader(DATA, BATCH, shuffle=True), ckpt_path="last")
+    return trainer.global_step
+
+
 def with_fabric(manager, model, save):
     fabric = lightning.Fabric(accelerator="cpu", devices=1, strategy=FabricStrategy(manager=manager))
     fabric.launch()
@@ -135,6 +154,7 @@ FRAMEWORKS = {
     "trainer": with_trainer,
     "accelerate": with_accelerate,
     "lightning": with_lightning,
+    "logger": with_logger,
     "fabric": with_fabric,
 }
 
@@ -142,7 +162,7 @@ FRAMEWORKS = {
 def train(name, save=False):
     """Train in the current folder, from the start if ``save`` and otherwise from the checkpoint. Return what is observed."""
     variables = {"NUM_REPLICA_GROUPS": "1"}
-    if name in ("lightning", "fabric"):
+    if name in ("lightning", "logger", "fabric"):
         variables |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
         variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     try:

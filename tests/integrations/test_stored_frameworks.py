@@ -6,9 +6,13 @@ from releases import ROOT, stored_since
 from stored_frameworks import BATCH, FRAMEWORKS, SAVED_STEP, STEPS, train
 
 
-@pytest.mark.parametrize("release", stored_since("0.3.0"))
 @pytest.mark.parametrize(
-    "name", [pytest.param(one, marks=[pytest.mark.long] if one == "trainer" else []) for one in FRAMEWORKS]
+    ("name", "release"),
+    [
+        pytest.param(name, release, marks=[pytest.mark.long] if name == "trainer" else [])
+        for name in FRAMEWORKS
+        for release in stored_since("0.5.0" if name == "logger" else "0.3.0")
+    ],
 )
 def test_a_framework_continues_as_in_the_release(tmp_path, monkeypatch, release, name):
     expected = unpack(ROOT / "tests/compat/fixtures" / release / "frameworks.tar.xz", tmp_path)[name]

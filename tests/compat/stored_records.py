@@ -1,0 +1,54 @@
+"""Writes a release's small records about saves: the shelter, a run's own saves, and the notes in an autosave folder.
+
+PYTHONPATH=CHECKOUT python tests/compat/stored_records.py tests/compat/fixtures/RELEASE
+"""
+
+import json
+import os
+import sys
+from pathlib import Path
+from unittest import mock
+
+from stored_state import pack
+
+from lighthouse.common.messages import Head
+from torchft_plus.manager.job.autosaves.guards import mark_suspect
+from torchft_plus.manager.job.autosaves.sharing import Sharing
+from torchft_plus.manager.job.resuming.named_start import OwnSaves
+from torchft_plus.manager.job.saves.folder import RankFolder
+from torchft_plus.process.shelter import Shelter
+
+CHAIN = {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_OWN_SAVES": "own-saves-7"}
+NAMED = "/data/step-2"
+SAVES = {"/data/step-6": Head(6, 1), "/data/step-4": Head(4, 1)}
+
+
+def write_records():
+    """A starting script has just removed out/last.pt."""
+    checkpoint = Path("out/last.pt")
+    checkpoint.parent.mkdir()
+    checkpoint.write_text("weights")
+    shelter = Shelter(Path("shelter"))
+    shelter.note(str(checkpoint), 4)
+    shelter.open("first")
+    checkpoint.unlink()
+    with mock.patch.dict(os.environ, CHAIN):
+        for path, head in SAVES.items():
+            OwnSaves(NAMED, "replica_0").add(path, head)
+    Path("expected.json").write_text(json.dumps({str(checkpoint): "weights"}))
+
+
+def write_autosave_notes():
+    """These files belong into the folder of autosave.tar.xz."""
+    folder = RankFolder("autosave/torchft-plus-autosave", 0)
+    sharing = Sharing(mock.Mock(**{"role.members": ("a", "b")}), folder)
+    sharing.offer()
+    sharing._writing.result(60)
+    reason = "the gradients were not finite"
+    mark_suspect(folder, reason)
+    Path("expected.json").write_text(json.dumps(reason))
+
+
+if __name__ == "__main__":
+    pack(Path(sys.argv[1]).resolve() / "records.tar.xz", write_records)
+    pack(Path(sys.argv[1]).resolve() / "autosave_notes.tar.xz", write_autosave_notes)

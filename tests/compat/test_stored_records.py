@@ -1,0 +1,53 @@
+"""The records that a release has kept about its saves still have their effect."""
+
+import json
+import os
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import stored_autosave
+from releases import stored_since
+from stored_records import CHAIN, NAMED, SAVES
+from stored_state import unpack
+
+from torchft_plus import SettingsError
+from torchft_plus.manager.job.resuming.named_start import OwnSaves
+from torchft_plus.process.shelter import Shelter
+
+FIXTURES = Path(__file__).with_name("fixtures")
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("release", stored_since("0.5.0"))
+def test_the_shelter_puts_a_checkpoint_back(tmp_path, release):
+    expected = unpack(FIXTURES / release / "records.tar.xz", tmp_path)
+    restored = Shelter(Path("shelter")).close("first").restored
+    assert {path: Path(path).read_text() for path in restored} == expected
+
+
+@pytest.mark.parametrize("release", stored_since("0.5.0"))
+def test_the_next_job_of_a_chain_finds_the_saves_of_the_last(tmp_path, release):
+    unpack(FIXTURES / release / "records.tar.xz", tmp_path)
+    with mock.patch.dict(os.environ, CHAIN):
+        assert OwnSaves(NAMED, "replica_1").newest(SAVES.get) == list(SAVES)
+
+
+@pytest.mark.parametrize("release", stored_since("0.4.0"))
+def test_a_suspect_autosave_is_refused_until_its_note_is_removed(tmp_path, monkeypatch, release):
+    expected = unpack(FIXTURES / release / "autosave.tar.xz", tmp_path)
+    reason = unpack(FIXTURES / release / "autosave_notes.tar.xz", tmp_path)
+    assert list(tmp_path.rglob("marker-*"))
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
+    with pytest.raises(SettingsError, match=reason):
+        stored_autosave.job()
+    next(tmp_path.rglob("suspect.json")).unlink()
+    stored_autosave.job()
+    observed = json.loads(Path("observed.json").read_text())
+    assert observed["steps"][0] == stored_autosave.SAVED_STEP
+    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
