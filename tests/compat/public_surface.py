@@ -372,6 +372,10 @@ def snapshot():
     """Return the surface of the checkout that is imported."""
     with warnings.catch_warnings(action="ignore"):
         lists = {part: sorted(set(names())) for part, names in LISTS.items()}
+        internal = re.findall(
+            r"\w+", manual().partition("These variables are internal")[2].partition("\n\n")[0]
+        )
+        lists["variables"] = [name for name in lists["variables"] if name not in internal]
         return {"python": python_names(public_paths()), "commands": commands(), **lists}
 
 
