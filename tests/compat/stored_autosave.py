@@ -35,10 +35,12 @@ class Curriculum:
 
 
 def job():
-    """The first layer is frozen, so the autosave omits it. Since 0.5.0, it has the data's level."""
+    """With FROZEN, the autosave omits a large frozen tensor. Without it, the script changes its data, since 0.5.0."""
     with lone_manager(autosave="autosave") as manager:
         net = make_model()
         net[0].requires_grad_(False)
+        if "FROZEN" in os.environ:
+            net.table = torch.nn.Parameter(torch.ones(2048).double(), requires_grad=False)
         data = Curriculum()
         parts = (
             net,
@@ -52,7 +54,7 @@ def job():
                 loss_of(model, numbers).backward()
             optimizer.step()
             steps.append(step.number)
-            if step.number == 1:
+            if step.number == 1 and "FROZEN" not in os.environ:
                 data.level = 5
             if "CRASH" in os.environ and len(steps) == SAVED_STEP - 1:
                 autosave_of(manager).hasten()
@@ -69,14 +71,15 @@ def run_job(folder, **variables):
     subprocess.run([sys.executable, __file__, "job"], cwd=folder, env=environment, check=True, timeout=200)
 
 
-def write_autosave():
-    run_job(".")
+def write_autosave(variables):
+    run_job(".", **variables)
     Path("observed.json").rename("expected.json")
-    run_job(".", CRASH="1")
+    run_job(".", CRASH="1", **variables)
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "job":
         job()
     else:
-        pack(Path(sys.argv[1]).resolve() / "autosave.tar.xz", write_autosave)
+        pack(Path(sys.argv[1]).resolve() / "autosave.tar.xz", write_autosave, {})
+        pack(Path(sys.argv[1]).resolve() / "autosave_frozen.tar.xz", write_autosave, {"FROZEN": "1"})

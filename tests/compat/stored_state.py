@@ -263,6 +263,13 @@ def pack(archive, write, *arguments):
         # torch and our metrics note the folder. A path of equal length keeps the pickles valid, and torch checks no CRC.
         for path in (*Path().rglob(".metadata"), *Path().rglob("*.distcp")):
             path.write_bytes(path.read_bytes().replace(scratch.encode(), b".".ljust(len(scratch), b"/")))
+        for path in Path().rglob(
+            ".metadata"
+        ):  # Earlier Pythons lack the module under which 3.13 pickles a Path.
+            same_length = pickle.BINUNICODE8 + (7).to_bytes(8, "little") + b"pathlib"
+            path.write_bytes(
+                path.read_bytes().replace(pickle.SHORT_BINUNICODE + b"\x0epathlib._local", same_length)
+            )
         with tarfile.open(archive, "w:xz") as tar:
             tar.add(".", filter=anonymous)
 
@@ -281,7 +288,7 @@ if __name__ == "__main__":
     target = Path(sys.argv[1]).resolve()
     target.mkdir(parents=True, exist_ok=True)
     prefix = {(0, 2): "titan02", (0, 3): "titan", (0, 4): "titan04", (0, 5): "titan05"}[titan_version()]
-    if prefix == "titan":
+    if prefix == "titan04":
         pack(target / "loops.tar.xz", write_loops)
     for titan_mode in TITAN_MODES:
         pack(target / f"{prefix}_{titan_mode}.tar.xz", write_titan, titan_mode)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from releases import long_except, stored_since
-from stored_autosave import SAVED_STEP, STEPS, run_job
+from stored_autosave import SAVED_STEP, STEPS, job, run_job
 from stored_state import unpack
 
 
@@ -21,6 +21,21 @@ def test_a_job_continues_from_the_autosave(tmp_path, release):
     assert observed["steps"] == list(range(SAVED_STEP, STEPS))
     assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
     assert not list(tmp_path.rglob("job.json"))
+
+
+@pytest.mark.parametrize("release", stored_since("0.4.0"))
+def test_a_job_continues_from_a_file_that_omits_a_frozen_tensor(tmp_path, monkeypatch, release):
+    expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave_frozen.tar.xz", tmp_path)
+    (file,) = tmp_path.rglob("*.safetensors")
+    assert b'"torchft_plus":"2' in file.read_bytes()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setenv("FROZEN", "1")
+    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
+    job()
+    observed = json.loads((tmp_path / "observed.json").read_text())
+    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
+    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
 
 
 @pytest.mark.long

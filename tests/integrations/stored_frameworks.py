@@ -112,8 +112,12 @@ def with_lightning(manager, model, save):
 
 def with_logger(manager, model, save):
     """Only the note beside the logger's versions leads the second launch to the checkpoint."""
-    saver = ModelCheckpoint(every_n_train_steps=SAVED_STEP, filename="last")
-    saver.state_dict = dict  # Its state has absolute paths.
+
+    class WithoutAbsolutePaths(ModelCheckpoint):
+        def state_dict(self):
+            return {}
+
+    saver = WithoutAbsolutePaths(every_n_train_steps=SAVED_STEP, filename="last")
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=1,
