@@ -40,11 +40,19 @@ def test_a_job_continues_from_a_file_that_omits_a_frozen_tensor(tmp_path, monkey
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("ending", "status"), [("sys.exit()", 0), ("sys.exit(1)", 1), ("raise SystemExit(1)", 1), ("1 / 0", 1)]
+    ("ending", "status"),
+    [
+        ("sys.exit()", 0),
+        ("sys.exit(1)", 1),
+        ("raise SystemExit(1)", 1),
+        ("1 / 0", 1),
+        ("atexit.register(os._exit, 1)", 1),
+        ("threading.Timer(2, os._exit, [1]).start()", 1),
+    ],
 )
 def test_without_a_launcher_only_a_failed_job_can_resume(tmp_path, ending, status):
     unpack(Path(__file__).with_name("fixtures") / "0.4.0/autosave.tar.xz", tmp_path)
-    code = f"import sys, stored_autosave; stored_autosave.job(); {ending}"
+    code = f"import atexit, os, sys, threading, stored_autosave; stored_autosave.job(); {ending}"
     variables = {"NUM_REPLICA_GROUPS": "1", "TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}
     environment = os.environ | variables | {"PYTHONPATH": str(Path(__file__).parent)}
     assert subprocess.call([sys.executable, "-c", code], cwd=tmp_path, env=environment, timeout=200) == status

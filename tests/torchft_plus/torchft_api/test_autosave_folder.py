@@ -125,13 +125,11 @@ def test_a_run_that_has_lost_its_claim_changes_nothing_and_says_so(folder, apart
 def test_without_a_launcher_the_last_rank_to_succeed_removes_the_autosaves(folder, monkeypatch, layout):
     ranks = []
     monkeypatch.setattr(removal.Removal, "run_at_exit", lambda rank: ranks.append(rank))
-    monkeypatch.setattr(removal.exit_report, "has_succeeded", lambda: True)
     run_all(lambda job: autosave_step(job, 2), **layout)
     (folder.parent / "job.json").write_text("the script's")
-    ranks[0].end(None)
-    ranks[1].end("OSError: the export has failed")
+    ranks[0].mark_and_remove()
     assert steps_in(folder) == [2]
-    ranks[1].end(None)
+    ranks[1].mark_and_remove()
     assert list(folder.parent.iterdir()) == [folder.parent / "job.json"]
 
 

@@ -6,7 +6,10 @@ the one that finds all markers removes the folder. If any rank's status is in do
 
 from __future__ import annotations
 
+import atexit
 import logging
+import threading
+from concurrent.futures import Future
 from dataclasses import dataclass
 
 from lighthouse.common.formats import FormatError
@@ -45,12 +48,17 @@ class Removal:
         """See ``process_end.Ending``."""
         if reason is not None or not exit_report.has_succeeded():
             return
-        try:
-            start_reading(self._mark_and_remove).result(self.timeout_s)
-        except (OSError, FormatError) as error:
-            logger.warning("the autosaves in %s could not be removed: %r", self.folder.name, error)
+        if any(not one.daemon and one is not threading.main_thread() for one in threading.enumerate()):
+            return  # It may still be writing the output, and may fail.
+        # From Python 3.12 on, an exit handler cannot start a thread.
+        _started[self] = start_reading(self._remove_last)
 
-    def _mark_and_remove(self) -> None:
+    def _remove_last(self) -> None:
+        _handlers_have_run.wait()
+        self.mark_and_remove()
+
+    def mark_and_remove(self) -> None:
+        """Record this rank's success, and remove the folder if it is the last. Raises OSError or FormatError."""
         folder = self.folder
         if read_owner(folder).get("epoch") not in (None, self.head.quorum_id >> COUNTER_BITS):
             return
@@ -73,3 +81,17 @@ class Removal:
 
 _pending: dict[str, Removal] = {}
 """By folder. ``process_end`` holds only weak references, and the Manager may not live until the exit."""
+_started: dict[Removal, Future[None]] = {}
+_handlers_have_run = threading.Event()
+
+
+def _finish() -> None:
+    _handlers_have_run.set()
+    for removal, running in _started.items():
+        try:
+            running.result(removal.timeout_s)
+        except (OSError, FormatError) as error:
+            logger.warning("the autosaves in %s could not be removed: %r", removal.folder.name, error)
+
+
+atexit.register(_finish)  # The handlers that the script registers from now on run before this one.
