@@ -114,8 +114,8 @@ def with_logger(manager, model, save):
     """Only the note beside the logger's versions leads the second launch to the checkpoint."""
 
     class WithoutAbsolutePaths(ModelCheckpoint):
-        def state_dict(self):
-            return {}
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            checkpoint["callbacks"] = {}
 
     saver = WithoutAbsolutePaths(every_n_train_steps=SAVED_STEP, filename="last")
     trainer = lightning.Trainer(
