@@ -20,8 +20,9 @@ GUESSES = (
     Entry(
         "The attributes of modules are searched for values that training has changed, and these travel with the"
         " state.",
-        if_wrong="A restarted group that lacks a value fails its proof. **After a resume from disk, a missed value can"
-        " silently change the model.** Register such state.",
+        if_wrong="Under a constant batch, a restarted group fails its proof if a missed value affects that gradient."
+        " **Otherwise, and after a resume from disk, a missed value can silently change the model.** Register such"
+        " state.",
         files="state/model/attributes.py state/model/marks.py",
         marks="walk",
     ),
@@ -36,8 +37,9 @@ GUESSES = (
     Entry(
         "Attributes and tensor classes show what belongs to a registered object: inner optimizers, quantized"
         " weights, and the parts of a value or of a loss module.",
-        if_wrong="State that is missed does not reach a restarted group. Digests and proofs detect that once it affects"
-        " the weights or a gradient.",
+        if_wrong="State that is missed does not reach a restarted group. Digests detect that if it affects the"
+        " optimizer's step. **If it affects only gradients, the model can silently change**, unless a proof or an"
+        " audit sees it.",
         files="rl/torchrl/learner.py state/model/classes.py state/model/memory.py state/model/module_hooks.py"
         " state/model/sources.py state/model/values.py",
         marks="walk heap tensors",
@@ -97,7 +99,8 @@ GUESSES = (
     ),
     Entry(
         "A writer that has missed steps is assumed to have stale counters, unless its script uses the run's step.",
-        if_wrong="A checkpoint gets another name, or the verdict has a needless reservation.",
+        if_wrong="A checkpoint is renamed needlessly, with a reservation. **A script that reads the run's step but"
+        " keeps its own counter can silently save under a wrong step number.**",
         files="integrations/common/late_writer.py",
         marks="writer",
     ),
@@ -156,7 +159,8 @@ GUESSES = (
     Entry(
         "Names show whether a TorchTitan engine has its own backward, which optimizer hooks are safe, and where a"
         " model lists its sizes.",
-        if_wrong="The reduction starts later, or the job is refused.",
+        if_wrong="The reduction starts later, or the job is refused. A hook that is wrongly taken for safe makes the"
+        " groups diverge, which the digests detect.",
         files="titan/v03/config.py titan/v04/hooks.py titan/v04/port.py",
         marks="walk SAFE_HOOKS",
     ),

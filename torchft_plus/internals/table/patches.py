@@ -4,8 +4,9 @@ from torchft_plus.internals.entry import Entry, Feature, Names
 
 LASTING_PATCHES = (
     Entry(
-        "`sys.exit` is wrapped on import, because Python does not tell exit handlers the status.",
-        if_wrong="A failure after the Manager's shutdown is not logged as a crash. The launcher still sees the status.",
+        "Without our launcher, `sys.exit` is wrapped on import, because Python does not tell exit handlers the status.",
+        if_wrong="A failure after the Manager's shutdown is not logged as a crash, so the run counts as finished."
+        " After `sys.exit(0)`, the autosaves stay.",
         files="manager/end/exit_report.py",
         names=(Names("sys", has="exit"),),
         marks="frames",
@@ -40,7 +41,8 @@ LASTING_PATCHES = (
     ),
     Entry(
         "`Thread.start` is wrapped, to notice a loader that reads on a thread of its own.",
-        if_wrong="That thread sees the group's rank instead of the virtual rank, and this goes unnoticed.",
+        if_wrong="That thread's changes to the loader are taken for the script's, and are repeated on the copies for"
+        " other ranks.",
         files="process/started_threads.py",
         names=(Names("threading:Thread", has="start"),),
         checked_by=(Feature.LOADERS,),
@@ -625,7 +627,7 @@ SCOPED_PATCHES = (
     ),
     Entry(
         "During a save, Accelerate's FSDP functions fail on all ranks if they fail on one.",
-        if_wrong="The save would fail.",
+        if_wrong="If rank 0 fails to write, the other ranks would wait for it in their next collective.",
         files="integrations/common/sharding.py",
         names=(Names("accelerate.accelerator", has="save_fsdp_model save_fsdp_optimizer"),),
         checked_by=(Feature.ACCELERATE,),
@@ -633,7 +635,7 @@ SCOPED_PATCHES = (
     ),
     Entry(
         "The same holds for the FSDP functions that Trainer has imported.",
-        if_wrong="The save would fail.",
+        if_wrong="If rank 0 fails to write, the other ranks would wait for it in their next collective.",
         files="integrations/common/sharding.py",
         names=(Names("transformers.trainer", has="save_fsdp_model save_fsdp_optimizer"),),
         checked_by=(Feature.TRAINER,),
