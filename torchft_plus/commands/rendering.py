@@ -326,7 +326,7 @@ def _check_storage(run: RunFile, values: kubernetes.Values, thorough: bool) -> N
         for variable in container.get("env", ())
         if {"name", "value"} <= variable.keys()
     }
-    fix = f"pass --data-claim and put job.dump_folder under {kubernetes.DATA}, or mount a shared volume with --pod-patch"
+    fix = f"pass --data-claim and put dump_folder under {kubernetes.DATA}, or mount a shared volume with --pod-patch"
     folders = output_folders(run, variables | run.launch.env, thorough) if run.launch.runs_titan else {}
     for what, folder in folders.items():
         if folder is None:
@@ -443,7 +443,7 @@ def _skypilot(options: argparse.Namespace) -> int:
     if (folder := folders.get("checkpoints")) and "://" not in folder and not os.path.isabs(folder):
         _warn(
             f"checkpoints would be written to {folder} in the working directory, which SkyPilot deletes with the"
-            " cluster: put job.dump_folder on a bucket or a file system that all nodes mount."
+            " cluster: put dump_folder on a bucket or a file system that all nodes mount."
         )
     setup = skypilot.default_setup(run, options.accelerator) if options.setup is None else options.setup
     return _print_yaml(

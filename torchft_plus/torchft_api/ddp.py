@@ -113,8 +113,9 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         module: a model that has not run a backward yet. It may have DTensor parameters (FSDP2) or be wrapped in torch's
             DDP.
         bucket_cap_mb: bucket size in MiB. Default: the Manager's setting of that name (25).
-        buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step, and non-persistent
-            ones start from one group's values. With "local", each replica keeps its own, and the persistent ones are only
+        buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step, or are those
+            of virtual rank 0 if the loader's batch is "constant" or "wait". Non-persistent buffers
+            start from one group's values. With "local", each replica keeps its own, and the persistent ones are only
             rolled back if a step is refused. Name those in ``register_module(..., local_buffers=)``.
         shared_buffers: names or glob patterns of persistent buffers that are equal in all replicas without averaging,
             which would round them: constants, and target networks that an optimizer's hook updates. They are sent to

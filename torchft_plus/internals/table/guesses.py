@@ -215,6 +215,25 @@ GUESSES = (
         marks="error reason",
     ),
     Entry(
+        "Without a `job_id`, the command, the seed and the optimizer's settings show whether a group belongs to the"
+        " run of a standalone Lighthouse.",
+        if_wrong="A group of the run is refused, or **two runs that differ too little train one model.** Set `job_id`.",
+        files="lighthouse/core/kinship.py manager/start/identity.py",
+        marks="COMMAND",
+    ),
+    Entry(
+        "The text of a loading error shows whether a checkpoint is damaged, or belongs to another model.",
+        if_wrong="The job is refused although an older checkpoint is intact, or it tries that one needlessly.",
+        files="manager/job/resuming/loading.py titan/training/disk.py",
+        marks="_SIGNS_OF_MISMATCH _is_mismatch",
+    ),
+    Entry(
+        "The last lines of a restarted script show whether it refuses to start because its output exists.",
+        if_wrong="The group is kept out with the wrong advice, or is restarted in vain.",
+        files="launch/policy/faults.py",
+        marks="_OUTPUT_EXISTS",
+    ),
+    Entry(
         "Recent steps predict the time until DiLoCo's next sync.",
         if_wrong="A leaving group gives up a window that it could have finished, or waits for a sync that comes too late.",
         files="semi_sync/pace.py",
