@@ -127,6 +127,10 @@ def _litdata_loader(samples, folder, settings):
     """It takes its rank from ``torch.distributed`` and the size from the environment, and counts the epochs itself."""
     import litdata
 
+    # As if another loader had workers. Otherwise each start of workers collects the whole heap, which on overloaded cores
+    # holds the GIL for longer than a heartbeat may take. The condition gil_pause tests such a pause.
+    litdata.streaming.dataloader._GCFreezeGuard._count += 1
+
     def collate(numbers):
         return default_collate([samples[number] for number in numbers])
 
