@@ -1,6 +1,7 @@
-"""Compares every entry of the table with the installed packages: ``python tests/internals_installed.py [PACKAGE...]``.
+"""Compares every entry of the table with the installed packages: ``python -P tests/internals_installed.py [PACKAGE...]``.
 
 It also renames each name in turn, as a later release might, and reports those that the check would miss.
+Without ``-P``, the folder ``tests/torchft_plus`` would hide an editable installation.
 """
 
 import contextlib
