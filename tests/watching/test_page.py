@@ -28,6 +28,7 @@ from terminal import terminal
 from lighthouse.common.security import Security
 from lighthouse.history.comparison import with_baseline
 from lighthouse.history.event import Event
+from lighthouse.history.model_reservations import HEADING
 from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.stack_text import event_fields
@@ -152,9 +153,10 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
     assert run.launcher.wait(60) == 1 and (run.directory / "saved").exists()
     assert "An operator has stopped the run" in (run.directory / "launcher.out").read_text()
     page.locator("body[data-live=no]").wait_for()
-    assert (
-        page.locator("#verdict").inner_text() == (run.directory / "launcher.out").read_text().splitlines()[-1]
-    )
+    lines = (run.directory / "launcher.out").read_text().splitlines()
+    (about_the_model,) = (line for line in lines if line.startswith(HEADING))
+    assert "[ended_short]" in about_the_model  # No group has computed the drained group's batch.
+    assert page.locator("#verdict").inner_text() == f"{lines[-1]} {about_the_model}"
     assert page.locator("#status").inner_text().endswith("ended, exit status 1")
 
     report = json.loads(run.tool("report", "run", "--json"))
