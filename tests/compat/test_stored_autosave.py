@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import stored_autosave
 from releases import long_except, stored_since
 from stored_autosave import SAVED_STEP, STEPS, job, run_job
 from stored_state import unpack
@@ -28,6 +29,21 @@ def test_a_job_continues_from_a_file_that_omits_a_frozen_tensor(tmp_path, monkey
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave_frozen.tar.xz", tmp_path)
     (file,) = tmp_path.rglob("*.safetensors")
     assert b'"torchft_plus":"2' in file.read_bytes()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setenv("FROZEN", "1")
+    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
+    job()
+    observed = json.loads((tmp_path / "observed.json").read_text())
+    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
+    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+
+
+def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypatch):
+    expected = unpack(Path(__file__).with_name("fixtures") / "0.4.0/autosave_frozen.tar.xz", tmp_path)
+    (tmp_path / "autosave").rename(tmp_path / "none")
+    lone_manager = stored_autosave.lone_manager
+    monkeypatch.setattr(stored_autosave, "lone_manager", lambda autosave: lone_manager(autosave="none"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
     monkeypatch.setenv("FROZEN", "1")

@@ -98,6 +98,28 @@ def test_other_old_saves_are_not_passed_over_in_silence(text, advice):
     assert advice in launched("", f"--fault_tolerance.autosave={text}").warnings[0]
 
 
+@pytest.mark.parametrize("word", ["false", "None", "OFF"])
+def test_a_job_keeps_the_folder_whose_name_now_means_off(word):
+    Path(word).mkdir()
+    assert on_all_routes("autosave", word) == {"off"}
+    Path(word, "job.json").touch()
+    assert on_all_routes("autosave", word) == {f"./{word}"}
+    assert on_all_routes("autosave", "off") == {"off"}
+    assert of_rank(launched("fault_tolerance.autosave = false")).autosave == "off"
+
+
+@pytest.mark.parametrize("text", ["memory://bucket/a$b", "memory://me:pa$TASK@bucket/$$a$b"])
+def test_a_url_without_a_known_variable_is_used_as_written(text):
+    assert on_all_routes("autosave", text) == {text}
+    assert "used as written" in launched("", f"--fault_tolerance.autosave={text}").warnings[0]
+
+
+@pytest.mark.parametrize("name", ["${SEED}", "${SEED:-0}", "$TASK/$SEED"])
+def test_a_url_that_clearly_asks_for_an_unknown_variable_is_refused(name):
+    with pytest.raises(ConfigError, match="SEED"):
+        launched(f"fault_tolerance.autosave = 'memory://bucket/{name}'")
+
+
 def test_an_agent_needs_none_of_the_launchers_variables(monkeypatch):
     keys = "launch.host_python = '$SCRATCH/python'\nlaunch.srun_options = ['--container-image=$SCRATCH/a']"
     run = launched(keys, "--launch.backend=slurm", "--fault_tolerance.autosave=$SCRATCH/$ODD.x")

@@ -8,20 +8,15 @@ import re
 from torchft_plus.config.paths import Expander, escape
 from torchft_plus.config.strict_table import OFF_WORDS
 from torchft_plus.config.urls import local_path, without_password
+from torchft_plus.process.autosave_layout import RECORD
 
 _CREDENTIALS = re.compile(r"[^/]*://[^/]*@")
 
 
 def expand_autosave(text: str, paths: Expander, key: str) -> str:
     """Return the location that ``text`` names, and add any warnings to ``paths``. Raises ConfigError."""
-    if text == "off":
-        paths.warnings += [
-            f"{key} is off, so the autosaves in ./{name} are not loaded: write ./{name} to resume from them"
-            for word in OFF_WORDS
-            for name in (word, word.title(), word.upper())
-            if os.path.exists(f"{name}/job.json")
-        ]
-        return text
+    if text.lower() in OFF_WORDS:
+        return _off_or_folder(text, paths, key)
     literal = local_path(text)
     if literal is None:
         return _expand_url(text, paths, key)
@@ -48,8 +43,25 @@ def _split(text: str) -> tuple[str, str]:
     return text[:end], text[end:]
 
 
+def _off_or_folder(word: str, paths: Expander, key: str) -> str:
+    """Release 0.4.0 took any word but "off" for a folder. Its record stays there until the job has finished."""
+    if word == "off" or not os.path.exists(f"{word}/{RECORD}"):
+        return "off"
+    paths.warnings.append(
+        f"{key} is the folder ./{word}, because 0.4.0 has left autosaves there: write ./{word} to keep using it after"
+        " this job, or off to turn autosave off"
+    )
+    return f"./{word}"
+
+
 def _expand_url(text: str, paths: Expander, key: str) -> str:
     credentials, rest = _split(text)
+    if paths.has_only_unset_names(rest):
+        paths.warnings.append(
+            f"{key} is used as written, because {without_password(text)} names no variable that is set: set it, or"
+            " write $$ for each dollar sign"
+        )
+        return text
     expanded = credentials + paths.path(rest, key)
     if text not in (expanded, escape_autosave(expanded)):
         paths.warnings.append(

@@ -8,7 +8,7 @@ from typing import Any, Literal, get_origin
 
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
 from torchft_plus.compat.keys import OldOptions
-from torchft_plus.config.strict_table import load_table, number, override_value
+from torchft_plus.config.strict_table import OFF_WORDS, load_table, number, override_value
 
 DEFAULT_NONFINITE_STEPS = 10
 DEFAULT_SPIKE_FACTOR = 10.0
@@ -74,7 +74,7 @@ class Options(OldOptions):
     """Whether a gradient that is far larger than recent ones is only reported, kept out of the step, or not looked for."""
     spike_factor: float = number(DEFAULT_SPIKE_FACTOR, 1, above=True)
     """A gradient is a spike if its norm is this many times the largest of recent steps."""
-    autosave: Literal["off"] | str = ""
+    autosave: Literal["off", "none", "false"] | str = ""
     """A path or URL where the job saves its state and resumes from it by itself, or "off". Empty: the launcher's default."""
     autosave_every_s: float | None = number(None, 0, above=True)
     """Seconds between two autosaves. None: at least 600, and more if the saves are slow."""
@@ -82,7 +82,7 @@ class Options(OldOptions):
     @property
     def names_autosave(self) -> bool:
         """Whether ``autosave`` names a folder."""
-        return self.autosave not in ("", "off")
+        return self.autosave.lower() not in ("", *OFF_WORDS)
 
     def options(self) -> dict[str, Any]:
         """Return the fields of this table that are set, without those of a subclass."""

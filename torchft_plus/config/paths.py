@@ -67,6 +67,11 @@ class Expander:
             self.warnings.append(f"{problem} here: the machine that runs the job must be able to expand it")
             return text
 
+    def has_only_unset_names(self, text: str) -> bool:
+        """Return whether ``text`` has a ``$NAME`` that is not set, and neither one that is set nor a ``${``."""
+        matches = [found for found in _VARIABLE.finditer(text) if found[0] != "$$"]
+        return bool(matches) and all(found[1] and found[1] not in self.environment for found in matches)
+
     def if_path(self, text: str, key: str) -> str:
         """Expand an argument or a variable's value if it looks like a path, alone or after ``--flag=``.
 

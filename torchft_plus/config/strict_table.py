@@ -132,7 +132,8 @@ def _expected(kind: Any) -> str:
 def respell(value: Any, kind: Any) -> Any:
     """Return ``value`` as the type ``kind`` spells it: 1e3 as an int, or a choice in its own letter case.
 
-    False and the ``OFF_WORDS`` stand for the choice that turns a setting off. Any other value is returned as it is.
+    False and the ``OFF_WORDS`` stand for the choice that turns a setting off. A type that lists all those words keeps
+    the one that was written. Any other value is returned as it is.
     """
     kinds = _alternatives(kind)
     # Beyond 2**53 a float may not be the number that was written.
@@ -144,6 +145,8 @@ def respell(value: Any, kind: Any) -> Any:
         if get_origin(alternative) is Literal
         for choice in get_args(alternative)
     ]
+    if isinstance(value, str) and all(word in choices for word in OFF_WORDS):
+        return value
     means_off = value is False or (isinstance(value, str) and value.lower() in OFF_WORDS)
     off = next((choice for choice in choices if choice in _OFF_CHOICES), None)
     if means_off and off and bool not in kinds:
