@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from torchft_plus.internals.check import Feature, require
+from torchft_plus.manager.job.peers.prelude import PRELUDE
 from torchft_plus.process.patching import replaced
 
 _INHERITED = object()
@@ -240,8 +241,13 @@ def _is_initialized() -> bool:
     return _stock_is_initialized() or (identity is not None and identity.variables["WORLD_SIZE"] != "1")
 
 
-def _barrier(*args: Any, **kwargs: Any) -> Any:
-    return _stock_barrier(*args, **kwargs) if _stock_is_initialized() or current() is None else None
+def _barrier(group: Any = None, *args: Any, **kwargs: Any) -> Any:
+    """Only the first group has virtual rank 0, so the others must wait for what that rank prepares."""
+    if current() is None:
+        return _stock_barrier(group, *args, **kwargs)
+    if group in (None, dist.group.WORLD):
+        PRELUDE.barrier()
+    return _stock_barrier(group, *args, **kwargs) if _stock_is_initialized() else None
 
 
 _VARIABLES = {"RANK": Identity.rank, "WORLD_SIZE": Identity.world_size}

@@ -424,7 +424,8 @@ LASTING_PATCHES = (
 SCOPED_PATCHES = (
     Entry(
         "While a loader is built or read, that thread sees the virtual rank in `torch.distributed`, `RANK` and"
-        " `WORLD_SIZE`. The calling frame tells torch's own questions from the script's.",
+        " `WORLD_SIZE`. Before the first step, its barriers cover all groups. The calling frame tells torch's own questions"
+        " from the script's.",
         if_wrong="A dataset that learns its rank in another way gives all groups the same samples. The comparison of"
         " batches looks for that.",
         files="data/copies/identity.py",

@@ -41,6 +41,13 @@ class Prelude:
         if goes_first and (meetings := self._meetings()) is not None:
             meetings.barrier(only_writer=False)
 
+    def barrier(self) -> None:
+        """Wait for the other groups. Only rank 0 of a Manager waits, and only before the first step."""
+        if self._depth or self._of_manager is None:  # ``first_group_first`` has its own barrier.
+            return
+        if (meetings := self._meetings()) is not None:
+            meetings.barrier(only_writer=False)
+
     def hand_over(self, meetings: Meetings) -> None:
         """Make a new Manager's ``meetings`` continue the barriers."""
         if self._own is not None and self._pid == os.getpid():
@@ -50,12 +57,13 @@ class Prelude:
         self._of_manager = weakref.ref(meetings)
 
     def _meetings(self) -> Meetings | None:
-        is_leader = os.environ.get("RANK") == "0" and "TORCHFT_LIGHTHOUSE" in os.environ
-        if not is_leader or self._pid not in (0, os.getpid()):
+        if "TORCHFT_LIGHTHOUSE" not in os.environ or self._pid not in (0, os.getpid()):
             return None
-        if self._of_manager is not None:
+        if self._of_manager is not None:  # Only the Manager knows the real rank while a loader is built.
             meetings = self._of_manager()
             return meetings if meetings is not None and meetings.is_before_first_step else None
+        if os.environ.get("RANK") != "0":
+            return None
         if self._own is None:
             settings = Settings.resolve(min_replica_size=1)
             emit = partial(exit_report.emit_after_shutdown, settings)
