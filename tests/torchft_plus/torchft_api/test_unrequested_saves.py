@@ -1,12 +1,13 @@
 """The state that a plain script saves on leaving continues its own job, and no other."""
 
+import re
 import shutil
 import signal
 import sys
 from contextlib import contextmanager
 
 import pytest
-from checkpoint_jobs import Job, lone_job, plain_weights, run_all, steps_in
+from checkpoint_jobs import Job, lone_job, plain_weights, run_all, steps_in, weights_of
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, ProcessGroupGloo
@@ -73,6 +74,25 @@ def test_another_script_loads_the_save_if_the_folder_has_no_checkpoint(tmp_path,
         left = leave(job)
     command("export.py")
     assert loaded_step(tmp_path) == left
+
+
+def test_another_script_is_told_where_the_newer_state_is(tmp_path, command, caplog):
+    with lone_job() as job:
+        job.manager.load_checkpoint(tmp_path)
+        job.train(2, tmp_path)
+        left = leave(job)
+    command("export.py")
+    assert loaded_step(tmp_path) == 2
+    (folder,) = re.findall(rf"has left step {left}.* pass (\S+) to load_checkpoint", caplog.text)
+    with lone_job() as job:
+        job.manager.load_checkpoint(folder)
+        assert weights_of(job.net) == plain_weights(left)
+
+    with lone_job() as job:
+        job.manager.load_checkpoint(tmp_path)
+        job.train(left + 2, tmp_path, every=1)
+    caplog.clear()
+    assert loaded_step(tmp_path) == left + 2 and "has left" not in caplog.text
 
 
 def test_the_next_experiment_branches_from_the_same_checkpoint(tmp_path, command):

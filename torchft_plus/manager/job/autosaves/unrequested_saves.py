@@ -19,6 +19,7 @@ from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.manager.job.saves.folder import RankFolder
 
 _ASKS_TO_RESUME = re.compile(r"[^=]*(resume|continue)|--(launch|fault_tolerance)\.", re.IGNORECASE)
+_FOR_SCRIPT = re.compile(r"left-[0-9a-f]+")
 
 
 class Heir(Enum):
@@ -56,6 +57,18 @@ def find(folder: RankFolder) -> tuple[list[str], list[str]]:
         [f"{OWN_FOLDER}/{name}" for name in names if name in own],
         [f"{OWN_FOLDER}/{name}" for name in names if name.startswith(of_script) and name not in own],
     )
+
+
+def newer_of_other_script(folder: RankFolder, step: int) -> tuple[int, str] | None:
+    """Return the step and the location of the newest save after ``step`` that is for ``Heir.SCRIPT`` of another script.
+
+    Raises OSError.
+    """
+    names = list(filter(_FOR_SCRIPT.fullmatch, folder.storage.names(f"{folder.root}/{OWN_FOLDER}")))
+    own = _name_for_script(folder) if names else ""
+    places = [folder.subfolder(f"{OWN_FOLDER}/{name}") for name in names if name != own]
+    saves = [(head.step, place.name) for place in places for head in place.committed(place.listing())]
+    return max((save for save in saves if save[0] > step), default=None)
 
 
 def without_resume_options(words: Sequence[str]) -> list[str]:

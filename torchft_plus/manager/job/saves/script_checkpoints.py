@@ -286,6 +286,8 @@ class ScriptCheckpoints(StepObserver):
         self._report_unfinished(search.unfinished, 0 if found is None else found.plan.manifest.head.step)
         if found is None:
             return None
+        if self._searched is not None and left is None:
+            self._report_newer(place, found.plan.manifest.head.step)
         found.apply(state)
         if self.windows is not None:
             self.windows.resume()
@@ -332,6 +334,22 @@ class ScriptCheckpoints(StepObserver):
                 f"{folder.subfolder(OWN_FOLDER).name} to use only the script's checkpoints"
             )
         return newest
+
+    def _report_newer(self, folder: RankFolder, step: int) -> None:
+        """Warn if another script has left a later state than ``step``. That may be the wanted one, or follow a best model."""
+        if self._job.settings.group_rank:
+            return
+        try:
+            newer = unrequested_saves.newer_of_other_script(folder, step)
+        except OSError:
+            return  # This job does not need that save.
+        if newer is not None:
+            text = (
+                f"another script has left step {newer[0]} when it was stopped, but its checkpoint of step {step} is"
+                f" loaded: for the later state, pass {newer[1]} to load_checkpoint"
+            )
+            logger.warning("%s", text)
+            self._job.warn(text)
 
     def _report_unfinished(self, name: str, step: int) -> None:
         """Warn of a start from ``step`` beside a newer, incomplete checkpoint, unless a running group is just writing it."""
