@@ -270,6 +270,7 @@ class RunRecord:
         """The Lighthouse counts lost steps from heartbeats, which lag. The commits in the logs may show more."""
         if self._open_loss is not None:
             (step, counted), self._open_loss = self._open_loss, None
+            self.step = max(self.step, base_step)
             self.unrepaired_losses -= base_step == self._autoresumed_step
             if base_step < self.saves.resumable_step:
                 name = f" ({self.saves.resumable_name})" if self.saves.resumable_name else ""

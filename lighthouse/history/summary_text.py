@@ -71,7 +71,8 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         lines += _divergence_lines(divergence, unit)
     lines.append(_digest_line(summary.digests, unit))
     is_in_last_line = is_over and summary.exit_code == ExitCode.GOOD
-    if with_verdict and summary.steps and not is_in_last_line:
+    has_trained = summary.steps or summary.total_losses  # A total loss sets the step back, possibly to 0.
+    if with_verdict and has_trained and not is_in_last_line:
         lines += reservation_lines(summary.coded_reservations)
     # The groups commit one step to agree that they refuse an autosave, and never apply it.
     has_only_refused = summary.exit_code == ExitCode.REFUSED and summary.first_step == summary.steps - 1
@@ -80,8 +81,9 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         and with_verdict
         and not (summary.finished or has_only_refused)
         and summary.saved_step is not None
+        and (summary.steps or summary.saved_step)
     ):
-        lines.append(_saved_line(summary.saved_step, summary.steps, unit))
+        lines.append(_saved_line(summary, summary.saved_step, unit))
     return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
 
 
@@ -112,12 +114,13 @@ def _lost_line(summary: Summary, unit: StepUnit) -> str:
     return f"{steps} lost by total loss: {amount}." + (f" Also lost by survivors: {lost}." if lost else "")
 
 
-def _saved_line(saved: int, committed: int, unit: StepUnit) -> str:
-    if saved >= committed:
-        return f"The checkpoint of {unit.name(saved)} is on disk, so no step is lost."
+def _saved_line(summary: Summary, saved: int, unit: StepUnit) -> str:
+    if saved >= summary.steps:
+        step = "further step" if summary.rolled_back_step_count else "step"
+        return f"The checkpoint of {unit.name(saved)} is on disk, so no {step} is lost."
     newest = f"the newest known checkpoint is of {unit.name(saved)}" if saved else "no checkpoint is known"
     first = unit.steps(saved) + 1
-    last = unit.steps(committed)
+    last = unit.steps(summary.steps)
     lost = f"step {last} is" if first == last else f"steps {first} to {last} are"
     return f"NOT SAVED: {newest}, so {lost} lost, unless the script has saved in its own way."
 

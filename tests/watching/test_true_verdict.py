@@ -7,6 +7,7 @@ import pytest
 from made_up import BEGAN, begin, event, history_of, step
 
 from lighthouse.history.report import report_of
+from lighthouse.history.summary import End
 from torchft_plus.config.chaos import Chaos
 from torchft_plus.launch.display.start_watch import StartWatch
 from torchft_plus.launch.faults.chaos import ChaosSchedule, describe
@@ -37,6 +38,12 @@ def summary_of(*parts):
     return history_of(*parts).summary()
 
 
+def codes_and_texts(*parts):
+    """Return the reservations as the launcher finds them, which has not logged the end yet."""
+    summary = history_of(*parts).summary(End(True, ""))
+    return [(one.code, one.text) for one in summary.coded_reservations]
+
+
 def test_an_undisturbed_run_has_no_reservation():
     assert summary_of(start(), steps(1, 30), finish()).reservations == []
 
@@ -47,10 +54,8 @@ def test_skipped_batches_are_counted_once_and_are_a_reservation():
         for step in (4, 5, 6)
         for group in "ab"
     ]
-    summary = summary_of(start(), steps(1, 30), skips, finish())
-    assert summary.reservations == [
-        '6 batches of absent groups with 48 samples were skipped (batch = "wait" or "constant" trains on them)'
-    ]
+    [(code, text)] = codes_and_texts(start(), steps(1, 30), skips)
+    assert code == "batches_skipped" and "6 batches" in text and "48 samples" in text
 
 
 @pytest.mark.parametrize(("last", "late_s", "stalls"), [(30, 181, [2]), (3, 181, [2]), (30, 3, [])])
@@ -109,8 +114,8 @@ def test_an_evicted_group_is_absent_from_its_eviction_on(has_lighthouse_log):
 
 def test_a_divergence_is_a_reservation_and_a_rejected_replay_is_not():
     healed = event("a", 9.5, "divergence", step=9, outcome="heal", condemned=["b"], equal_until=7)
-    (reservation,) = summary_of(start(), steps(1, 9), [healed], finish()).reservations
-    assert reservation.startswith("b diverged")
+    [(code, text)] = codes_and_texts(start(), steps(1, 9), [healed])
+    assert (code, text.split()[0]) == ("diverged", "b")
     rejected = summary_of(start(), steps(1, 9), [event("b", 9.5, "replay_rejected", step=9)], finish())
     assert (rejected.reservations, len(rejected.incidents)) == ([], 1)
 
@@ -167,9 +172,9 @@ def test_a_group_that_is_in_sync_at_the_end_is_not_absent(is_in_sync):
     history = history_of(start(steps_per_commit=5), joins, syncs, finish())
     absences = history.record.absences
     assert (absences.not_yet_counted, absences.absent) == ((["b"], []) if is_in_sync else ([], ["b"]))
-    missing, reservation = history.summary().reservations
-    assert missing.startswith("2 of 4 contributions are missing")
-    assert ("without b" in reservation) != is_in_sync
+    missing, reservation = history.summary(End(True, "")).coded_reservations
+    assert missing.code == "contributions_missing" and "2 of 4" in missing.text
+    assert reservation.code == "ended_short" and ("without b" in reservation.text) != is_in_sync
 
 
 def test_a_stall_names_the_group_that_was_waited_for():
@@ -189,6 +194,23 @@ def test_a_total_loss_counts_the_steps_that_it_undid(has_lighthouse_log):
     report = report_of(history_of(start(), steps(1, 9), told * has_lighthouse_log, quorums, again))
     assert (report["total_loss_count"], report["rolled_back_step_count"]) == (1, 5)
     assert not any("survivors: 0" in line or "FORKED" in line for line in report["summary"])
+
+
+@pytest.mark.parametrize("base_step", [0, 4])
+def test_a_run_that_ends_right_after_a_total_loss_admits_its_reservations_and_its_loss(base_step):
+    doubt = [event("a", 2, "warning", text="a doubt", reservation="a doubt", code="same_data")]
+    saved = [event("a", 4.5, "saved", step=4, commit=4, name="step-4")] * bool(base_step)
+    stored = {"reservations": ["a doubt"], "reservation_codes": ["same_data"]}
+    lost = [
+        event("lighthouse", 10, "announce", cause="total_loss", lost_steps=9 - base_step, text="any wording"),
+        event("lighthouse", 10, "formed", quorum_id=2, base_step=base_step),
+        *(event(name, 10, "quorum", quorum_id=2, members=AB, base_step=base_step) for name in AB),
+        event("launcher", 11, "over", finished=False, exit_code=1, **stored),
+    ]
+    text = "\n".join(report_of(history_of(start(), steps(1, 9), doubt, saved, lost))["summary"])
+    assert "[same_data]" in text and f"Steps lost by total loss: at least {9 - base_step}." in text
+    assert f"{base_step} steps committed" in text
+    assert "no step is lost" not in text and ("is on disk" in text) == bool(base_step), text
 
 
 def test_a_total_loss_voids_the_final_writer_without_the_lighthouses_log():
@@ -345,7 +367,4 @@ def test_a_first_spawn_after_the_scripts_end_is_not_a_restart():
         event("a", 2, "end", step=9, done=True),
         event("launcher", 3, "spawn", replica_id="a", life=1),
     ]
-    summary = summary_of(events, finish())
-    assert (
-        not summary.failures and "it took no step, since it resumed from its last one" in summary.reservations
-    )
+    assert not summary_of(events, finish()).failures and "no_step_taken" in dict(codes_and_texts(events))
