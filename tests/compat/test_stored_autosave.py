@@ -59,6 +59,7 @@ def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypa
     ("ending", "status"),
     [
         ("sys.exit()", 0),
+        ("from concurrent.futures import ThreadPoolExecutor as P; idle = P(); idle.submit(int).result()", 0),
         ("sys.exit(1)", 1),
         ("raise SystemExit(1)", 1),
         ("1 / 0", 1),

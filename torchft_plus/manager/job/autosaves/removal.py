@@ -48,13 +48,11 @@ class Removal:
         """See ``process_end.Ending``."""
         if reason is not None or not exit_report.has_succeeded():
             return
-        if any(not one.daemon and one is not threading.main_thread() for one in threading.enumerate()):
-            return  # It may still be writing the output, and may fail.
         # From Python 3.12 on, an exit handler cannot start a thread.
         _started[self] = start_reading(self._remove_last)
 
     def _remove_last(self) -> None:
-        _handlers_have_run.wait()
+        _handlers_have_run.wait()  # Until then, the script's threads and handlers may still be writing its output.
         self.mark_and_remove()
 
     def mark_and_remove(self) -> None:
