@@ -55,7 +55,7 @@ def assert_equals(run, stock, world_size=None):
 def assert_taken_over(run):
     """Check that the writer has died, and that the other group has written its saves."""
     assert (run.folder / "died").exists() and "replica_1 takes over a save" in run.logs, run
-    assert not run.events("not_saved") and "not written" not in run.console, run
+    assert not run.events("not_saved") and "checkpoints_not_written" not in run.codes, run
 
 
 def virtual_groups(count):
@@ -193,7 +193,7 @@ def test_elastic_changes_the_result_and_says_so(tmp_path, stock, framework):
     run = launch(tmp_path, framework, keys=keys, batch="elastic", faults=TWO_KILLS[:1])
     weights = {name: one for name, one in stock(3, run.options).items() if "." in name}
     run.results = [{name: own[name] for name in weights} for own in run.results]
-    assert run.difference(weights) > 1e-3 and "samples were skipped" in run.console, run
+    assert run.difference(weights) > 1e-3 and "batches_skipped" in run.codes, run
 
 
 @long

@@ -43,7 +43,7 @@ def test_a_gan_resumes_after_the_last_batch_of_an_epoch_with_accumulated_gradien
     first = launch(tmp_path / "first", "manual", save_at=25)
     resumed = launch(tmp_path / "resumed", "manual", resume=str(first.folder / "checkpoints"), resume_at=25)
     assert_equals(resumed, stock)
-    assert "identical gradients" not in (resumed.folder / "console.txt").read_text()
+    assert "same_data" not in resumed.codes and "identical gradients" not in resumed.console
 
 
 @long

@@ -203,7 +203,12 @@ def plain():
     return model
 
 
-Member.warn = lambda self, text, reservation="": reservation and RESULT["reservations"].append(text)
+def record_reservation(member, text, reservation=None):
+    if reservation:
+        RESULT["reservations"].append((reservation.code, text))
+
+
+Member.warn = record_reservation
 if OPTIONS.get("patched"):
     hf_trainer.claim_rank = lightning_trainer.claim_rank = lambda: None  # It needs the launcher.
     accelerate_state.patch(accelerate.state)

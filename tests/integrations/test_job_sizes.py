@@ -61,28 +61,28 @@ def test_an_unchanged_script_is_refused(tmp_path, monkeypatch, job, habit, ranks
 )
 def test_gathered_negatives_are_a_reservation_in_a_ported_script(tmp_path, job, ranks):
     for ours in results(tmp_path, job, "negatives", 2, ranks):
-        [text] = ours["reservations"]
-        assert "the loss depends on the gather" in text and ours["weights"]
+        [(code, text)] = ours["reservations"]
+        assert code == "loss_uses_collective" and "gather" in text and ours["weights"]
 
 
 @pytest.mark.long
 def test_data_that_setup_splits_by_rank_is_a_reservation(tmp_path):
     for ours in results(tmp_path, "lightning", "shard", 2, 1, patched=True):
-        [text] = ours["reservations"]
-        assert "setup() in sizes_worker.py uses the rank within its group" in text
+        [(code, text)] = ours["reservations"]
+        assert code == "split_by_group_rank" and "setup() in sizes_worker.py" in text
 
 
 @pytest.mark.parametrize(
-    ("habit", "message"),
+    ("habit", "expected", "culprit"),
     [
-        long("stored size", "training_step() in sizes_worker.py seems to skip a gather"),
-        long("late mean", "on_train_batch_end() in sizes_worker.py uses the world size"),
+        long("stored size", "loss_uses_collective", "training_step() in sizes_worker.py"),
+        long("late mean", "other_world_size", "on_train_batch_end() in sizes_worker.py"),
     ],
 )
-def test_a_collective_that_cannot_be_followed_is_a_reservation(tmp_path, habit, message):
+def test_a_collective_that_cannot_be_followed_is_a_reservation(tmp_path, habit, expected, culprit):
     for ours in results(tmp_path, "lightning", habit, 2, 1, patched=True):
-        [text] = ours["reservations"]
-        assert message in text
+        [(code, text)] = ours["reservations"]
+        assert code == expected and culprit in text
 
 
 @pytest.mark.long

@@ -348,7 +348,7 @@ def ours(kind, absence, builder=AsFramework):
                 process.script.after_step(step + 1)
     for process in processes.values():
         process.source.close()
-    return seen, {fields["reservation"] for _, fields in manager.events.emitted}
+    return seen, {(fields["code"], fields["reservation"]) for _, fields in manager.events.emitted}
 
 
 EXACT = [
@@ -388,14 +388,13 @@ def test_an_absence_changes_no_batch(kind, absence):
 @pytest.mark.parametrize("kind", [Unseeded, SamplerOfRank, SeedOfRank, PrivateAugmentation])
 def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence):
     name = type(kind().build(0, RANKS).dataset).__name__
-    assert ours(kind, absence)[1] == {
-        f"the training data ({name}) may have given other batches than without a failure"
-    }
+    [(code, text)] = ours(kind, absence)[1]
+    assert code == "data_not_repeatable" and f"({name})" in text
 
 
 @pytest.mark.parametrize("absence", [NEVER, range(45, 58)], ids=str)
 def test_a_change_through_a_variable_that_was_not_restored_is_a_reservation(absence):
-    assert "a change of the training data (range) may have had no effect" in ours(ChangedInClass, absence)[1]
+    assert "(range)" in dict(ours(ChangedInClass, absence)[1])["data_change_missed"]
 
 
 def test_a_plain_loop_does_not_overrule_the_epoch_that_the_script_sets():
@@ -403,8 +402,8 @@ def test_a_plain_loop_does_not_overrule_the_epoch_that_the_script_sets():
 
 
 def test_a_plain_loop_is_told_that_its_stream_was_read_ahead_of_a_change():
-    [reservation] = ours(Curriculum, NEVER, Builder)[1]
-    assert "one batch late" in reservation
+    [(code, _)] = ours(Curriculum, NEVER, Builder)[1]
+    assert code == "data_change_late"
 
 
 class Told(PrivateDraws):

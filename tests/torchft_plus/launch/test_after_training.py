@@ -239,7 +239,8 @@ def test_a_run_with_no_step_left_waits_for_a_writer_that_starts_late(tmp_path, s
     )
     status, output = scripted(tmp_path, "stop_grace_s = 0.2", BEFORE=script).finish()
     assert (status, (tmp_path / "model").exists()) == (expected, not expected), output
-    assert "ended without" not in output and "exited before training finished" not in output, output
+    assert "[ended_short]" not in output and "[group_absent]" not in output, output
+    assert "exited before training finished" not in output, output
 
 
 @pytest.mark.slow

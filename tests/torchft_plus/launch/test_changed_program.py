@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from summaries import codes_of
 
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
@@ -66,10 +67,7 @@ def test_the_output_and_the_verdict_name_the_edited_file(tmp_path):
     status, output, factors = run_with_an_edit(tmp_path, "warn")
     assert (status, factors) == (0, ["factor-1", "factor-22"]), output
     assert "replica_1 runs another program than the run began with: it differs in recipe/loss.py" in output
-    assert (
-        "replica_1 ran another program, which differs in recipe/loss.py"
-        in output.rpartition("Exit status")[2]
-    )
+    assert "recipe/loss.py [other_program]" in output.rpartition("Exit status")[2]
 
 
 @pytest.mark.e2e
@@ -78,8 +76,8 @@ def test_the_output_and_the_verdict_name_the_edited_file(tmp_path):
 def test_a_refused_group_never_trains_and_the_other_finishes(tmp_path):
     _, output, factors = run_with_an_edit(tmp_path, "refuse")
     assert factors == ["factor-1"] and "differs from the run's in recipe/loss.py" in output, output
-    assert json.loads((tmp_path / "run/summary.json").read_text())["steps"] == 600
-    assert "ran another program" not in output
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["steps"] == 600 and "other_program" not in codes_of(summary)
 
 
 def test_the_fingerprint_follows_sources_packages_and_training_settings(tmp_path):

@@ -156,7 +156,8 @@ def test_replicas_do_not_differ_because_the_run_was_scaled_to_one_before_its_fir
     digests = [("a", "digest", {"step": 1, "quorum_id": 1, "digest": "x"})]
     scaled, end = ("launcher", "scale", {"groups": ["a"]}), End(True, "")
     summary = history_of(scaled, *digests).summary(end)
-    assert (summary.exit_code, summary.reservations) == (0, ["the replicas were not compared"])
+    assert summary.exit_code == 0
+    assert [one.code for one in summary.coded_reservations] == ["replicas_not_compared"]
     assert history_of(*digests).summary(end).exit_code
     digests.append(("b", "digest", {"step": 1, "quorum_id": 1, "digest": "y"}))
     assert history_of(*digests, scaled).summary(end).exit_code
@@ -343,7 +344,8 @@ def test_shares_that_no_group_reads_are_a_reservation(shares, sizes, is_unread):
         history.add(Event("a", 0, 1.0, "own_share", fields={"loader": "Reader", "groups": shares}))
     successor.record.shares.merge(history.record.shares)
     for one in (history, successor):
-        assert sum("Reader" in text for text in one.summary(End(True, "")).reservations) == is_unread
+        found = one.summary(End(True, "")).coded_reservations
+        assert [each.code for each in found if "Reader" in each.text] == ["data_unread"] * is_unread
 
 
 @pytest.mark.parametrize("count", [3, 4])

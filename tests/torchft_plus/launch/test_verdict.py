@@ -19,7 +19,7 @@ GOOD = [*KILLED, digest("replica_0.0", 1, "a"), digest("replica_1.0", 1, "a")]
 
 def test_a_healed_kill_keeps_all_promises_if_replicas_were_compared() -> None:
     assert summary_lines(judge(GOOD))[-1] == "Exit status 0: all promises kept."
-    assert "the replicas were not compared" in summary_lines(judge(KILLED))[-1]
+    assert "[replicas_not_compared]" in summary_lines(judge(KILLED))[-1]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_a_group_that_stays_out_of_a_constant_batch_is_a_reservation_and_no_fail
         events, End(True, "", abandoned="replica_1"), steps_wanted=1, digests_expected=False, signal=0
     )
     assert summary.exit_code == expected
-    assert any("replica_1 stayed out" in one for one in summary.reservations) == (status == 80)
+    assert any(one.code == "group_kept_out" for one in summary.coded_reservations) == (status == 80)
 
 
 def test_a_stall_in_the_joiners_first_step_belongs_to_its_failure() -> None:

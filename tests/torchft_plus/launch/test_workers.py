@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import sys
 import time
@@ -154,8 +155,10 @@ class Hosts:
         """Return each running worker's host, slot and incarnation number."""
         return {order.index: f"{host}{order.slot}:{order.number}" for host, order in self.running.values()}
 
-    def reservations(self) -> list[str]:
-        return read_history(self.folder).summary().reservations
+    def reservations(self) -> list[tuple[str, list[str]]]:
+        """Return the code of each reservation, and the workers that it names."""
+        found = read_history(self.folder).summary().coded_reservations
+        return [(one.code, re.findall(r"\w+_\d", one.text)) for one in found]
 
 
 def test_only_a_workers_own_failures_within_the_window_use_its_budget(tmp_path: Path) -> None:
@@ -177,7 +180,7 @@ def test_only_a_workers_own_failures_within_the_window_use_its_budget(tmp_path: 
     assert not hosts.reservations()
     hosts.exit(0, 1)
     hosts.wait(1000)
-    assert hosts.places() == {2: "x1:4"} and hosts.reservations() == ["it gave up the worker a_0"]
+    assert hosts.places() == {2: "x1:4"} and hosts.reservations() == [("worker_given_up", ["a_0"])]
 
 
 def test_the_workers_of_a_lost_host_move_to_free_slots_or_wait(tmp_path: Path) -> None:
@@ -188,9 +191,8 @@ def test_the_workers_of_a_lost_host_move_to_free_slots_or_wait(tmp_path: Path) -
     }
     hosts.workers.lose("x")
     hosts.wait(0)
-    assert hosts.places() == {0: "y1:2", 1: "y0:1"} and hosts.reservations() == [
-        "it had no host for the worker a_2"
-    ]
+    assert hosts.places() == {0: "y1:2", 1: "y0:1"}
+    assert hosts.reservations() == [("worker_without_host", ["a_2"])]
     replaced, survivor = cut_off
     assert not hosts.workers.update(pb.IncarnationState(incarnation=replaced), 0), (
         "so the supervisor discards it"
@@ -219,7 +221,7 @@ def test_a_successor_keeps_the_processes_hosts_and_budgets(tmp_path: Path) -> No
     second = Hosts(tmp_path, text, "ghxn", first.running)
     assert second.places() == {0: "x0:2", 3: "x3:1"} and second.workers.group_hosts == list("ghn")
     second.exit(0, 1)
-    assert second.reservations() == ["it gave up the workers a_0, a_2"]
+    assert second.reservations() == [("worker_given_up", ["a_0", "a_2"])]
     history = read_history(tmp_path)
     check_adoptable(second.run, history, tmp_path)
     for other, key in (

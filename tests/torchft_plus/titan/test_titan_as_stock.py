@@ -184,9 +184,8 @@ def test_a_model_family_gives_the_stock_weights_or_a_reservation_in_the_first_st
     ours(runs, "ours", 3, groups=2, **named)
     if doubt:
         [event] = reservations(runs)
-        assert (
-            doubt in event["reservation"] and event["time"] <= runs.events("replica_0", "commit")[0]["time"]
-        )
+        assert event["code"] == "loss_needs_whole_batch" and doubt in event["reservation"]
+        assert event["time"] <= runs.events("replica_0", "commit")[0]["time"]
         assert distance(runs, "ours", "stock") < 1e-4
     else:
         assert distance(runs, "ours", "stock") < 1e-7 and not reservations(runs)
