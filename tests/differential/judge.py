@@ -16,6 +16,7 @@ from differential.traits import LIGHTNINGS
 TOLERANCE = {"float32": 1e-5, "bf16": 1e-2}
 """The largest difference of one weight. A missed hook or another data order gives 0.02 to 0.1."""
 WINDOWS_TOLERANCE = 1e-6
+ROUNDED_ATTENTION_TOLERANCE = 1e-3
 TALLY_TOLERANCE = 0.05
 """Relative to each value of ``jobs/tally.py``. Rounding reaches those only through the clipping and the penalty."""
 _STATUSES = {
@@ -187,11 +188,17 @@ def weights(case, stock, ours):
             wrong.append(f"{name} has other tensors: {sorted(_layout(own) ^ _layout(theirs))}")
             continue
         gap = max((own[key].double() - one).abs().nan_to_num(1e9).max() for key, one in theirs.items())
-        if gap > (TOLERANCE[case.precision] if case.windows == "none" else WINDOWS_TOLERANCE):
+        if gap > _tolerance(case):
             wrong.append(f"{name} differs by {gap:.2g}")
         if miscounted := miscounted_steps(theirs, own):
             wrong.append(f"{name} has counted other samples in the steps {miscounted}")
     return ", ".join(wrong)
+
+
+def _tolerance(case):
+    if case.windows != "none":
+        return WINDOWS_TOLERANCE
+    return ROUNDED_ATTENTION_TOLERANCE if case.rounds_attention else TOLERANCE[case.precision]
 
 
 def miscounted_steps(theirs, own):

@@ -103,6 +103,16 @@ def test_a_paused_group_survives_when_its_peer_frees_the_buffers_that_its_kernel
 
 @pytest.mark.long
 @pytest.mark.parametrize("words", ["ranks=1", "ranks=2 parallel=fsdp2"])
+def test_titan_with_its_own_attention_survives_a_kill_in_float32(words, player, tmp_path):
+    case = parse(["front_end=titan", "device=cuda", "rounds_attention=True", "fault=kill", *words.split()])
+    try:
+        assert not player.compare(case, tmp_path), describe(tmp_path)
+    except Unavailable as error:
+        pytest.skip(str(error))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("words", ["ranks=1", "ranks=2 parallel=fsdp2"])
 def test_a_titan_group_that_joins_after_the_last_step_takes_no_further_one(
     words, player, tmp_path, monkeypatch
 ):

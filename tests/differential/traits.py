@@ -87,6 +87,8 @@ class Case:
     """A second job in the working folder. It has finished in the same output folder, or runs meanwhile with its own."""
     windows: str = _trait("none", "diloco", "streaming", "local_sgd")
     """The job is stopped and resumed twice, and ``jobs/outer_loop.py`` takes the place of the stock job. No seed draws this."""
+    rounds_attention: bool = _trait(False, True)
+    """A float32 job on a GPU keeps TorchTitan's own attention, which rounds to bf16. No seed draws this."""
 
     @property
     def world_size(self):
@@ -160,7 +162,7 @@ class Case:
 
 _FIELDS = {one.name: one for one in dataclasses.fields(Case)}
 VALUES = {name: one.metadata["values"] for name, one in _FIELDS.items()}
-DRAWN = {name: values for name, values in VALUES.items() if name != "windows"}
+DRAWN = {name: values for name, values in VALUES.items() if name not in ("windows", "rounds_attention")}
 
 _NO_GROUP_IS_LEFT_OUT = {
     "condition": ("none", "late_rank", "gil_pause", "sigstop"),
@@ -249,6 +251,7 @@ _NEEDS = [
         | {"front_end": ("plain", "titan")},
     ),
     ({"windows": VALUES["windows"][1:], "front_end": "plain"}, {"parallel": "ddp"}),
+    ({"rounds_attention": True}, {"front_end": "titan", "device": "cuda", "precision": "float32"}),
 ]
 _NEEDS_OF = {name: [row for row in _NEEDS if name in row[0] | row[1]] for name in VALUES}
 

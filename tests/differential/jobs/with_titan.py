@@ -67,7 +67,7 @@ def make_config(job):
         from torchft_plus.titan.v04.attention import use_plain_attention
 
         use_plain_attention(config.model)
-    if case.has(device="cuda", precision="float32"):
+    if case.has(device="cuda", precision="float32", rounds_attention=False):
         VarlenInnerAttention.forward = attend_in_float32
     config.dump_folder = str(job.folder / "dump")
     config.hf_assets_path = str(job.assets / "tokenizer")
