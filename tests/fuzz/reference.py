@@ -161,7 +161,7 @@ class _Seat:
         self, step: int, *, nets: Any, optimizers: list[Any], average: Any = None, scaler: Any = None
     ) -> None:
         self._before = {name: buffer.detach().clone() for name, buffer in _buffers(nets).items()}
-        if self.group == self._reference.witness(step):
+        if self.group == self._reference.first_contributor(step):
             self._reference.pictures[self.rank][step] = picture(nets, optimizers, average, scaler)
 
     def _exchange(self, value: Any) -> dict[int, Any]:
@@ -205,7 +205,7 @@ class Reference:
         groups = self.steps[step + 1].contributors
         return [member for member, (group, _) in enumerate(self.loop.members()) if group in groups]
 
-    def witness(self, step: int) -> int:
+    def first_contributor(self, step: int) -> int:
         return min(self.steps[step].contributors, default=0)
 
 

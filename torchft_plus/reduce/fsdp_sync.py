@@ -38,7 +38,7 @@ class FsdpSync:
         ]
         self._patches = ExitStack()
         self.may_defer = False
-        """A framework defers only within a turn, whose batches have one weight, so its settings are kept."""
+        """A framework defers only within an accumulation, whose micro-batches have one weight, so its settings are kept."""
 
     def batch_begins(self) -> None:
         """Make every backward reduce its gradients into ``.grad``."""

@@ -28,7 +28,7 @@ MODES = {
 
 def add_options(parser: ArgumentParser) -> None:
     option(parser, "--rounds", 3, "pairs of a calm and a slow phase in each mode")
-    option(parser, "--calm-steps", 500, "steps in which the moved shards are counted")
+    option(parser, "--calm-steps", 500, "steps in which the moved micro-batches are counted")
     option(parser, "--modes", list(MODES), "modes to measure")
 
 
@@ -38,7 +38,7 @@ def measure(options: Namespace) -> Result:
     if "constant" in modes:
         logs = _run(options, "calm", "constant", options.calm_steps, step_s=CALM_STEP_S, jitter=JITTER)
         moved = sum(len({*b["shards"]} - {*a["shards"]}) for log in logs for a, b in pairwise(log.values()))
-        result["calm"] = {"steps": options.calm_steps, "shards moved": moved}
+        result["calm"] = {"steps": options.calm_steps, "micro-batches moved": moved}
     return result
 
 
@@ -101,7 +101,7 @@ def failures(result: Result) -> list[str]:
 NOTES = [
     f"{GROUPS} single-process groups alternate between calm phases and phases in which one is {FACTOR} times slower, "
     f"{PHASE_STEPS} steps each. Sleeping simulates the device, for {STEP_S} s in a calm step. The ideal share is 0.78.",
-    f"The constant batch has {SHARDS} shards, and a DiLoCo window {WINDOW} inner steps. sync_seconds is an hour.",
+    f"The constant batch has {SHARDS} micro-batches, and a DiLoCo window {WINDOW} inner steps. sync_seconds is an hour.",
     f"median and range leave out the first {SETTLING_STEPS} steps of each phase. The last column includes them, and "
     "so the time until the straggler is detected.",
     f"With jitter, each group's step of {CALM_STEP_S} s is scaled by a random factor within {JITTER:.0%} of 1.",

@@ -81,7 +81,7 @@ class FaultTolerantMixin(_Stock):
 
     @property
     def share(self) -> VirtualGroup:
-        """This group's part of the data."""
+        """The virtual ranks whose data this group reads."""
         return self.ft_session.share
 
     @property

@@ -17,7 +17,7 @@ Batch = object
 
 @dataclass(frozen=True, slots=True)
 class VirtualGroup:
-    """Which part of the data a group reads."""
+    """The virtual ranks whose data a group reads."""
 
     index: int
     size: int

@@ -76,7 +76,7 @@ class Session:
         require(Feature.TITAN)
         self.plugin = plugin
         self.share = VirtualGroup(plugin.replica_index, plugin.group_size)
-        """This group's part of the data."""
+        """The virtual ranks whose data this group reads."""
         self.curves: list[Curve] = []
         """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
         self._place: GroupPlace
