@@ -235,7 +235,7 @@ def write_titan(mode):
 
     def final_weights():
         subprocess.run([sys.executable, __file__, "--titan", "."], check=True, timeout=300)
-        shutil.rmtree("dump/checkpoint/step-8")
+        shutil.rmtree("dump/checkpoint/exports" if titan_version() >= (0, 5) else "dump/checkpoint/step-8")
         return json.loads(Path("observed.json").read_text())["weights"]
 
     uninterrupted = final_weights()

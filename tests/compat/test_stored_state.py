@@ -110,12 +110,23 @@ if has_titan("0.2"):
 if has_titan("0.4") or has_titan("0.5"):
 
     @pytest.mark.titan
-    @pytest.mark.long
+    @pytest.mark.slow
     @pytest.mark.timeout(300)
-    @pytest.mark.parametrize("release", stored_since("0.3.0"))
+    @pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.3.0")))
     @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
     def test_titan_0_4_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan04_{mode}.tar.xz", tmp_path)
+
+
+if has_titan("0.5"):
+
+    @pytest.mark.titan
+    @pytest.mark.long
+    @pytest.mark.timeout(300)
+    @pytest.mark.parametrize("release", stored_since("0.5.0"))
+    @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
+    def test_titan_0_5_continues_as_in_the_release(tmp_path, release, mode):
+        assert_titan_continues(FIXTURES / release / f"titan05_{mode}.tar.xz", tmp_path)
 
 
 TITAN_IN_CI = {("5e2441e", "diloco"), ("bf1a26e", "plain"), ("0.2.0", "diloco")}
