@@ -13,10 +13,11 @@ from contract_rig import preload_for, without_noise
 from event_logs import events_in
 from forks import LAUNCHER, TORCHRUN, Forked
 from ports import free_port
+from summaries import codes_of
 
 HERE = Path(__file__).parent
 TWO_KILLS = [("kill", 0, 4, 2), ("kill", 2, 20, 1)]
-"""First the group that starts with shard 0."""
+"""First the group that starts with virtual rank 0."""
 
 
 def run_python(arguments, folder, deadline_s=300):
@@ -88,6 +89,11 @@ class Run:
 
     def __repr__(self):
         return f"status {self.status} in {self.folder}\n{self.console[-2000:]}\n{self.logs[-3000:]}"
+
+    @property
+    def codes(self):
+        """The codes of the verdict's reservations."""
+        return codes_of(json.loads((self.folder / "run/summary.json").read_text()))
 
     def events(self, kind):
         rows = (row for file in self.folder.glob("run/events/*.jsonl") for row in events_in(file))
