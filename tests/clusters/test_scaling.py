@@ -28,6 +28,7 @@ def scale_to(run: ClusterRun, count: int) -> None:
     run.await_all(since)
 
 
+@pytest.mark.long
 def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRun, tmp_path: Path) -> None:
     run = make_run(2, "max_replicas = 4", timeout_ms=60_000)
     file = tmp_path / "run.toml"

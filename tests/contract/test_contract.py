@@ -70,6 +70,7 @@ def test_a_save_that_only_another_group_asks_for_is_not_missing(job):
 
 
 @pytest.mark.feature("A second training in one script", refused=True)
+@pytest.mark.policy
 def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_twice(job):
     run = job.launch(trainings=2)
     assert run.status == 2 and any("second" in log for log in run.logs.values()), run
@@ -209,6 +210,7 @@ def test_a_restarted_writer_does_not_train_again_while_another_group_finishes(jo
     job.assert_right_output()
 
 
+@pytest.mark.policy
 def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):
     run = job.launch(Fault("kill", "own_code"))
     assert run.status != 0 and "may be missing" in run.console, run

@@ -63,7 +63,7 @@ def counts(cluster: Cluster, folder: Path, epochs: int) -> torch.Tensor:
 @pytest.mark.parametrize(
     "options",
     [
-        {"workers": 2},
+        pytest.param({"workers": 2}, marks=pytest.mark.long),
         pytest.param({"workers": 2, "accumulate": 3, "batch": 2}, marks=pytest.mark.long),
         {"kind": "stream", "workers": 1},
     ],

@@ -19,9 +19,9 @@ WAITED_FOR = "all groups will wait"
         pytest.param("schedules", False, marks=pytest.mark.long),
         ("average by hook", False),
         pytest.param("average by hand", True, marks=pytest.mark.long),
-        ("average by data", True),
+        pytest.param("average by data", True, marks=pytest.mark.long),
         ("clipping", True),
-        ("sam", False),
+        pytest.param("sam", False, marks=pytest.mark.long),
     ],
 )
 def test_a_restarted_group_is_bit_identical_in_all_its_state(

@@ -42,7 +42,7 @@ def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> int:
         pytest.param("whole", 1, 3, marks=pytest.mark.long),
         pytest.param("parts", 1, 3, marks=pytest.mark.long),
         pytest.param("futures", 1, 2, marks=pytest.mark.long),
-        ("early", 1, 2),
+        pytest.param("early", 1, 2, marks=pytest.mark.long),
         pytest.param("poll", 1, 2, marks=pytest.mark.long),
         ("ddp", 1, 2),
         ("parts", 2, 2),

@@ -102,6 +102,7 @@ def assert_equal_states(groups: list[Group]) -> None:
     assert not [step for step, crcs in seen.items() if len(crcs) > 1]
 
 
+@pytest.mark.long
 def test_torchfts_managers_survive_a_kill_and_heal(
     start: Callable[..., Group], lighthouse: LighthouseServer
 ) -> None:

@@ -89,7 +89,7 @@ def cluster(tmp_path):
     ("release", "security"),
     [
         pytest.param("5e2441e", Security(), marks=pytest.mark.long),
-        ("bf1a26e", TOKEN),
+        pytest.param("bf1a26e", TOKEN, marks=pytest.mark.long),
         ("0.2.0", TOKEN),
         pytest.param("bf1a26e", Security(), marks=pytest.mark.long),
     ],

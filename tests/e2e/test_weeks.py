@@ -28,6 +28,7 @@ def numbers(cluster: Cluster, group: str, kind: str, after: float = 0.0) -> list
 
 
 @pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.long), 2])
+@pytest.mark.long
 def test_a_slow_reader_resumes_from_its_state_while_the_others_train(
     make_cluster: MakeCluster, ranks: int
 ) -> None:

@@ -21,7 +21,8 @@ JOBS = 3
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(15), id="ci"),
+        pytest.param(range(6), id="ci"),
+        pytest.param(range(6, 15), id="fixed", marks=pytest.mark.long),
         pytest.param(range(FIRST_SEED + 15, FIRST_SEED + 75), id="long", marks=pytest.mark.long),
     ],
 )

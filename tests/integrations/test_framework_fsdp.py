@@ -14,7 +14,7 @@ from test_framework_training import assert_like_plain_torch, assert_weights, sav
         pytest.param("accelerate", "full", marks=pytest.mark.long),
         pytest.param("accelerate", "sharded", marks=pytest.mark.long),
         pytest.param("lightning", "full", marks=pytest.mark.long),
-        pytest.param("lightning", "sharded", marks=pytest.mark.e2e),
+        pytest.param("lightning", "sharded", marks=pytest.mark.long),
     ],
 )
 def test_fsdp2_groups_resume_from_a_checkpoint_and_survive_a_kill(framework, fsdp, tmp_path):

@@ -18,7 +18,7 @@ from torchft_plus.manager.job.resuming import loading
 from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("stock_checkpoints")]
-IN_CI = ("trainer", "trainer_stream", "lightning", "lightning_workers", "lightning_stream")
+IN_CI = ("trainer", "lightning_stream")
 
 
 def play(folder, runs, stock=True):

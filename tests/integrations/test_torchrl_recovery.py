@@ -76,9 +76,9 @@ def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(
     ("algorithm", "kill"),
     [
         ("dqn", 5),
-        ("sac", 4),
-        ("td3", 5),
-        ("ppo", 4),
+        pytest.param("sac", 4, marks=pytest.mark.long),
+        pytest.param("td3", 5, marks=pytest.mark.long),
+        pytest.param("ppo", 4, marks=pytest.mark.long),
         ("hooks", 4),
         *(pytest.param(*one, marks=LONG) for one in [("dqn", 4), ("sac", 5), ("td3", 4), ("ppo", 5)]),
     ],

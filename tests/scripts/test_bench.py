@@ -160,6 +160,7 @@ def test_settings_of_an_outer_job_do_not_reach_what_is_measured(monkeypatch: pyt
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_state_bench_runs_from_the_command_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -253,6 +254,7 @@ def test_the_device_workload_replaces_computation_with_a_wait() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_compressed_syncs_take_fewer_bytes_and_are_equal_everywhere(tmp_path: Path) -> None:
     options = parse(["compression", "--rounds", "2", "--sizes", "2", "--width", "64", "--layers", "1"])
     options.scratch = tmp_path

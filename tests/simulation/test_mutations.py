@@ -25,7 +25,7 @@ def _fails(mutation: Mutation, seed: int) -> bool:
     return False
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("mutation", [pytest.param(m, id=m.name) for m in MUTATIONS if not m.schedule])
 def test_planted_bug_is_found(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:

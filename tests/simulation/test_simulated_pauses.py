@@ -52,7 +52,9 @@ def paused_run(seconds, cause, scope, moment, rank=1, group=0, **changes):
     pytest.fail("the groups do not train together after the pause")
 
 
-@pytest.mark.parametrize("seconds", [8, *(pytest.param(one, marks=pytest.mark.slow) for one in (45, 150))])
+@pytest.mark.parametrize(
+    "seconds", [8, pytest.param(45, marks=pytest.mark.slow), pytest.param(150, marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("scope", Scope)
 @pytest.mark.parametrize("cause", Cause)

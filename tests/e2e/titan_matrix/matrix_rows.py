@@ -211,7 +211,6 @@ ROWS = [
         shows="averaging at 0.25 FSDPCappedModel CooledLoss RescalingOptimizers HalvingEngine",
         lock_step=True,
         lacking=BEFORE_0_4,
-        short=(V04, V05),
     ),
     Row(
         "ema",

@@ -67,12 +67,12 @@ FAULTS = {
 
 
 def cases() -> Iterator[object]:
-    """A kill and one other fault at each phase, and a death during RCCL's init and shrink; ``--long`` adds all pairs."""
+    """One fault at each phase, and a death during RCCL's init and shrink; ``--long`` adds all pairs."""
     for number, (phase, fault) in enumerate(itertools.product(PHASES, FAULTS)):
         names = [name for name, layout in LAYOUTS.items() if layout.has(phase)]
-        other_fault = ("error", "hang", "stop")[list(PHASES).index(phase) % 3]
+        fault_in_ci = ("kill", "hang", "kill", "error", "kill", "stop")[list(PHASES).index(phase)]
         for name in names:
-            in_ci = fault in ("kill", other_fault) and name == names[number % len(names)]
+            in_ci = fault == fault_in_ci and name == names[number % len(names)]
             yield pytest.param(phase, fault, name, marks=[] if in_ci else [pytest.mark.long])
         for name in (name for name, layout in ROCM_LAYOUTS.items() if layout.has(phase)):
             yield pytest.param(

@@ -82,6 +82,7 @@ def test_a_nested_torchrun_of_another_size_is_refused_without_a_restart(start, t
     assert len(spawns(tmp_path)) == 1
 
 
+@pytest.mark.long
 def test_a_child_forms_its_own_process_group_although_its_parent_has_one(start, tmp_path):
     join = "import sys, torch, torch.distributed as dist\ndist.init_process_group('gloo')\n"
     add = "dist.all_reduce(total := torch.tensor(len(sys.argv) + dist.get_rank()))\n"

@@ -51,7 +51,15 @@ def _replica(filled: bool) -> tuple[StateRegistry, dict[str, torch.Tensor]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("dead", "completes"), [((), True), ((1,), True), ((0, 2), True), ((1, 2), False)])
+@pytest.mark.parametrize(
+    ("dead", "completes"),
+    [
+        pytest.param((), True, marks=pytest.mark.long),
+        pytest.param((1,), True, marks=pytest.mark.long),
+        ((0, 2), True),
+        ((1, 2), False),
+    ],
+)
 def test_four_donors_copy_half_of_the_state_each(
     monkeypatch: pytest.MonkeyPatch, dead: tuple[int, ...], completes: bool
 ) -> None:

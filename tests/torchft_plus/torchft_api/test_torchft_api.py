@@ -180,7 +180,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", [["script.py"], ["-m", "folder.script"]])
+@pytest.mark.parametrize(
+    "words", [["script.py"], pytest.param(["-m", "folder.script"], marks=pytest.mark.long)]
+)
 def test_processes_that_a_script_starts_have_the_alias(tmp_path: Path, words: list[str]) -> None:
     for name in ("script.py", "folder/script.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
