@@ -12,3 +12,5 @@ WINDOW = 5
 STOP_IN_TIME = 8
 STOP_WITHOUT_TIME = 17
 """The inner steps in which a job with ``windows`` is stopped. Only the first stop leaves time to finish the window."""
+VARIANTS = ("none",)
+"""The values of the trait ``variant``."""
