@@ -10,6 +10,8 @@ import dataclasses
 import random
 from dataclasses import dataclass
 
+from differential.jobs import VARIANTS
+
 TRAINERS = ("trainer", "patched_trainer")
 LIGHTNINGS = ("lightning", "patched_lightning")
 FRAMEWORKS = (*TRAINERS, "accelerate", *LIGHTNINGS, "fabric")
@@ -89,6 +91,8 @@ class Case:
     """The job is stopped and resumed twice, and ``jobs/outer_loop.py`` takes the place of the stock job. No seed draws this."""
     rounds_attention: bool = _trait(False, True)
     """A float32 job on a GPU keeps TorchTitan's own attention, which rounds to bf16. No seed draws this."""
+    variant: str = _trait(*VARIANTS)
+    """The script trains in an unusual way. No seed draws this: ``test_variants.py`` lists the cases."""
 
     @property
     def world_size(self):
@@ -162,7 +166,8 @@ class Case:
 
 _FIELDS = {one.name: one for one in dataclasses.fields(Case)}
 VALUES = {name: one.metadata["values"] for name, one in _FIELDS.items()}
-DRAWN = {name: values for name, values in VALUES.items() if name not in ("windows", "rounds_attention")}
+_NOT_DRAWN = ("windows", "rounds_attention", "variant")
+DRAWN = {name: values for name, values in VALUES.items() if name not in _NOT_DRAWN}
 
 _NO_GROUP_IS_LEFT_OUT = {
     "condition": ("none", "late_rank", "gil_pause", "sigstop"),
