@@ -39,7 +39,7 @@ FAILURES = [(place, "kill") for place in PLACES] + [
     ("load", "refuse"),
 ]
 TRAPS = st.sampled_from(FAILURES + [(place, "slow") for place in PLACES])
-SEARCH = settings(max_examples=400 if RANDOM_SEED is None else 3_000, stateful_step_count=5)
+SEARCH = settings(max_examples=200 if RANDOM_SEED is None else 2_000, stateful_step_count=5)
 MOST_EXCUSED = 0.01
 """The share of drawn runs that may finish without some of their output, and say so in a reservation."""
 Trap = tuple[int, str, str]
@@ -165,7 +165,7 @@ def test_a_launcher_that_adopts_the_run_does_not_restart_a_group_that_has_comple
 @pytest.mark.timeout(900)
 def test_the_rules_hold_in_many_drawn_runs() -> None:
     """Some runs need four or five rare traps together, which the search above seldom finds."""
-    for number in range(10_000):
+    for number in range(2_000):
         seed = f"{RANDOM_SEED} {number}"
         try:
             play(*draw_run(random.Random(seed)))

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "scripts" / "protos"
 
@@ -14,6 +16,7 @@ def test_every_proto_file_is_compiled():
     assert files == set(runpy.run_path(str(SCRIPT))["PROTOS"])
 
 
+@pytest.mark.slow
 def test_the_committed_code_is_up_to_date():
     result = subprocess.run([sys.executable, SCRIPT, "--check"], capture_output=True, text=True, timeout=100)
     assert result.returncode == 0, result.stderr

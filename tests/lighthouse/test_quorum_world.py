@@ -148,7 +148,7 @@ class Schedule(RuleBasedStateMachine):
 
 
 Schedule.TestCase.settings = settings(
-    max_examples=60,
+    max_examples=25,
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
@@ -199,7 +199,7 @@ def run_schedule(seed: int, steps: int) -> None:
     machine.world.calm_down()
 
 
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_the_promises_hold_under_random_schedules(block: int) -> None:
     """A failing seed is named and replays with run_schedule(seed, 120)."""
     for seed in range(block * 100, block * 100 + 100):

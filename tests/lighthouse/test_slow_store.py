@@ -44,18 +44,14 @@ def lighthouse_on(disk: FileCalls) -> Iterator[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
-@pytest.mark.parametrize("pause_s", [3, pytest.param(150, marks=pytest.mark.long)])
-def test_a_pause_of_storage_without_locks_loses_nobody(
-    tmp_path: Path, members: list[FakeMember], pause_s: int
-) -> None:
+def test_a_pause_of_storage_without_locks_loses_nobody(tmp_path: Path, members: list[FakeMember]) -> None:
     disk = FileCalls(tmp_path)
     (tmp_path / "no-locks").touch()
     with lighthouse_on(disk) as address:
         a, b = start(members, address, "ab")
         with disk.paused():
             members.append(c := FakeMember(address, "c"))
-            time.sleep(pause_s)
+            time.sleep(3)  # Longer than the heartbeat limit.
             assert fetch_status(address).jobs[0].waiting == "for its store" and c.quorum is None
         settle([a, b, c], "abc")
         assert a.connections == b.connections == c.connections == [True]

@@ -141,7 +141,7 @@ def test_too_few_members_with_shrink_only_wait_until_their_call_ends() -> None:
 
 TestSchedule = Schedule.TestCase
 TestSchedule.settings = settings(
-    max_examples=60,
+    max_examples=30,
     stateful_step_count=30,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],

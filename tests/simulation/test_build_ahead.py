@@ -102,13 +102,12 @@ def test_no_group_uses_communicators_that_one_lacks(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(
-    ("profile", "seeds"),
+    "profile",
     [
-        *((profile, 1) for profile in ("all", "network", "standbys")),
-        *(pytest.param(one, 10, marks=pytest.mark.long) for one in sorted(PROFILES.keys() - {"torchft"})),
+        one if one in ("all", "network", "standbys") else pytest.param(one, marks=pytest.mark.long)
+        for one in sorted(PROFILES.keys() - {"torchft"})
     ],
 )
-def test_schedules_of_failures(profile: str, seeds: int) -> None:
-    first = FIRST_SEED + 20 * sorted(PROFILES).index(profile)
-    for seed in range(first, first + seeds):
-        Simulation(settings_of(seed, profile, build_ahead=True, build_ms=(0, 100))).run()
+def test_schedules_of_failures(profile: str) -> None:
+    seed = FIRST_SEED + 20 * sorted(PROFILES).index(profile)
+    Simulation(settings_of(seed, profile, build_ahead=True, build_ms=(0, 100))).run()

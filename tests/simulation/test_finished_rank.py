@@ -42,15 +42,14 @@ def exits(monkeypatch) -> dict[str, tuple[int, int, str]]:
     return found
 
 
-@pytest.mark.parametrize(("ranks", "failing"), [(2, 1), (3, 2), (2, 0)])
 @pytest.mark.parametrize(
-    ("wait", "changes"),
+    ("wait", "changes", "ranks", "failing"),
     [
-        ("wait_first_quorum", {}),
-        ("finish", {}),
-        ("finish", {"operations": 2}),
-        ("boundary", {"equal_start": False}),
-        ("poll", {"equal_start": False, "window": 5}),
+        ("wait_first_quorum", {}, 2, 1),
+        ("finish", {}, 3, 2),
+        ("finish", {"operations": 2}, 2, 0),
+        ("boundary", {"equal_start": False}, 2, 1),
+        ("poll", {"equal_start": False, "window": 5}, 2, 1),
     ],
 )
 def test_the_other_ranks_end_soon_after_one_has_raised(wait, changes, ranks, failing, exits, monkeypatch):

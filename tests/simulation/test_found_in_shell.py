@@ -80,6 +80,7 @@ def test_a_standby_joins_the_quorum_that_drops_its_predecessor(ranks: int, repor
     assert (report.quorums, report.lost_gradients, run.world.hits["a standby takes over"]) == (2, 0, 1)
 
 
+@pytest.mark.slow
 def test_a_rank_stuck_in_a_replay_exits_after_its_leader_shut_down_on_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -102,6 +103,7 @@ def test_a_rank_stuck_in_a_replay_exits_after_its_leader_shut_down_on_an_error(
     assert not stuck[0].alive
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 10, 17])
 @pytest.mark.parametrize(
     ("groups", "victims"), [(3, {0}), (3, {1}), (3, {2}), (5, {0, 1}), (5, {1, 3}), (5, {3, 4})], ids=str

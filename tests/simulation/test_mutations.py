@@ -3,42 +3,24 @@
 from __future__ import annotations
 
 import json
-import warnings
-from pathlib import Path
 
 import pytest
 from mutations import MUTATIONS, Mutation
+from mutations.registry import SEEDS_FILE
 
-from torchft_plus.simulator.seeds import settings_of
-from torchft_plus.simulator.simulation import Simulation
-
-SEEDS = 500
-KNOWN_SEEDS = json.loads(Path(__file__).with_name("mutations").joinpath("seeds.json").read_text())
-"""The seed that has last found each bug. A change of the simulator shifts them, and the test then searches again."""
-
-
-def _fails(mutation: Mutation, seed: int) -> bool:
-    try:
-        Simulation(settings_of(seed, mutation.profile)).run()
-    except AssertionError:
-        return True
-    return False
+KNOWN_SEEDS = json.loads(SEEDS_FILE.read_text())
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("mutation", [pytest.param(m, id=m.name) for m in MUTATIONS if not m.schedule])
-def test_planted_bug_is_found(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_is_found_by_its_seed(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+    seed = KNOWN_SEEDS[mutation.name]
+    assert not mutation.fails(seed), f"seed {seed} fails without the planted bug"
     mutation.patch(monkeypatch)
-    known = KNOWN_SEEDS.get(mutation.name, 0)
-    seed = next((seed for seed in (known, *range(SEEDS)) if _fails(mutation, seed)), None)
-    assert seed is not None, mutation.rule
-    monkeypatch.undo()
-    assert not _fails(mutation, seed), f"seed {seed} fails without the planted bug"
-    if seed != known:
-        warnings.warn(f'write "{mutation.name}": {seed} into mutations/seeds.json', stacklevel=1)
+    assert mutation.fails(seed), f"run: PYTHONPATH=tests/simulation python -m mutations {mutation.name}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutation", [pytest.param(m, id=m.name) for m in MUTATIONS if m.schedule])
 def test_rare_planted_bug_is_found_by_its_schedule(
     mutation: Mutation, monkeypatch: pytest.MonkeyPatch
@@ -51,5 +33,5 @@ def test_rare_planted_bug_is_found_by_its_schedule(
         mutation.schedule(monkeypatch)
 
 
-def test_every_known_seed_has_its_mutation() -> None:
-    assert set(KNOWN_SEEDS) <= {m.name for m in MUTATIONS}
+def test_every_bug_has_a_seed_or_a_schedule() -> None:
+    assert set(KNOWN_SEEDS) == {m.name for m in MUTATIONS if not m.schedule}

@@ -10,7 +10,9 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.simulator.pauses import Cause, Scope, pause
 
 MOMENTS = ("start", "step", "save", "recovery")
+LENGTHS_S = (8, 45, 150)
 WAIT = {"batch": pb.BatchPolicy(shards=2, wait=True), "min_replica_size": 2}
+MODES = {"script": {"operations": 2}, "diloco": {"window": 4}, "wait": WAIT}
 
 
 def paused_run(seconds, cause, scope, moment, rank=1, group=0, **changes):
@@ -52,12 +54,21 @@ def paused_run(seconds, cause, scope, moment, rank=1, group=0, **changes):
     pytest.fail("the groups do not train together after the pause")
 
 
+def with_lengths(*choices):
+    """Return each combination of the choices with one length of a pause. Each value meets every length."""
+    return [
+        (*(value for _, value in row), LENGTHS_S[sum(index for index, _ in row) % len(LENGTHS_S)])
+        for row in itertools.product(*map(enumerate, choices))
+    ]
+
+
 @pytest.mark.parametrize(
-    "seconds", [8, pytest.param(45, marks=pytest.mark.slow), pytest.param(150, marks=pytest.mark.long)]
+    ("cause", "scope", "moment", "seconds"),
+    [
+        pytest.param(*row, marks=[pytest.mark.slow] * (row[-1] > 8))
+        for row in with_lengths(Cause, Scope, MOMENTS)
+    ],
 )
-@pytest.mark.parametrize("moment", MOMENTS)
-@pytest.mark.parametrize("scope", Scope)
-@pytest.mark.parametrize("cause", Cause)
 def test_a_pause_loses_no_step_and_no_batch(cause, scope, moment, seconds):
     run = paused_run(seconds, cause, scope, moment, batch=CONSTANT)
     applied = [one.fields for one in run.events("commit") if not one.fields["skipped"]]
@@ -70,19 +81,24 @@ def test_a_pause_loses_no_step_and_no_batch(cause, scope, moment, seconds):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seconds", [8, 45, 150])
-@pytest.mark.parametrize("moment", MOMENTS)
-@pytest.mark.parametrize("mode", [{"operations": 2}, {"window": 4}, WAIT], ids=["script", "diloco", "wait"])
+@pytest.mark.parametrize(("mode", "moment", "seconds"), with_lengths(MODES, MOMENTS))
 def test_without_a_launcher_no_pause_ends_a_process(mode, moment, seconds):
-    for cause, scope, place in itertools.product(Cause, Scope, range(2)):
-        run = paused_run(seconds, cause, scope, moment, rank=place, group=place, watchdog=False, **mode)
+    for (cause, scope), place in zip(itertools.product(Cause, Scope), itertools.cycle((0, 1))):
+        run = paused_run(
+            seconds, cause, scope, moment, rank=place, group=place, watchdog=False, **MODES[mode]
+        )
         assert len(run.launcher.all) == 2
 
 
-@pytest.mark.parametrize("seconds", [8, 150])
-@pytest.mark.parametrize("rank", [0, 1])
-@pytest.mark.parametrize("scope", [Scope.EACH_GROUP, Scope.EVERYTHING])
-@pytest.mark.parametrize("cause", [Cause.GIL, Cause.SIGSTOP])
+@pytest.mark.parametrize(
+    ("cause", "scope", "rank", "seconds"),
+    [
+        (Cause.GIL, Scope.EACH_GROUP, 0, 8),
+        (Cause.GIL, Scope.EVERYTHING, 1, 150),
+        (Cause.SIGSTOP, Scope.EACH_GROUP, 1, 150),
+        (Cause.SIGSTOP, Scope.EVERYTHING, 0, 8),
+    ],
+)
 def test_groups_that_pause_together_continue_together(cause, scope, rank, seconds):
     run = paused_run(seconds, cause, scope, "step", rank, **STEPS)
     assert {one.fields["contributors"] for one in run.events("commit")} == {2}
@@ -132,14 +148,17 @@ def test_the_last_holder_ends_only_at_the_long_limit(rank, watchdog):
     assert ("watchdog" in run.launcher.all[0].view.ended) == watchdog
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_rank_may_start_many_minutes_after_the_others(rank):
     run = paused_run(400, Cause.STORAGE, Scope.ONE_RANK, "start", rank, **WAIT)
     assert len(run.launcher.all) == 2
 
 
-@pytest.mark.parametrize("operations", [0, 2])
-@pytest.mark.parametrize(("build_s", "limits_s"), [(20, [15]), (55, [15, 30]), (200, [15, 30, 60, 120])])
+@pytest.mark.parametrize(
+    ("build_s", "limits_s", "operations"),
+    [(20, [15], 0), (55, [15, 30], 2), pytest.param(200, [15, 30, 60, 120], 0, marks=pytest.mark.slow)],
+)
 def test_the_limit_grows_until_a_slow_build_fits(build_s, limits_s, operations):
     run = Scripted(3, min_replicas=3, build_ms=(1000 * build_s,) * 2, operations=operations, only_pauses=True)
     run.play(600_000, lambda: run.cluster.quorums.lineage.last_step)

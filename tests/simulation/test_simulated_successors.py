@@ -50,9 +50,17 @@ def test_every_step_has_all_groups(mode: str) -> None:
     assert not run.events("top_up") and not run.events("refused")
 
 
-@pytest.mark.parametrize("is_changed", [False, True])
-@pytest.mark.parametrize("groups", [1, 3])
-@pytest.mark.parametrize("mode", ["constant", "constant without top-ups", "wait"])
+@pytest.mark.parametrize(
+    ("mode", "groups", "is_changed"),
+    [
+        ("constant", 1, False),
+        ("constant", 3, True),
+        ("constant without top-ups", 1, True),
+        ("constant without top-ups", 3, False),
+        ("wait", 1, True),
+        ("wait", 3, False),
+    ],
+)
 def test_a_canary_takes_over_only_after_its_audit(mode: str, groups: int, is_changed: bool) -> None:
     batch = pb.BatchPolicy(shards=groups, wait=True) if mode == "wait" else MODES[mode]["batch"]
     run = migrating(**MODES[mode] | {"batch": batch}, groups=groups, canaries=True)

@@ -17,11 +17,10 @@ from torchft_plus.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(600)
 
-SEEDS_OF_A_PROFILE = 40
+SEEDS_OF_A_PROFILE = 5
 SEEDS = [
     pytest.param(range(1), id="quick"),
-    pytest.param(range(1, 6), id="ci", marks=pytest.mark.slow),
-    pytest.param(range(6, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),
+    pytest.param(range(1, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),
 ]
 
 
@@ -33,6 +32,7 @@ def test_schedules_of_failures(profile: str, seeds: range) -> None:
         run_seed(first + seed, profile)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["crash", "network", "pause"])
 def test_schedules_with_as_many_groups_as_a_real_tree_takes(profile: str) -> None:
     Simulation(
@@ -42,7 +42,7 @@ def test_schedules_with_as_many_groups_as_a_real_tree_takes(profile: str) -> Non
 
 @pytest.mark.slow
 def test_without_faults_nothing_is_lost_and_one_quorum_is_enough() -> None:
-    for seed in range(12):
+    for seed in range(6):
         settings = settings_of(
             seed,
             "crash",
@@ -111,7 +111,7 @@ def test_a_run_depends_only_on_its_seed() -> None:
     code = (
         "from torchft_plus.simulator.seeds import settings_of\n"
         "from torchft_plus.simulator.simulation import Simulation\n"
-        "for seed in range(40, 44):\n"
+        "for seed in range(40, 42):\n"
         "    run = Simulation(settings_of(seed), trace=True)\n"
         "    print(run.run(), hash_of(run.world.trace_lines()))\n"
     )

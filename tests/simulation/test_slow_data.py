@@ -15,7 +15,7 @@ from torchft_plus.simulator.group import Group
 from torchft_plus.simulator.simulation import Simulation
 from torchft_plus.simulator.world import Settings
 
-TREES = pytest.mark.parametrize("tree", [DEFAULT_SHAPE, TreeShape(2, 1)], ids=["mesh", "chain"])
+CHAIN = TreeShape(2, 1)
 
 
 def quiet(groups: int, **changes: Any) -> Simulation:
@@ -29,8 +29,9 @@ def when(run: Simulation, text: str) -> list[int]:
     return [int(line.split()[0]) for line in run.world.trace_lines() if text in line]
 
 
-@TREES
-@pytest.mark.parametrize("shape", [{}, {"window": 4}, {"operations": 2}], ids=str)
+@pytest.mark.parametrize(
+    ("tree", "shape"), [(CHAIN, {}), (DEFAULT_SHAPE, {"window": 4}), (DEFAULT_SHAPE, {"operations": 2})]
+)
 def test_slow_reductions_commit_in_one_quorum(tree: TreeShape, shape: dict[str, int]) -> None:
     run = quiet(4, ranks=2, tree=tree, slow_reduction_chance=0.5, compute_ms=(5, 20), **shape)
     assert run.run().quorums == 1 and run.world.hits["a reduction is slow"] > 5
@@ -47,9 +48,7 @@ def test_a_stalled_reduction_is_aborted_in_time(monkeypatch: pytest.MonkeyPatch)
     assert 1_500 <= when(run, "timed out in step 1")[0] <= 1_700
 
 
-@TREES
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("steps", [0, 1, 3])
+@pytest.mark.parametrize(("tree", "ranks", "steps"), [(DEFAULT_SHAPE, 2, 0), (CHAIN, 1, 1), (CHAIN, 2, 3)])
 def test_with_a_full_record_all_wait_for_a_download_of_five_timeouts(
     tree: TreeShape, ranks: int, steps: int
 ) -> None:

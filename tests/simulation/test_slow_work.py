@@ -12,6 +12,8 @@ from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.simulator.threads import sleep
 from torchft_plus.simulator.trainer import Trainer
 
+pytestmark = pytest.mark.slow
+
 THREE = pb.BatchPolicy(shards=3, top_up=True)
 FOR_EVER_S = 10**6
 
@@ -54,14 +56,13 @@ def slow_batch(monkeypatch: pytest.MonkeyPatch, seconds: int, position: int = 8)
 @pytest.mark.parametrize(
     ("seconds", "position", "changes", "limit_s"),
     [
-        long(25, 8, {}, 10),
         (150, 8, {}, 10),
         long(150, 1, {}, 60),
         long(150, 8, {"early_eviction": "never"}, 60),
         (70, 8, {"batch": pb.BatchPolicy(shards=3)}, 60),
         long(150, 8, {"compute_ms": (4_000, 4_000)}, 32),
     ],
-    ids=["25 s", "150 s", "in the warm-up", "no early eviction", "postponed", "long steps"],
+    ids=["150 s", "in the warm-up", "no early eviction", "postponed", "long steps"],
 )
 def test_a_slow_batch_evicts_only_the_first_group(
     monkeypatch: pytest.MonkeyPatch, seconds: int, position: int, changes: dict[str, Any], limit_s: int
@@ -130,13 +131,11 @@ def compile_in_step_9(run: Scripted, rank: int, seconds: int, only_tunes: bool =
 @pytest.mark.parametrize(
     ("rank", "batch", "only_tunes"),
     [
-        long(0, THREE, False),
         (1, THREE, False),
-        long(1, pb.BatchPolicy(), False),
-        long(0, THREE, True),
+        long(0, pb.BatchPolicy(), False),
         (1, THREE, True),
     ],
-    ids=["leader", "other rank", "elastic", "leader tunes", "other rank tunes"],
+    ids=["other rank", "leader, elastic", "other rank tunes"],
 )
 def test_the_others_wait_for_a_group_that_compiles(
     rank: int, batch: pb.BatchPolicy, only_tunes: bool

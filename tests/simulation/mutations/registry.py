@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
+from torchft_plus.simulator.seeds import settings_of
+from torchft_plus.simulator.simulation import Simulation
+
+SEEDS_FILE = Path(__file__).with_name("seeds.json")
+"""The seed that finds each bug without a schedule. A change of the simulator may shift them."""
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
@@ -21,6 +27,14 @@ class Mutation:
     """The fault profile that exposes it soonest. With None, the seed chooses the faults."""
     schedule: Patch | None = None
     """A function of ``schedules`` that exposes it, for bugs that random seeds find too rarely."""
+
+    def fails(self, seed: int) -> bool:
+        """Return whether this seed breaks a promise, with the code as it is patched now."""
+        try:
+            Simulation(settings_of(seed, self.profile)).run()
+        except AssertionError:
+            return True
+        return False
 
 
 MUTATIONS: list[Mutation] = []
