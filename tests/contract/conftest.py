@@ -1,16 +1,23 @@
-"""Chooses the front ends of this environment, and the ranks in a group, with which a promise is tested.
+"""Chooses the front end, and the ranks in a group, with which a promise is tested.
 
-A promise runs once in each front end, with one or two ranks in turn. If it is marked ``policy``, it rests on code that all
-front ends share, so CI runs it in only one of them. The run's seed rotates both choices, and ``--all-variants`` adds the rest.
+A promise runs once in each environment: in one of the frameworks, which take turns, and in TorchTitan, or where it does not
+apply there, in the plain loop. For a row of the manual's table of features, the long tier adds the plain loop or DiLoCo.
+The run's seed rotates the turns. Naming the test runs all its front ends and ranks, and so does ``--all-variants``.
 """
 
+import inspect
 import zlib
+from collections import Counter
 
 import pytest
 from contract_rig import ENVIRONMENT, FRONT_ENDS, Job
 from seeding import FIRST_SEED
 
-_MARKS = (pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.covering(1))
+_MARKS = (pytest.mark.e2e, pytest.mark.timeout(900))
+_RANKS = (2, 1, 1, 1, 1)
+"""By turn. A second rank doubles the cost of a job."""
+
+collect_ignore = ["test_update_front_ends.py"] if ENVIRONMENT == "frameworks" else []
 
 
 def pytest_configure(config):
@@ -23,26 +30,54 @@ def pytest_generate_tests(metafunc):
         return
     only = metafunc.definition.get_closest_marker("front_ends")
     front_ends = [one for one in FRONT_ENDS[ENVIRONMENT] if only is None or one in only.args]
-    if not front_ends:
-        metafunc.parametrize("layout", [pytest.param(None, id="elsewhere")])
-        return
     sizes = only.kwargs.get("ranks", (1, 2)) if only else (1, 2)
-    name = metafunc.function.__name__
-    # Tests that judge the same run choose the same ranks.
-    run = next((one for one in metafunc.fixturenames if one.endswith("_run")), name)
-    in_ci = [(one, _rotated(sizes, run, index)) for index, one in enumerate(front_ends)]
-    if metafunc.definition.get_closest_marker("policy"):
-        in_ci = [_rotated(in_ci, name)]
-    layouts = []
-    for front_end in front_ends:
-        for ranks in sizes:
-            marks = _MARKS if (front_end, ranks) in in_ci else (*_MARKS, pytest.mark.long)
-            layouts.append(pytest.param((front_end, ranks), id=f"{front_end}-{ranks}", marks=marks))
+    if not front_ends:
+        layouts = [pytest.param(None, id="elsewhere")]
+    elif _wants_all(metafunc):
+        layouts = [_layout(front_end, ranks) for front_end in front_ends for ranks in sizes]
+    else:
+        layouts = list(_chosen_layouts(metafunc, front_ends, sizes))
     metafunc.parametrize("layout", layouts)
 
 
-def _rotated(choices, name, offset=0):
-    return choices[(zlib.crc32(name.encode(), FIRST_SEED) + offset) % len(choices)]
+def _wants_all(metafunc):
+    named = {one.partition("::")[2].partition("[")[0] for one in metafunc.config.args}
+    return metafunc.config.getoption("all_variants") or metafunc.function.__name__ in named
+
+
+def _chosen_layouts(metafunc, front_ends, sizes):
+    turn = _turn(metafunc)
+    ranks = _first_allowed(_RANKS, turn, sizes)
+    if ENVIRONMENT == "frameworks":
+        yield _layout(_first_allowed(FRONT_ENDS[ENVIRONMENT], turn, front_ends), ranks)
+    elif "titan" in front_ends:
+        yield _layout("titan", ranks)
+        loop = _first_allowed(("plain", "diloco"), turn, front_ends)
+        if loop and metafunc.definition.get_closest_marker("feature"):
+            yield _layout(loop, ranks, pytest.mark.long)
+    else:
+        yield _layout(front_ends[0], ranks)
+
+
+def _turn(metafunc):
+    """Tests that use the same ``*_run`` fixture have the same turn. The most used runs come first, to spread them evenly."""
+    tests = [one for name, one in vars(metafunc.module).items() if name.startswith("test_")]
+    runs = [run for run, _ in Counter(map(_run_of, tests)).most_common()]
+    first_turn = zlib.crc32(metafunc.module.__name__.encode()) + FIRST_SEED
+    return first_turn + runs.index(_run_of(metafunc.function))
+
+
+def _run_of(test):
+    return next((one for one in inspect.signature(test).parameters if one.endswith("_run")), test.__name__)
+
+
+def _first_allowed(choices, turn, allowed):
+    start = turn % len(choices)
+    return next((one for one in choices[start:] + choices[:start] if one in allowed), None)
+
+
+def _layout(front_end, ranks, *marks):
+    return pytest.param((front_end, ranks), id=f"{front_end}-{ranks}", marks=(*_MARKS, *marks))
 
 
 def pytest_collection_modifyitems(items):

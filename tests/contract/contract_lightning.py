@@ -1,5 +1,8 @@
 """Lightning's Trainer."""
 
+import contextlib
+import csv
+
 import contract_recipe as recipe
 import torch
 
@@ -40,6 +43,7 @@ def train(probe):
         def on_train_batch_end(self, *args, **kwargs):
             super().on_train_batch_end(*args, **kwargs)
             probe.step_ended()
+            trainer.should_stop |= probe.asks_to_stop()
 
     class Course(lightning.Callback):
         def on_validation_end(self, trainer, module):
@@ -98,7 +102,9 @@ def train(probe):
         strategy=FaultTolerantStrategy(),
         max_epochs=recipe.EPOCHS,
         max_steps=recipe.STEPS if batches else -1,
-        logger=False,
+        logger=lightning.pytorch.loggers.CSVLogger(probe.save_to) if probe.options.get("curve") else False,
+        log_every_n_steps=1,
+        plugins=[_scaling()] if probe.options.get("scaler") else None,
         enable_progress_bar=False,
         enable_model_summary=False,
         callbacks=[*(one for name, one in optional.items() if probe.options.get(name)), saver],
@@ -112,10 +118,20 @@ def train(probe):
     module = Module()
     module.automatic_optimization = not probe.options.get("manual")
     trainer.fit(module, loader, validated, ckpt_path=probe.options.get("named", {"path": "last"})["path"])
+    if probe.options.get("scaler"):
+        probe.note("scale", scale=trainer.precision_plugin.scaler.get_scale())
     probe.note("best", path=by_score.best_model_path)
     trainer.save_checkpoint(f"{probe.save_to}/final.ckpt")
     probe.hand_over("after", lambda: trainer.is_global_zero, trainer.strategy.barrier)
     probe.own_code(trainer.is_global_zero)
+
+
+def _scaling():
+    from lightning.pytorch.plugins import MixedPrecision
+
+    plugin = MixedPrecision("16-mixed", "cpu", recipe.make_scaler())
+    plugin.forward_context = contextlib.nullcontext
+    return plugin
 
 
 def _in_order(dataset, probe):
@@ -131,6 +147,11 @@ def checkpoints(output):
 
 def final_weights(output):
     return dict(torch.load(output / "final.ckpt")["state_dict"])
+
+
+def logged_steps(run, output):
+    (file,) = output.glob("*/*/metrics.csv")
+    return [int(row["step"]) + 1 for row in csv.DictReader(file.read_text().splitlines())]
 
 
 def best_weights(run, output):

@@ -163,9 +163,13 @@ class Probe:
     def rows(self, kind):
         return read_rows(self.folder, kind)
 
+    def _step(self):
+        # A call on the instance would count as the script's own, and make the guards trust its step counter.
+        return type(self.manager).current_step(self.manager)
+
     def point(self, name):
         """Inject the faults that are due here."""
-        step = self.manager.current_step() if self.manager else 0
+        step = self._step() if self.manager else 0
         index = self._reached[name, step] = self._reached.get((name, step), -1) + 1
         here = {"at": name, "step": step, "index": index, "group": self.group, "rank": self.rank}
         for number, fault in enumerate(self._faults):
@@ -191,7 +195,7 @@ class Probe:
 
     def step_ended(self):
         """Call after each attempt at a step, and after its save."""
-        outcome, step = self.manager.last_outcome, self.manager.current_step()
+        outcome, step = self.manager.last_outcome, self._step()
         if outcome is None or outcome is self._outcome or outcome.refused:
             return
         self._outcome, writer = outcome, self.manager.participating_rank() == 0
@@ -221,8 +225,12 @@ class Probe:
     def evaluate(self):
         """Return the score of the current step, which is the highest at ``options["best"]``, and then at the next saves."""
         self.point("evaluation")
-        distance = self.manager.current_step() - self.options["best"]
+        distance = self._step() - self.options["best"]
         return float(min(-distance, 10 * distance))
+
+    def asks_to_stop(self):
+        """Return whether the script stops early now. Only the second group does, after the step ``options["stop_at"]``."""
+        return self.group == 1 and self._step() == self.options.get("stop_at")
 
     def own_code(self, is_main):
         """Call at the end of the script. The main process exports something without telling torchft_plus."""
@@ -270,7 +278,7 @@ class Probe:
         self._operation("write", path)
 
     def _dies_at_next_operation(self):
-        step = self.manager.current_step()
+        step = self._step()
         here = ("operation", step, self._reached["operation", step] + 1, self.rank)
         return any(
             (one.at, one.step, one.index, one.rank) == here and not (self.folder / f"fault-{number}").exists()
@@ -279,9 +287,9 @@ class Probe:
 
     def _operation(self, name, path):
         self._last_operation = name
-        self.note("operation", step=self.manager.current_step(), name=name, path=os.fspath(path))
+        self.note("operation", step=self._step(), name=name, path=os.fspath(path))
         self.point("operation")
-        if self.manager.current_step() > SAVE_EVERY and _FIRST_CHECKPOINT.search(os.fspath(path)):
+        if self._step() > SAVE_EVERY and _FIRST_CHECKPOINT.search(os.fspath(path)):
             self.point("prune")
 
     def _is_output(self, path):

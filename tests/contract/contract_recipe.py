@@ -33,6 +33,18 @@ def make_optimizer(model):
     return torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.5)
 
 
+def make_scaler():
+    """Its scale doubles in every fifth step. Powers of two do not change the result."""
+    return torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=5)
+
+
+def give_scaler(accelerator):
+    """Accelerate creates a scaler only on GPUs."""
+    accelerator.scaler = make_scaler()
+    accelerator.native_amp = False
+    accelerator.unscale_gradients = lambda: accelerator.scaler.unscale_(accelerator._optimizers[0].optimizer)
+
+
 def make_diloco_optimizers(model):
     """The inner optimizer has no state, which a restarted group would lose."""
     inner = torch.optim.SGD(model.parameters(), lr=0.02)

@@ -11,6 +11,7 @@ def train(probe):
 
     class Steps(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
+            control.should_training_stop |= probe.asks_to_stop()
             if not control.should_save:
                 probe.step_ended()
 
@@ -59,6 +60,7 @@ def train(probe):
         save_steps=recipe.SAVE_EVERY,
         save_total_limit=recipe.KEEP,
         disable_tqdm=True,
+        logging_steps=1 if probe.options.get("curve") else 500,
         **(best if probe.options.get("best") else {}),
     )
     model, data = recipe.Regressor(), recipe.make_loader(probe.groups * probe.ranks).dataset
@@ -71,11 +73,16 @@ def train(probe):
         optimizers=(recipe.make_optimizer(model), None),
         callbacks=[Steps(), *[Counter()] * bool(probe.options.get("counter"))],
     )
+    if probe.options.get("scaler"):
+        recipe.give_scaler(trainer.accelerator)
     probe.training_begins(trainer.manager)
     probe.hand_over("before", trainer.is_world_process_zero, trainer.accelerator.wait_for_everyone)
     probe.point("train")
     trainer.train(resume_from_checkpoint=probe.options.get("named", {"path": True})["path"])
     probe.note("trained")
+    if probe.options.get("scaler"):
+        probe.note("scale", scale=trainer.accelerator.scaler.get_scale())
+    probe.note("curve", steps=[row["step"] for row in trainer.state.log_history if "loss" in row])
     probe.note("scheduler", steps=trainer.lr_scheduler.last_epoch)
     probe.point("trained")
     if trainer.is_world_process_zero() or not probe.options.get("saves_on_main_only"):
@@ -90,6 +97,11 @@ def checkpoints(output):
 
 def final_weights(output):
     return safetensors.torch.load_file(output / "final/model.safetensors")
+
+
+def logged_steps(run, output):
+    """Return the steps of the curve that the restarted group holds."""
+    return next(row["steps"] for row in run.rows("curve") if row["restarted"])
 
 
 def best_weights(run, output):

@@ -70,7 +70,6 @@ def test_a_save_that_only_another_group_asks_for_is_not_missing(job):
 
 
 @pytest.mark.feature("A second training in one script", refused=True)
-@pytest.mark.policy
 def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_twice(job):
     run = job.launch(trainings=2)
     assert run.status == 2 and any("second" in log for log in run.logs.values()), run
@@ -79,7 +78,6 @@ def test_a_second_training_in_one_script_is_refused_before_anything_is_trained_t
     job.assert_right_output()
 
 
-@pytest.mark.policy
 def test_a_url_as_the_folder_works_or_is_refused(job):
     run = job.launch(url=job.output.as_uri())
     assert not list(job.folder.rglob("file:")), run
@@ -93,13 +91,23 @@ def test_a_url_as_the_folder_works_or_is_refused(job):
 # --- periodic saves ---
 
 
+def bad_storage(job):
+    """A group dies while the only checkpoint is damaged, and a later save finds the disk full."""
+    full_disk = Fault("full_disk", "write", STEPS - SAVE_EVERY, rank=None, always=True)
+    return job.launch(Fault("damage_newest_and_kill", "step", SAVE_EVERY, group=1), full_disk)
+
+
+@pytest.fixture
+def troubled_run(once):
+    return once(bad_storage)
+
+
 @pytest.mark.feature("Training continues after a failed save")
-@pytest.mark.policy
-def test_training_continues_after_a_failed_save(job):
-    run = job.launch(Fault("full_disk", "write", 2 * SAVE_EVERY, rank=None, always=True))
-    assert run.status == 0 and NOT_WRITTEN in run.codes and not run.summary["failures"], run
+def test_training_continues_after_a_failed_save(troubled_run):
+    job, run = troubled_run
+    assert run.status == 0 and NOT_WRITTEN in run.codes and run.summary["failure_count"] == 1, run
     job.assert_right_output()
-    assert 2 * SAVE_EVERY not in job.checkpoints()
+    assert STEPS - SAVE_EVERY not in job.checkpoints()
 
 
 def death_in_a_save(job):
@@ -130,11 +138,11 @@ def test_another_group_takes_over_a_periodic_save(interrupted_run):
 
 
 @pytest.mark.front_ends("plain", "titan", *FRAMEWORKS)
-@pytest.mark.policy
-def test_a_job_resumes_from_a_checkpoint_that_was_taken_over(job, interrupted_run):
+def test_a_named_checkpoint_that_was_taken_over_is_loaded_and_may_be_pruned_later(job, interrupted_run):
     shutil.copytree(interrupted_run[1].folder / "copy", job.output, symlinks=True)
-    run = job.launch()
+    run = job.launch(Fault("kill", "step", 4 * SAVE_EVERY, group=1), named=named(job, 2 * SAVE_EVERY))
     assert run.status == 0 and run.first_step() == 2 * SAVE_EVERY + 1, run
+    assert run.summary["failure_count"] == 1, run
     job.assert_right_output()
 
 
@@ -143,13 +151,21 @@ def assert_best(job, run, step):
     torch.testing.assert_close(saved, dict(plain_torch(steps=step)), rtol=0, atol=1e-5)
 
 
-@pytest.mark.front_ends("trainer", "lightning")
-@pytest.mark.policy
-def test_the_best_checkpoint_outlives_a_writer_that_dies_in_its_evaluation(job):
+def death_in_an_evaluation(job):
     best = 2 * SAVE_EVERY
-    run = job.launch(Fault("kill", "evaluation", best, group=0), best=best)
+    return job.launch(Fault("kill", "evaluation", best, group=0), best=best, counter=True)
+
+
+@pytest.fixture
+def evaluating_run(once):
+    return once(death_in_an_evaluation)
+
+
+@pytest.mark.front_ends("trainer", "lightning")
+def test_the_best_checkpoint_outlives_a_writer_that_dies_in_its_evaluation(evaluating_run):
+    job, run = evaluating_run
     assert run.status == 0 and NOT_WRITTEN not in run.codes, run
-    assert_best(job, run, best)
+    assert_best(job, run, 2 * SAVE_EVERY)
     assert len(list(job.output.glob("best/*.ckpt"))) == (job.name == "lightning")
 
 
@@ -171,6 +187,32 @@ def test_a_checkpoint_counts_as_written_if_its_writer_dies_while_removing_an_old
 
 
 # --- the end ---
+
+
+@pytest.mark.front_ends(*FRAMEWORKS)
+def test_all_groups_stop_early_with_one_scale_and_one_curve_after_the_writer_was_killed(job):
+    """The groups agree on the stop in the next step. The dead writer's last row may be lost."""
+    killed_at = 2
+    last = STEPS - 2
+    run = job.launch(Fault("kill", "step", killed_at, group=0), stop_at=last - 1, scaler=True, curve=True)
+    assert run.status == 0 and run.killed_groups_returned(), run
+    assert max(row["step"] for row in run.rows("step")) == last, run
+    assert [row["scale"] for row in run.rows("scale")] == [4 * 2 ** (last // 5)] * 2 * job.ranks, run
+    if job.name != "accelerate":
+        logged = [step for step in job.front_end.logged_steps(run, job.output) if step != killed_at]
+        assert logged == [step for step in range(1, last + 1) if step != killed_at], run
+    saved = job.front_end.final_weights(job.output)
+    torch.testing.assert_close(saved, dict(plain_torch(steps=last)), rtol=0, atol=1e-5)
+
+
+@pytest.mark.front_ends("accelerate", ranks=(1,))
+def test_a_restarted_group_that_counts_its_own_steps_stops_with_the_others(job):
+    steps = STEPS - 2
+    run = job.launch(Fault("kill", "step", 3, group=0), own_steps=steps)
+    assert run.status == 0 and run.killed_groups_returned(), run
+    assert [row["steps"] < steps for row in run.rows("counted") if row["restarted"]] == [True], run
+    saved = job.front_end.final_weights(job.output)
+    torch.testing.assert_close(saved, dict(plain_torch(steps=steps)), rtol=0, atol=1e-5)
 
 
 def test_a_failed_last_save_gives_status_8(job):
@@ -210,14 +252,12 @@ def test_a_restarted_writer_does_not_train_again_while_another_group_finishes(jo
     job.assert_right_output()
 
 
-@pytest.mark.policy
 def test_a_writer_that_dies_in_the_scripts_own_code_is_reported(job):
     run = job.launch(Fault("kill", "own_code"))
     assert run.status != 0 and "may be missing" in run.console, run
     assert not (run.folder / "exported").exists()
 
 
-@pytest.mark.policy
 def test_a_job_that_resumes_from_its_last_step_writes_its_output(job, undisturbed_run):
     """The writer starts late, and no step makes the other group wait for it."""
     job.start_from(undisturbed_run[0])
@@ -247,21 +287,17 @@ def named(job, step):
     return {"step": step, "path": str(job.checkpoints()[step])}
 
 
-@pytest.mark.policy
-def test_a_restarted_group_does_not_need_the_newest_checkpoint(job):
-    """It is the only one, so nothing on disk is usable."""
-    run = job.launch(Fault("damage_newest_and_kill", "step", SAVE_EVERY, group=1))
+def test_a_restarted_group_does_not_need_the_newest_checkpoint(troubled_run):
+    _, run = troubled_run
     assert run.status == 0 and run.killed_groups_returned(), run
-    job.assert_right_output()
 
 
 @pytest.mark.feature("Callbacks' state reaches a restarted group")
 @pytest.mark.front_ends("trainer", "lightning")
-def test_the_state_of_a_callback_reaches_a_restarted_group(job):
-    run = job.launch(Fault("kill", "step", SAVE_EVERY + 1, group=1), counter=True)
-    assert run.status == 0 and run.killed_groups_returned(), run
+def test_the_state_of_a_callback_reaches_a_restarted_group(evaluating_run):
+    job, run = evaluating_run
+    assert run.killed_groups_returned(), run
     assert [row["steps"] for row in run.rows("counted")] == [STEPS] * 2 * job.ranks, run
-    job.assert_right_output()
 
 
 @pytest.mark.feature("Resuming skips a damaged checkpoint")
@@ -273,7 +309,6 @@ def test_a_lost_job_falls_back_from_a_damaged_checkpoint(job, lost_run):
     job.assert_right_output()
 
 
-@pytest.mark.policy
 def test_a_lost_job_with_only_damaged_checkpoints_does_not_start_over(job, lost_run):
     for checkpoint in {*job.checkpoints().values(), *job.output.rglob("*.ckpt")}:
         damage(checkpoint)
@@ -289,31 +324,20 @@ def assert_refused_at_once(run, message):
 
 
 @pytest.mark.front_ends("plain", "diloco", *FRAMEWORKS)
-@pytest.mark.policy
 def test_a_checkpoint_of_other_shapes_is_refused_at_once(job, lost_run):
     message = "does not fit this script" if job.name in FRAMEWORKS else "cannot load"
     assert_refused_at_once(job.launch(width=6), message)
 
 
-@pytest.mark.front_ends("plain")
+@pytest.mark.front_ends("plain", *FRAMEWORKS)
 def test_a_checkpoint_of_other_ranks_in_a_group_is_refused_at_once(job, lost_run):
     job.ranks = 3 - job.ranks
-    assert_refused_at_once(job.launch(), "was saved by")
+    assert_refused_at_once(job.launch(), "was saved by" if job.name == "plain" else "ranks in all")
 
 
-@pytest.mark.policy
-def test_a_named_checkpoint_is_loaded_and_may_be_pruned_later(job, lost_run):
-    run = job.launch(Fault("kill", "step", 4 * SAVE_EVERY, group=1), named=named(job, 2 * SAVE_EVERY))
-    assert run.status == 0 and run.first_step() == 2 * SAVE_EVERY + 1, run
-    assert run.summary["failure_count"] == 1, run
-    job.assert_right_output()
-
-
-@pytest.mark.policy
-@pytest.mark.parametrize("saves", [pytest.param(0, marks=pytest.mark.long), 3])
-def test_a_named_checkpoint_is_used_until_the_run_has_saved_a_newer_one(job, lost_run, saves):
+def test_a_named_checkpoint_is_used_until_the_run_has_saved_a_newer_one(job, lost_run):
     """The earlier run's checkpoint of a later step is still there, until this run overwrites it."""
-    newest = (2 + saves) * SAVE_EVERY
+    newest = 5 * SAVE_EVERY
     total_loss = Fault("kill_group_once", "step", newest + 2, always=True)
     run = job.launch(total_loss, named=named(job, 2 * SAVE_EVERY))
     assert run.status in (0, 4) and run.first_step() == 2 * SAVE_EVERY + 1, run
@@ -321,7 +345,6 @@ def test_a_named_checkpoint_is_used_until_the_run_has_saved_a_newer_one(job, los
     job.assert_right_output()
 
 
-@pytest.mark.policy
 def test_a_damaged_named_checkpoint_is_refused(job, lost_run):
     checkpoint = job.checkpoints()[2 * SAVE_EVERY]
     damage(checkpoint)

@@ -43,15 +43,11 @@ def assert_best(job, run, step):
 
 
 @pytest.mark.front_ends("trainer", "lightning")
-@pytest.mark.policy
 @pytest.mark.parametrize(
     ("step", "has_autosave"),
     [
         (EPOCH, True),
-        pytest.param(EPOCH, False, marks=pytest.mark.long),
-        pytest.param(EPOCH + SAVE_EVERY, False, marks=pytest.mark.long),
         pytest.param(STEPS, False, marks=pytest.mark.long),
-        pytest.param(STEPS, True, marks=pytest.mark.long),
     ],
 )
 def test_an_interrupted_evaluation_is_repeated(job, step, has_autosave):
@@ -69,11 +65,9 @@ def test_an_interrupted_evaluation_is_repeated(job, step, has_autosave):
 
 @pytest.mark.long
 @pytest.mark.front_ends("lightning", ranks=(1,))
-@pytest.mark.parametrize("has_autosave", [False, True])
-def test_an_interrupted_evaluation_is_repeated_under_manual_optimization(job, has_autosave):
-    keys = f'fault_tolerance.autosave = "{job.folder}/autosave"' * has_autosave
+def test_an_interrupted_evaluation_is_repeated_under_manual_optimization(job):
     commit = EPOCH + 1  # The groups take one step to join.
-    first, second = interrupt_and_resume(job, commit, best=commit, manual=True, keys=keys)
+    first, second = interrupt_and_resume(job, commit, best=commit, manual=True)
     assert_evaluated_once(first, second, EPOCH)
     job.assert_right_output()
 

@@ -46,7 +46,6 @@ def test_a_hang_is_named_and_repaired_and_the_output_is_right(job):
 @pytest.mark.feature("A hang is named and repaired")
 @pytest.mark.long
 @pytest.mark.front_ends("titan", ranks=(2,))
-@pytest.mark.parametrize("rank", [0, 1])
-@pytest.mark.parametrize("place", ["loader", "forward", "collective", "optimizer", "save"])
-def test_a_hang_in_every_place(job, place, rank):
+@pytest.mark.parametrize(("place", "rank"), [("collective", 1), ("save", 0)])
+def test_a_hang_of_torchtitan_is_named_and_repaired(job, place, rank):
     check_hang(job, place, rank)

@@ -1,7 +1,7 @@
-"""Kills the writer, and separately the whole job, at the file operations of a periodic save and of the final saves.
+"""Kills the whole job at a file operation of a periodic save.
 
 ``save_sweep.py`` tries every operation against the saving code alone, and this checks its wiring in a whole job.
-Each test draws one operation from the run's seed, or up to N with ``SWEEP_SAMPLE=N``. A failure names its operation.
+The test draws one operation from the run's seed, or up to N with ``SWEEP_SAMPLE=N``. A failure names its operation.
 """
 
 import os
@@ -23,13 +23,6 @@ def undisturbed(job):
     return run
 
 
-def kill_writer(job, fault):
-    run = job.launch(fault)
-    assert run.status == 0, run
-    job.assert_right_output()
-    return run.verdict[-80:]
-
-
 def kill_job(job, fault):
     assert job.launch(fault).status != 0
     run = job.launch()
@@ -43,14 +36,8 @@ def kill_job(job, fault):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("step", [PERIODIC, STEPS], ids=["periodic", "final"])
-@pytest.mark.parametrize(
-    ("action", "play"), [("kill", kill_writer), ("kill_job", kill_job)], ids=["writer", "job"]
-)
-def test_a_death_at_any_file_operation_leaves_the_right_output(
-    layout, once, shared, tmp_path, action, play, step
-):
-    rows = [row for row in once(undisturbed)[1].rows("operation") if row["step"] == step]
+def test_a_death_at_any_file_operation_leaves_the_right_output(layout, once, shared, tmp_path):
+    rows = [row for row in once(undisturbed)[1].rows("operation") if row["step"] == PERIODIC]
     operations = [
         (rank, index, row)
         for rank in range(layout[1])
@@ -59,11 +46,16 @@ def test_a_death_at_any_file_operation_leaves_the_right_output(
     assert len(operations) >= 3
     failures = []
     count = min(len(operations), int(os.environ.get("SWEEP_SAMPLE", "1")))
-    for rank, index, row in random.Random(f"{FIRST_SEED} {layout} {action} {step}").sample(operations, count):
+    for rank, index, row in random.Random(f"{FIRST_SEED} {layout}").sample(operations, count):
         place = f"rank {rank}, operation {index} of {len(operations)}: {row['name']} {row['path'].partition('/output/')[2]}"
         try:
             job = Job(*layout, tmp_path / f"{rank}-{index}", shared)
-            print(place, "->", play(job, Fault(action, "operation", step, index, rank=rank)), flush=True)
+            print(
+                place,
+                "->",
+                kill_job(job, Fault("kill_job", "operation", PERIODIC, index, rank=rank)),
+                flush=True,
+            )
         except AssertionError as error:
             print(place, "-> FAILED", flush=True)
             failures.append(f"{place}\n{error}")

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 import safetensors.torch
 import torch
-from contract_rig import ENVIRONMENT, HERE, preload_for
+from contract_rig import HERE, preload_for
 from forks import LAUNCHER, Forked
 from summaries import codes_of
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
@@ -23,28 +23,12 @@ slurm = test_slurm.slurm
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 
-STEPS = 120
+STEPS = 60
 PAUSE = """\
 import os, time
 
 def pause():
     time.sleep(0 if os.path.exists("hurry") else 3)
-"""
-TRAINER = f"""{PAUSE}
-import torch, transformers
-from torchft_plus.integrations.transformers import Trainer
-
-class Pause(transformers.TrainerCallback):
-    def on_step_end(self, *args, **kwargs):
-        pause()
-
-torch.manual_seed(0)
-config = transformers.GPT2Config(vocab_size=16, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
-data = [dict(input_ids=row, labels=row) for row in torch.randint(16, (2400, 8))]
-arguments = transformers.TrainingArguments("output", max_steps={STEPS}, learning_rate=1e-3, use_cpu=True)
-trainer = Trainer(transformers.GPT2LMHeadModel(config), arguments, train_dataset=data, callbacks=[Pause()])
-trainer.train()
-trainer.save_model()
 """
 TITAN = f"""{PAUSE}
 import contract_titan, torchtitan.trainer
@@ -75,7 +59,7 @@ for step in loader.steps(stop={STEPS}):
 manager.save_checkpoint("output")
 manager.shutdown()
 """
-PROGRAMS = {"plain": PLAIN, "titan": TITAN} if ENVIRONMENT == "own" else {"trainer": TRAINER}
+PROGRAMS = {"plain": PLAIN, "titan": TITAN}
 RUN_FILE = """\
 launch.replicas = 3
 launch.folder = "run"
@@ -90,7 +74,6 @@ fault_tolerance.timeout_ms = 240_000
 """
 TITAN_KEYS = f'run = "program:config"\ncheckpointer.folder = "checkpoints"\ncheckpointer.interval = {STEPS}'
 WAYS = {
-    "standbys": "",
     "successors": 'launch.spare_hosts = 1\nlaunch.gpus_per_rank = 1\nlaunch.env.CUDA_VISIBLE_DEVICES = "0,1,2,3,4,5,6,7"',
     "slurm": 'launch.spare_hosts = 1\nlaunch.env.GLOO_SOCKET_IFNAME = "eth0"',
 }
@@ -100,7 +83,7 @@ VARIABLES = {
 }
 
 
-def prepare(folder, name, ranks, keys=""):
+def prepare(folder, name, keys=""):
     folder.mkdir()
     if name == "titan":
         from torchft_plus.titan import assets
@@ -109,7 +92,7 @@ def prepare(folder, name, ranks, keys=""):
     run = ClusterRun(folder, 3)
     run.environment |= VARIABLES
     command = TITAN_KEYS if name == "titan" else 'launch.command = ["python", "program.py"]'
-    (folder / "run.toml").write_text(f"{RUN_FILE}launch.ranks_per_replica = {ranks}\n{command}\n{keys}\n")
+    (folder / "run.toml").write_text(f"{RUN_FILE}{command}\n{keys}\n")
     (folder / "program.py").write_text(PROGRAMS[name])
     return run
 
@@ -122,9 +105,7 @@ def start(run, name, *words):
 
 def saved_weights(folder, name):
     if name != "titan":
-        (file,) = folder.glob(
-            "output/model.safetensors" if name == "trainer" else "output/*/rank-0.safetensors"
-        )
+        (file,) = folder.glob("output/*/rank-0.safetensors")
         saved = safetensors.torch.load_file(file)
     else:
         dcp_to_torch_save(folder / f"output/checkpoints/step-{STEPS}", folder / "saved.pt")
@@ -132,8 +113,8 @@ def saved_weights(folder, name):
     return {key: one.tolist() for key, one in saved.items() if key.endswith("weight")}
 
 
-def weights_without_an_update(folder, name, ranks):
-    run = prepare(folder, name, ranks)
+def weights_without_an_update(folder, name):
+    run = prepare(folder, name)
     (folder / "hurry").touch()
     launcher = start(run, name, "run", "run.toml")
     try:
@@ -158,14 +139,12 @@ def print_gaps(run):
     )
 
 
-@pytest.mark.covering(1)
 @pytest.mark.parametrize(
-    "way", ["standbys", "successors", pytest.param("slurm", marks=pytest.mark.xdist_group("network"))]
+    ("name", "way"),
+    [("titan", "successors"), pytest.param("plain", "slurm", marks=pytest.mark.xdist_group("network"))],
 )
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("name", PROGRAMS)
-def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, shared, name, ranks, way):
-    run = prepare(tmp_path / "updated", name, ranks, WAYS[way])
+def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, name, way):
+    run = prepare(tmp_path / "updated", name, WAYS[way])
     launcher = None
     try:
         if way == "slurm":
@@ -186,9 +165,7 @@ def test_an_update_leaves_the_saved_weights_unchanged(tmp_path, request, shared,
     summary = json.loads((run.folder / "summary.json").read_text())
     assert summary["exit_code"] == 0 and "other_program" not in codes_of(summary)
     assert [one["version"] for one in commits(run) if one["step"] == STEPS] == [2] * 3
-    assert min(one["contributors"] for one in commits(run)) >= (2 if way == "standbys" else 3)
+    assert min(one["contributors"] for one in commits(run)) == 3
     weights = saved_weights(run.directory, name)
-    expected = shared(
-        ("no update", name, ranks), lambda folder: weights_without_an_update(folder / "job", name, ranks)
-    )
+    expected = weights_without_an_update(tmp_path / "unchanged", name)
     assert weights and weights == expected

@@ -20,7 +20,6 @@ FOLDER, IS_STOCK = Path(OPTIONS["folder"]), OPTIONS.get("stock", False)
 GROUP, RANK = os.environ.get("REPLICA_ID", "stock"), int(os.environ["RANK"])
 LIFE = len(list(FOLDER.glob(f"fault-{GROUP}.0-*")))
 WORK = Counter()
-SEEN = []
 
 
 def work():
@@ -84,8 +83,7 @@ class Regressor(nn.Module):
         work()["trained" if self.training else "evaluated"] += 1
         if not self.training:
             # Only the last part of the set has such rows.
-            seen = SEEN if OPTIONS.get("collects") == "global" else self.seen
-            seen += labels[x[:, 0] > 1].tolist() if OPTIONS.get("collects") else []
+            self.seen += labels[x[:, 0] > 1].tolist() if OPTIONS.get("collects") else []
             time.sleep(0.02)
             if work()["evaluations"] == 1 and work()["evaluated"] == 2:
                 die("replica_2")
@@ -125,7 +123,7 @@ def failures():
             )
             if state.global_step == OPTIONS["kill"]:
                 die("replica_1")
-            if outcome and groups < OPTIONS["whole"] and state.global_step < 2 * args.eval_steps:
+            if outcome and groups < OPTIONS["groups"] and state.global_step < 2 * args.eval_steps:
                 time.sleep(0.4)
 
         def on_evaluate(self, args, state, control, metrics, **_):
@@ -134,10 +132,9 @@ def failures():
                 step=state.global_step,
                 loss=metrics["eval_loss"],
                 batches=WORK.pop("evaluated", 0),
-                seen=sorted(trainer.model.seen + SEEN),
+                seen=sorted(trainer.model.seen),
             )
             trainer.model.seen.clear()
-            SEEN.clear()
             WORK["evaluations"] += 1
 
     stream = datasets.IterableDataset.from_generator(
@@ -160,7 +157,6 @@ def failures():
         max_steps=OPTIONS["steps"],
         eval_strategy="steps",
         eval_steps=OPTIONS["steps"] // 2,
-        dataloader_num_workers=OPTIONS.get("workers", 0),
         accelerator_config={"dispatch_batches": OPTIONS["dispatches"]},
     )
     trainer.train()
@@ -254,7 +250,7 @@ def lightning_absence():
 
 # --- the calls of a step ---
 
-STEPS, COUNTED = 24, range(18, 23)
+STEPS, COUNTED = 13, range(10, 13)
 """The first steps, and those whose number is a power of two, have further checks."""
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import huggingface_hub.constants
 import torch
 import transformers
-from framework_recipe import make_data, make_model
+from tiny_gpt2 import make_data, make_model
 
 from torchft_plus.integrations.transformers import FaultTolerantMixin
 
@@ -51,7 +51,7 @@ arguments = transformers.TrainingArguments(
     hub_always_push=True,
     hub_token=group,
 )
-trainer = Trainer(make_model(), arguments, train_dataset=make_data(False))
+trainer = Trainer(make_model(), arguments, train_dataset=make_data())
 trainer.train()
 if options["ends_with"] == "save_model":
     trainer.save_model()

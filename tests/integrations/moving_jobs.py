@@ -48,27 +48,25 @@ def _lightning(names, data="shuffled", workers=0, validates=False, manual=False,
 
 
 JOBS = {
-    "trainer": _trainer([2, 3, 4, 9]),
+    "trainer": _trainer([3, 4, 9]),
     "trainer_in_order": _trainer([7], train_sampling_strategy="sequential", gradient_accumulation_steps=1),
-    "trainer_stream": _trainer([1, 3, 4], "stream", max_steps=8),
+    "trainer_stream": _trainer([1, 4], "stream", max_steps=8),
     "trainer_own_sampler": _trainer([4], "own sampler"),
-    "trainer_running_generator": _trainer([3, 4], accelerator_config={"use_seedable_sampler": False}),
-    "lightning": _lightning("step=2 step=3 step=4 epoch=0 epoch=2"),
-    "lightning_workers": _lightning("step=4 epoch=0", workers=1),
-    "lightning_max_steps": _lightning("step=3 step=4 epoch=0", max_steps=8),
-    "lightning_validation": _lightning("step=4 epoch=0", validates=True, max_steps=8),
+    "trainer_running_generator": _trainer([4], accelerator_config={"use_seedable_sampler": False}),
+    "lightning": _lightning("step=3 step=4 epoch=0 epoch=2"),
+    "lightning_workers": _lightning("step=4", workers=1),
+    "lightning_max_steps": _lightning("step=3 epoch=0", max_steps=8),
+    "lightning_validation": _lightning("epoch=0", validates=True, max_steps=8),
     "lightning_saved_in_validation": _lightning(
         "step=7 step=10", validates=True, val_check_interval=1, accumulate_grad_batches=1
     ),
-    "lightning_limited": _lightning("step=3 epoch=0", limit_train_batches=4),
-    "lightning_running_generator": _lightning("step=4 epoch=0", "weighted"),
+    "lightning_limited": _lightning("step=3", limit_train_batches=4),
+    "lightning_running_generator": _lightning("step=4", "weighted"),
     "lightning_stream": _lightning("step=4 epoch=0", "stream"),
-    "lightning_stream_max_steps": _lightning(
-        "step=5 epoch=0", "stream", max_steps=12, accumulate_grad_batches=1
-    ),
+    "lightning_stream_max_steps": _lightning("step=5", "stream", max_steps=12, accumulate_grad_batches=1),
     "lightning_stateful": _lightning("step=4", "stateful"),
     "lightning_stateful_stream": _lightning("step=4", "stateful stream"),
-    "lightning_manual": _lightning("step=14 epoch=0", manual=True, accumulate_grad_batches=1),
+    "lightning_manual": _lightning("step=14", manual=True, accumulate_grad_batches=1),
 }
 
 

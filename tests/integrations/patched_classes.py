@@ -1,7 +1,6 @@
 """Run as the only rank of a run with --patch-trainers: checks which classes and strategies a script gets."""
 
 import inspect
-import sys
 from datetime import timedelta
 
 import pytest
@@ -66,10 +65,7 @@ def check_lightning(package):
     return lightning
 
 
-if sys.argv[1] == "transformers":
-    check_transformers()
-    print("checked")
-else:
-    checked = [check_lightning(package) for package in sys.argv[1:]]
-    print("checked")
-    checked[-1].Trainer(accelerator="cpu", devices=2)
+check_transformers()
+checked = [check_lightning(package) for package in ("lightning.pytorch", "pytorch_lightning")]
+print("checked")
+checked[-1].Trainer(accelerator="cpu", devices=2)

@@ -1,4 +1,4 @@
-"""One rank of a group for ``rl_runs.run``: ``rl_worker.py CASE OPTIONS``."""
+"""One rank of a group for ``forked_groups.run_rl``: ``rl_worker.py CASE OPTIONS``."""
 
 import json
 import os
@@ -81,15 +81,10 @@ def ppo(manager):
     advantage = GAE(gamma=0.98, lmbda=0.9, value_network=critic)
     learner = Learner(manager, loss, torch.optim.Adam(loss.parameters(), 2e-3), max_norm=1.0)
     collector, seen = Collector(example["make_env"], actor, frames_per_batch=OPTIONS["frames"]), {}
-    paused = iter([OPTIONS["pause_s"]])
-    actor.register_forward_hook(
-        lambda *_: time.sleep(next(paused, 0)) if manager.current_step() == 240 else None
-    )
     for round in learner.rounds(collector, updates=OPTIONS["updates"], stop=OPTIONS["steps"]):
         if round.data is not None:
             weights = torch.cat([one.detach().flatten() for one in actor.parameters()])
-            returns = round.data["next", "episode_reward"][round.data["next", "done"]]
-            seen[manager.current_step()] = (weights, round.data["observation"].clone(), returns)
+            seen[manager.current_step()] = (weights, round.data["observation"].clone())
             round.data["next", "reward"] *= 0.03
             with torch.no_grad():
                 advantage(round.data)

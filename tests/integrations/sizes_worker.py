@@ -185,24 +185,6 @@ def fabric():
     return model
 
 
-def plain():
-    dist.init_process_group("gloo")
-    manager, model = torchft_plus.Manager(), nn.Linear(4, 4)
-    wrapped = torchft_plus.DistributedDataParallel(manager, nn.parallel.DistributedDataParallel(model))
-    optimizer = torchft_plus.Optimizer(manager, torch.optim.SGD(model.parameters(), 0.1))
-    optimizer.zero_grad()
-    batches = POINTS[manager.data_rank() :: manager.data_world_size()].split(2)
-    loop(
-        wrapped,
-        optimizer,
-        batches,
-        lambda points: gathered(points, dist.get_world_size()),
-        torch.Tensor.backward,
-    )
-    manager.shutdown()
-    return model
-
-
 def record_reservation(member, text, reservation=None):
     if reservation:
         RESULT["reservations"].append((reservation.code, text))

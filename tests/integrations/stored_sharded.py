@@ -28,7 +28,7 @@ sys.path.append(str(Path(__file__).parents[1]))  # The ranks do not inherit pyte
 
 from accelerate_on_cpus import shard_on_cpus, use_deepspeed_on_cpus
 from compat.stored_state import pack
-from framework_runs import run
+from forked_groups import run
 from stored_frameworks import BATCH, EPOCHS, SAVED_STEP, STEPS, Model
 
 RANKS = 2
@@ -155,7 +155,7 @@ def train_rank(job, folder, save):
 def train(parent, job, save=False):
     """Train in ``parent / job``, from the start if ``save`` and otherwise from the checkpoint. Return each rank's record."""
     folder = parent / job
-    run(folder, job, groups=1, ranks=RANKS, script=__file__, save=save)
+    run(folder, "stored_sharded.py", job, groups=1, ranks=RANKS, save=save)
     files = [folder / f"observed-{rank}.json" for rank in range(RANKS)]
     observed = [json.loads(file.read_text()) for file in files]
     for file in (*files, *folder.glob("*.log")):
@@ -175,7 +175,8 @@ def write_checkpoints(jobs):
 
 if __name__ == "__main__":
     if len(sys.argv) == 3:
-        train_rank(sys.argv[1], **json.loads(sys.argv[2]))
+        options = json.loads(sys.argv[2])
+        train_rank(sys.argv[1], options["folder"], options["save"])
     else:
         for name, archived in ARCHIVES.items():
             pack(Path(sys.argv[1]).resolve() / f"{name}.tar.xz", write_checkpoints, archived)

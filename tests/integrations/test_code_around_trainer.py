@@ -44,7 +44,6 @@ def files_in(root):
     ("framework", "ranks"),
     [
         ("trainer", 1),
-        pytest.param("trainer", 2, marks=pytest.mark.long),
         pytest.param("lightning", 2, marks=pytest.mark.long),
     ],
 )

@@ -95,8 +95,11 @@ def output(new_manager, tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize("lists_files", [True, False], ids=["today", "0.2.0"])
-@pytest.mark.parametrize("damage", [cut, lambda path: path.unlink()], ids=["cut", "missing"])
+@pytest.mark.parametrize(
+    ("damage", "lists_files"),
+    [(cut, True), (cut, False), (lambda path: path.unlink(), True)],
+    ids=["cut", "cut in 0.2.0", "missing"],
+)
 def test_trainer_falls_back_from_damage_to_any_file_and_refuses_it_by_name(
     new_manager, output, damage, lists_files
 ):

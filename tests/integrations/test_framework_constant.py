@@ -1,6 +1,6 @@
 """The constant batch under Trainer and Accelerate, in one process that plays two ranks.
 
-``tests/contract/test_same_result_frameworks.py`` compares whole jobs with the unmodified frameworks.
+``tests/differential`` compares whole jobs with the unmodified frameworks.
 """
 
 import copy
@@ -80,8 +80,9 @@ def summed_loss(model, items=None):
     return sum(model(one["x"][None], one["labels"][None], num_items_in_batch=items)["loss"] for one in DATA)
 
 
-@pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.long)])
-@pytest.mark.parametrize("divides", [True, False])
+@pytest.mark.parametrize(
+    ("divides", "compiled"), [(True, False), (False, False), pytest.param(True, True, marks=pytest.mark.long)]
+)
 def test_trainer_scales_the_loss_as_ddp_does_whether_or_not_it_uses_the_tokens(
     manager, tmp_path, divides, compiled
 ):

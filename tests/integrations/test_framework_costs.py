@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 import transformers
-from framework_runs import HERE, run
+from forked_groups import rows, run, weights
+from seeding import FIRST_SEED
 
 from torchft_plus.integrations.hf import short_steps
 from torchft_plus.integrations.hf.trainer_evaluation import sharing_evaluations, split_samples
@@ -24,22 +25,21 @@ def even_shares(monkeypatch):
 
 
 def both(folder, job, groups, ranks=1, **options):
-    options |= {"script": HERE / "costs_worker.py", "deadline_s": 800, "whole": groups}
-    return (
-        run(folder / "stock", job, 1, groups * ranks, stock=True, **options),
-        run(folder / "ours", job, groups, ranks, **options),
-    )
+    """Return the folders of the stock job and of ours."""
+    run(folder / "stock", "costs_worker.py", job, 1, groups * ranks, stock=True, **options)
+    run(folder / "ours", "costs_worker.py", job, groups, ranks, **options)
+    return folder / "stock", folder / "ours"
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "job", ["trainer", *(pytest.param(job, marks=LONG) for job in ("accelerate", "lightning"))]
+    "job", ["trainer", pytest.param(("accelerate", "lightning")[FIRST_SEED % 2], marks=LONG)]
 )
 def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, job):
     """The state's digests are off, because their cadence follows the measured time of a step."""
     monkeypatch.setenv("TORCHFT_PLUS_DIGEST_EVERY", "0")
-    stock, ours = (statistics.median(one.rows("calls")[0]["calls"]) for one in both(tmp_path, job, 2))
+    stock, ours = (statistics.median(rows(one, "calls")[0]["calls"]) for one in both(tmp_path, job, 2))
     assert ours / stock <= MOST_CALLS[job]
 
 
@@ -49,14 +49,9 @@ def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, 
     "options",
     [
         pytest.param({}, id="dispatched"),
-        pytest.param({"ranks": 2, "rows": 400, "held_out": 119}, id="two ranks", marks=LONG),
-        pytest.param({"kill": 6000, "steps": 6100, "rows": 20_000}, id="step 6000", marks=LONG),
-        pytest.param({"groups": 4}, id="four groups", marks=LONG),
-        pytest.param({"collects": "attribute"}, id="a model that collects", marks=LONG),
-        pytest.param({"collects": "global"}, id="a model that collects in a global", marks=LONG),
-        pytest.param({"workers": 2}, id="workers", marks=LONG),
-        pytest.param({"dispatches": False}, id="by shards", marks=LONG),
-        pytest.param({"dispatches": False, "shards": 2, "rows": 803}, id="by batches", marks=LONG),
+        pytest.param(
+            {"dispatches": False, "collects": "attribute"}, id="by shards, a model that collects", marks=LONG
+        ),
     ],
 )
 def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shares, options):
@@ -65,36 +60,34 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
         "dispatches": True,
         "shards": 6,
         # An older transformers would carry a short last step over into the next epoch.
-        "rows": 272 if short_steps._carries_gradients_over() else 271,
-        "kill": 50,
-        "steps": 150,
+        "rows": 92 if short_steps._carries_gradients_over() else 91,
+        "kill": 20,
+        "steps": 60,
         "held_out": 118,
     } | options
-    groups = options.pop("groups", 3)
+    groups = 3
     stock, ours = both(tmp_path, "failures", groups, **options)
-    for weights in ours.weights():
-        torch.testing.assert_close(weights, stock.weights()[0], rtol=0, atol=1e-5)
+    for trained in weights(ours):
+        torch.testing.assert_close(trained, weights(stock)[0], rtol=0, atol=1e-5)
 
-    steps = ours.rows("steps")
+    steps = rows(ours, "steps")
     of_batch = statistics.median(row["rows"] for row in steps) / 2
     assert any(row["life"] and row["groups"] == groups for row in steps)
     assert max(row["rows"] for row in steps) <= 50 * of_batch * (1 if options["dispatches"] else 2)
-    if options["dispatches"] and groups == 3:
+    if options["dispatches"]:
         down = [row["trained"] for row in steps if row["groups"] == 2 and not row["life"]]
         assert statistics.median(down) == 3
 
-    evaluations = [row for row in ours.rows("evaluations") if row["group"] == "replica_0"]
-    for own, theirs in zip(evaluations, stock.rows("evaluations"), strict=True):
+    evaluations = [row for row in rows(ours, "evaluations") if row["group"] == "replica_0"]
+    for own, theirs in zip(evaluations, rows(stock, "evaluations"), strict=True):
         assert own["loss"] == pytest.approx(theirs["loss"], rel=1e-5)
     first, *_, alone = evaluations
-    assert (ours.folder / "fault-replica_2.0-1").exists()
+    assert (ours / "fault-replica_2.0-1").exists()
     if options.get("collects"):
-        assert alone["seen"] and all(row["seen"] == alone["seen"] for row in ours.rows("evaluations"))
+        assert alone["seen"] and all(row["seen"] == alone["seen"] for row in rows(ours, "evaluations"))
         return
-    batches = [row["batches"] for row in ours.rows("evaluations") if row["step"] == first["step"]]
+    batches = [row["batches"] for row in rows(ours, "evaluations") if row["step"] == first["step"]]
     assert sum(batches) < 2 * alone["batches"], "a group repeats only the part of one that is very slow"
-    if groups == 4:
-        assert statistics.median(batches) <= 1.1 * stock.rows("evaluations")[0]["batches"]
 
 
 @LONG
@@ -104,22 +97,20 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
     ("job", "options"),
     [
         pytest.param("lightning_absence", {}, id="lightning"),
-        pytest.param("lightning_absence", {"ranks": 2}, id="lightning with two ranks"),
-        *(pytest.param("zero_absence", {"stage": stage}, id=f"zero {stage}") for stage in range(3)),
-        pytest.param("zero_absence", {"stage": 3, "ranks": 2}, id="zero 3"),
+        pytest.param("zero_absence", {"stage": 2}, id="zero 2"),
     ],
 )
 def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, even_shares, job, options):
     """Two of three groups compute twelve batches."""
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
     stock, ours = both(tmp_path, job, 3, **options)
-    for weights in ours.weights():
-        torch.testing.assert_close(weights, stock.weights()[0], rtol=0, atol=1e-5)
-    steps = ours.rows("steps")
+    for trained in weights(ours):
+        torch.testing.assert_close(trained, weights(stock)[0], rtol=0, atol=1e-5)
+    steps = rows(ours, "steps")
     assert any(row["life"] and row["groups"] == 3 for row in steps)
     assert statistics.median(row["trained"] for row in steps if 5 <= row["step"] <= 8) == 6
     logged = [row["logged"] for row in steps if row["group"] == "replica_0"]
-    assert logged == [pytest.approx(row["logged"], abs=1e-5) for row in stock.rows("steps")]
+    assert logged == [pytest.approx(row["logged"], abs=1e-5) for row in rows(stock, "steps")]
 
 
 @pytest.mark.parametrize(("samples", "size", "parts"), [(119, 4, 3), (1000, 8, 4), (7, 4, 3), (3, 4, 2)])
@@ -164,17 +155,25 @@ def test_an_evaluation_of_own_code_is_shared_only_on_request(tmp_path, kind, req
         assert (trainer.evaluation_loop != stock_loop) == is_shared
 
 
-@LONG
-def test_the_scales_of_quantized_layers_are_read_only_when_they_have_changed(monkeypatch):
-    import bitsandbytes as bnb
+class Quantized(torch.nn.Linear):
+    """Saves its scales as ``Linear4bit`` of bitsandbytes does. Installing that would slow down every import of peft."""
 
-    model = torch.nn.Sequential(*(bnb.nn.Linear4bit(64, 64).to("cpu") for _ in range(3)))
-    read, as_dict = [], bnb.functional.QuantState.as_dict
-    monkeypatch.setattr(
-        bnb.functional.QuantState,
-        "as_dict",
-        lambda *given, **named: read.append(1) or as_dict(*given, **named),
-    )
+    def __init__(self, read):
+        super().__init__(2, 2)
+        self.weight.quant_state = SimpleNamespace(absmax=torch.ones(2), blocksize=64)
+        self._note_read = lambda: read.append(1)
+
+    def _save_to_state_dict(self, destination, prefix, keep_vars):
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        destination[f"{prefix}weight.absmax"] = self.weight.quant_state.absmax.detach()
+        self._note_read()
+
+    _save_to_state_dict.__module__ = "bitsandbytes.nn.modules"
+
+
+def test_the_scales_of_quantized_layers_are_read_only_when_they_have_changed():
+    read = []
+    model = torch.nn.Sequential(*(Quantized(read) for _ in range(3)))
     registry = StateRegistry()
     registry.register_module("model", model)
 

@@ -1,70 +1,62 @@
-"""The documented examples run under the launcher, and under torchrun with a Lighthouse of their own."""
+"""The documented examples, with fewer steps, run alone and under the launcher."""
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import forks
 import pytest
 from event_logs import events_in
-from ports import free_port
-
-from lighthouse.server.threaded import LighthouseServer
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = {"hf_trainer": 500, "accelerate_loop": 1000, "lightning_module": 1000, "grpo": 200}
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.parametrize("example", EXAMPLES)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+SHORTER = {
+    "hf_trainer": {"4_000": "320"},
+    "accelerate_loop": {"8_000": "160", "% 200": "% 10"},
+    "lightning_module": {"4_000": "80"},
+    "grpo": {"max_steps=200": "max_steps=40"},
+}
 
 
-def events(folder, group, kind):
-    return [event for event in events_in(folder / f"replica_{group}.0.jsonl") if event["kind"] == kind]
+def shortened(example, folder):
+    text = (ROOT / f"docs/examples/{example}.py").read_text()
+    for old, new in SHORTER[example].items():
+        assert old in text, old
+        text = text.replace(old, new)
+    (folder / "script.py").write_text(text)
+    return "script.py"
 
 
-def test_the_example_survives_a_kill_under_the_launcher(example, tmp_path):
-    command = [sys.executable, forks.LAUNCHER, "run"]
-    if example == "grpo":
-        command += ["configs/grpo.toml"]
-    else:
-        script = json.dumps(["python", f"docs/examples/{example}.py"])
-        command += ["configs/frameworks.toml", "--launch.command", script]
-    command += ["--launch.folder", str(tmp_path / "run")]
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "CHECKPOINTS": str(tmp_path / "checkpoints")}
-    done = forks.run(
-        command,
-        cwd=ROOT,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=800,
-        preload=forks.FRAMEWORKS,
-    )
-    print(done.stdout[-1500:])
-    assert done.returncode == 0, done.stderr[-3000:]
-    assert events(tmp_path / "run/events", 1, "end")[-1]["step"] == EXAMPLES[example]
+def python(folder, *words, **variables):
+    options = {"capture_output": True, "text": True, "timeout": 800, "preload": forks.FRAMEWORKS}
+    ended = forks.run([sys.executable, *words], cwd=folder, env=os.environ | variables, **options)
+    assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-3000:]
+    return ended
 
 
-def test_the_example_runs_under_torchrun(example, tmp_path):
-    with LighthouseServer(bind="127.0.0.1:0", min_replicas=2, expected_replicas=2) as lighthouse:
-        environment = os.environ | {
-            "PYTHONPATH": str(ROOT),
-            "CHECKPOINTS": str(tmp_path / "checkpoints"),
-            "TORCHFT_LIGHTHOUSE": lighthouse.address(),
-            "TORCHFT_PLUS_EVENTS": str(tmp_path),
-            "NUM_REPLICA_GROUPS": "2",
-            "OMP_NUM_THREADS": "1",
-        }
-        processes = []
-        for group in range(2):
-            port = str(free_port())
-            command = [sys.executable, "-m", "torch.distributed.run", "--master-addr", "127.0.0.1"]
-            command += ["--master-port", port, f"docs/examples/{example}.py"]
-            own = environment | {"REPLICA_ID": f"replica_{group}"}
-            processes.append(subprocess.Popen(command, cwd=ROOT, env=own))
-        try:
-            assert [one.wait(800) for one in processes] == [0, 0]
-        finally:
-            for process in processes:
-                process.terminate()
-    assert [events(tmp_path, group, "end")[-1]["step"] for group in range(2)] == [EXAMPLES[example]] * 2
+def last_steps(file):
+    return [event["step"] for event in events_in(file) if event["kind"] == "end"]
+
+
+@pytest.mark.parametrize(("example", "run_file"), [("hf_trainer", "frameworks"), ("grpo", "grpo")])
+def test_the_example_survives_the_kill_of_its_run_file(example, run_file, tmp_path):
+    command = json.dumps(["python", shortened(example, tmp_path)])
+    options = ["--launch.command", command, "--launch.folder", "run"]
+    python(tmp_path, forks.LAUNCHER, "run", str(ROOT / f"configs/{run_file}.toml"), *options)
+    assert json.loads((tmp_path / "run/summary.json").read_text())["failure_count"] == 1
+    assert last_steps(tmp_path / "run/events/replica_1.0.jsonl") == [40]
+
+
+@pytest.mark.feature("Alone under `python` or `torchrun`", "trainer", "accelerate", "lightning")
+@pytest.mark.parametrize(
+    ("example", "steps"), [("hf_trainer", 80), ("accelerate_loop", 40), ("lightning_module", 40)]
+)
+def test_the_example_runs_alone(example, steps, tmp_path):
+    variables = {"TORCHFT_PLUS_EVENTS": str(tmp_path)}
+    if "KUBERNETES_SERVICE_HOST" in os.environ:  # The tests may themselves run in a numbered pod.
+        variables["NUM_REPLICA_GROUPS"] = "1"
+    ended = python(tmp_path, shortened(example, tmp_path), **variables)
+    assert ended.stderr.count("this script runs alone") == 1, ended.stderr[-3000:]
+    assert last_steps(tmp_path / "only_group_0.0.jsonl") == [steps]
+    assert any((tmp_path / "outputs" / example).iterdir())

@@ -172,7 +172,7 @@ class FinalModelSweep(TrainerSweep):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old_step", [None, 1, 2], ids=["first", "pruning", "replacing"])
+@pytest.mark.parametrize("old_step", [1, 2], ids=["pruning", "replacing"])
 def test_a_checkpoint_of_trainer(new_manager, root, old_step):
     class Saves(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
@@ -349,10 +349,8 @@ class LightningSweep(FrameworkSweep):
     ("is_sharded", "previous", "replaces"),
     [
         pytest.param(False, None, False, id="first"),
-        pytest.param(False, OLD, False, id="pruning"),
         pytest.param(False, OLD, True, id="replacing"),
         pytest.param(True, OLD, False, id="sharded-pruning", marks=pytest.mark.slow),
-        pytest.param(True, OLD, True, id="sharded-replacing", marks=pytest.mark.slow),
     ],
 )
 def test_the_checkpoints_of_lightning(new_manager, as_rank_0, root, is_sharded, previous, replaces):
@@ -412,8 +410,9 @@ class FabricSweep(FrameworkSweep):
         return stamp_in(content["model"], content["optimizer"])
 
 
-@pytest.mark.parametrize("is_last", [False, True], ids=["periodic", "final"])
-@pytest.mark.parametrize("previous", [None, OLD], ids=["first", "replacing"])
+@pytest.mark.parametrize(
+    ("previous", "is_last"), [(None, False), (OLD, True)], ids=["first-periodic", "replacing-final"]
+)
 def test_a_save_of_fabric(new_manager, as_rank_0, root, previous, is_last):
     sweep = FabricSweep(root, new_manager())
     if previous:

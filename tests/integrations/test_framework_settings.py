@@ -7,10 +7,9 @@ import lightning
 import pytest
 import torch
 import transformers
-from framework_recipe import make_data, make_model, make_optimizer
-from framework_worker import Module
 from lightning.pytorch.callbacks import StochasticWeightAveraging
 from ports import free_port
+from tiny_gpt2 import make_data, make_model, make_optimizer
 from torch.utils.data import DataLoader, IterableDataset
 from trl.trainer.utils import RepeatSampler
 
@@ -24,7 +23,19 @@ from torchft_plus.integrations.transformers import FaultTolerantMixin, Trainer
 
 class Stream(IterableDataset):
     def __iter__(self):
-        return iter(make_data(False))
+        return iter(make_data())
+
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.model = make_model().train()
+
+    def training_step(self, batch):
+        return self.model(**batch).loss
+
+    def configure_optimizers(self):
+        return make_optimizer(self)
 
 
 @pytest.fixture
@@ -40,7 +51,7 @@ def manager(monkeypatch):
 
 def make_trainer(manager, folder, data=None, batch=None, **arguments):
     arguments = transformers.TrainingArguments(folder, use_cpu=True, max_steps=2, **arguments)
-    data = data or make_data(False)
+    data = data or make_data()
     return Trainer(
         make_model(), arguments, train_dataset=data, eval_dataset=data, manager=manager, batch=batch
     )
@@ -107,7 +118,7 @@ def test_accelerator_refuses(manager, name, arguments):
 def test_accelerator_warns_of_a_loss_that_mixes_the_job_and_the_group(manager, monkeypatch, caplog):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
     accelerator, model = Accelerator(cpu=True, manager=manager), make_model()
-    *_, loader = accelerator.prepare(model, make_optimizer(model), DataLoader(make_data(False), 2))
+    *_, loader = accelerator.prepare(model, make_optimizer(model), DataLoader(make_data(), 2))
     assert accelerator.num_processes == 2
     tokens = accelerator.gather(next(iter(loader))["labels"]).numel()
     assert "state.num_processes" not in caplog.text
@@ -117,7 +128,7 @@ def test_accelerator_warns_of_a_loss_that_mixes_the_job_and_the_group(manager, m
 
 def test_accelerator_refuses_to_train_on_a_loader_that_is_not_split_among_the_groups(manager):
     accelerator, model = Accelerator(cpu=True, manager=manager), make_model()
-    loaders = [DataLoader(make_data(False), 2) for _ in range(2)]
+    loaders = [DataLoader(make_data(), 2) for _ in range(2)]
     model, _, _, second = accelerator.prepare(model, make_optimizer(model), *loaders)
     with pytest.raises(SettingsError, match="first DataLoader"):
         accelerator.backward(model(**next(iter(second))).loss)
@@ -133,7 +144,7 @@ def test_accelerator_refuses_to_train_on_a_loader_that_is_not_split_among_the_gr
     ],
 )
 def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
-    arguments, module = dict(arguments), Module({})
+    arguments, module = dict(arguments), Module()
     if "training_step" in arguments:
         module.training_step = arguments.pop("training_step")
     port = free_port()
@@ -143,7 +154,7 @@ def test_lightning_refuses(manager, tmp_path, monkeypatch, name, arguments):
     strategy = FaultTolerantStrategy(manager)
     trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, default_root_dir=tmp_path, **arguments)
     with pytest.raises(SettingsError, match=name):
-        trainer.fit(module, DataLoader(make_data(False), 2))
+        trainer.fit(module, DataLoader(make_data(), 2))
     assert manager.current_step() == 0
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()

@@ -1,33 +1,13 @@
-"""An Accelerate loop that ends on its own step counter takes the right steps after a restart, or fails."""
+"""An Accelerate loop that ends on its own step counter fails if it has missed steps. tests/contract has a restart."""
 
 import accelerate
 import pytest
-import torch
-from framework_recipe import make_data, make_model, make_optimizer, plain_torch
-from framework_runs import run
+from tiny_gpt2 import make_data, make_model, make_optimizer
 from torch.utils.data import DataLoader
-from transformers import AutoModelForCausalLM
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Head, UnsupportedLoopError
 from torchft_plus.integrations.accelerate import Accelerator
-
-
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "steps", [pytest.param(26, marks=pytest.mark.e2e), pytest.param(30, marks=pytest.mark.long)]
-)
-def test_a_restarted_group_stops_with_the_others(steps, tmp_path):
-    """Five epochs have 30 steps."""
-    faults = {"replica_0": [[3, "SIGKILL"]]}
-    options = {"own_counter": True, "max_steps": steps, "faults": faults, "wait_for_return_at": 4}
-    job = run(tmp_path, "accelerate", epochs=5, **options)
-    ranks = job.ranks_by_step()
-    assert (len(ranks), ranks[3], ranks[-1]) == (steps, [1], [0, 1])
-    assert min(row["step"] for row in job.rows("ends")) < steps
-    saved = dict(AutoModelForCausalLM.from_pretrained(tmp_path / "model").named_parameters())
-    torch.testing.assert_close(job.weights(), [saved] * 2, rtol=0, atol=0)
-    torch.testing.assert_close(saved, plain_torch(ranks, 2, by_tokens=False)[0], rtol=0, atol=1e-5)
 
 
 @pytest.fixture
@@ -46,7 +26,7 @@ def accelerator(monkeypatch):
 @pytest.mark.parametrize("missed", [0, 5])
 def test_a_wrong_counter_that_ends_the_run_is_an_error(accelerator, missed):
     model = make_model()
-    model, optimizer, loader = accelerator.prepare(model, make_optimizer(model), DataLoader(make_data(False)))
+    model, optimizer, loader = accelerator.prepare(model, make_optimizer(model), DataLoader(make_data()))
     accelerator._job.manager.restore_commit(Head(missed))
     for batch in loader:
         accelerator.backward(model(**batch).loss)

@@ -1,14 +1,16 @@
 """Today's integrations offer the names and signatures that each release did."""
 
 import json
+from importlib.metadata import version
 
 import pytest
 from compat.public_surface import python_breaks, python_names
-from framework_runs import HAS_GRPO
 from releases import ROOT, stored_since
 
 from torchft_plus.integrations import accelerate, lightning
 
+HAS_GRPO = not version("trl").startswith("0.")
+"""The oldest TRL cannot import its own GRPOTrainer with transformers 5."""
 ACCELERATOR = "torchft_plus.integrations.accelerate:Accelerator"
 STRATEGY = "torchft_plus.integrations.lightning:FaultTolerantStrategy"
 FORWARDED = {

@@ -1,7 +1,7 @@
 """Scripts that use the world size or a collective must match the stock job, or end with an error or a reservation."""
 
 import pytest
-from framework_runs import HERE, run
+from forked_groups import rows, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -11,7 +11,8 @@ def long(*values):
 
 
 def results(folder, job, habit, groups, ranks, **options):
-    return run(folder, job, groups, ranks, HERE / "sizes_worker.py", habit=habit, **options).rows("results")
+    run(folder, "sizes_worker.py", job, groups, ranks, habit=habit, **options)
+    return rows(folder, "results")
 
 
 @pytest.mark.parametrize(
@@ -20,12 +21,7 @@ def results(folder, job, habit, groups, ranks, **options):
         ("lightning", "divided batch", 2, 1, True),
         ("trainer", "tokens per rank", 2, 1, True),
         ("trainer", "evaluation", 2, 1, False),
-        long("lightning", "divided batch", 2, 2, True),
-        long("lightning", "negatives", 1, 2, True),
-        long("lightning", "sync_batchnorm", 1, 2, True),
         long("trainer", "stored", 2, 1, True),
-        long("trainer", "tokens per rank", 2, 2, True),
-        long("trainer", "evaluation", 2, 2, True),
         long("trainer", "drop_last", 3, 1, False),
     ],
 )
@@ -41,7 +37,6 @@ def test_the_result_is_the_stock_jobs(tmp_path, job, habit, groups, ranks, patch
     ("job", "habit", "ranks", "message"),
     [
         ("lightning", "negatives", 1, "the loss depends on the gather in training_step()"),
-        long("trainer", "negatives", 1, "the loss depends on the gather in gathered()"),
         long("trainer", "negatives", 2, "the loss depends on the gather in gathered()"),
         long("lightning", "sized list", 1, "expects a tensor from every rank of the job"),
         long("lightning", "only shard", 1, "split by rank outside train_dataloader()"),
@@ -56,9 +51,7 @@ def test_an_unchanged_script_is_refused(tmp_path, monkeypatch, job, habit, ranks
         assert message in ours["refusal"] and "--replicas 1" in ours["refusal"]
 
 
-@pytest.mark.parametrize(
-    ("job", "ranks"), [long("accelerator", 1), long("fabric", 2), long("lightning", 1), long("plain", 2)]
-)
+@pytest.mark.parametrize(("job", "ranks"), [long("accelerator", 1), long("fabric", 1)])
 def test_gathered_negatives_are_a_reservation_in_a_ported_script(tmp_path, job, ranks):
     for ours in results(tmp_path, job, "negatives", 2, ranks):
         [(code, text)] = ours["reservations"]

@@ -3,7 +3,7 @@
 import lightning_recipes as recipes
 import pytest
 import torch
-from framework_runs import HERE, run
+from forked_groups import run
 from ports import free_port
 from torch.utils.data import DataLoader
 
@@ -25,7 +25,7 @@ def stock(tmp_path_factory):
     def result(name):
         if name not in results:
             folder, names = tmp_path_factory.mktemp("stock"), IN_CI if name in IN_CI else OTHERS
-            run(folder, "lightning", 1, 3, HERE / "lightning_recipes.py", stock=True, names=names)
+            run(folder, "lightning_recipes.py", "lightning", 1, 3, stock=True, names=names)
             results.update(torch.load(folder / "results.pt"))
         return results[name]
 

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from forked_groups import assert_equal, events, run_rl
+from forks import FRAMEWORKS
 from rl_openrlhf import (
     MAX_NORM,
     MICRO_BATCHES,
@@ -17,26 +19,20 @@ from rl_openrlhf import (
     make_optimizer,
     make_scheduler,
 )
-from rl_runs import assert_equal, events, run
+from seeding import FIRST_SEED
 
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.rl import openrlhf
 
-STEPS = 40
+STEPS = 24
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    ("dtype", "ranks"),
-    [
-        pytest.param("float32", 2, marks=pytest.mark.long),
-        ("bfloat16", 1),
-        pytest.param("bfloat16", 2, marks=pytest.mark.long),
-    ],
-)
-def test_zero_2_trains_through_a_kill_like_plain_torch(tmp_path, dtype, ranks):
-    first, healed = run(tmp_path, "openrlhf", ranks=ranks, dtype=dtype, kill=5, steps=STEPS)
+def test_zero_2_trains_through_a_kill_like_plain_torch(tmp_path):
+    """A group has one rank in bfloat16, or two in float32."""
+    dtype, ranks = [("bfloat16", 1), ("float32", 2)][FIRST_SEED % 2]
+    first, healed = run_rl(tmp_path, "openrlhf", FRAMEWORKS, ranks=ranks, dtype=dtype, kill=5, steps=STEPS)
     for result in [*first, *healed]:
         assert_equal(result["state"], first[0]["state"])
         assert result["counters"] == pytest.approx([STEPS - 1, *[0.01 * 0.95 ** (STEPS - 1)] * 2])

@@ -2,10 +2,10 @@
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 from orders_of_a_release import JOBS, SAVED, STEPS
 from releases import ALL_COMMITS, ROOT, checkout
@@ -15,9 +15,16 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 
 def test_a_checkpoint_keeps_its_order_of_samples(tmp_path):
     def orders(source, mode):
-        command = [sys.executable, Path(__file__).with_name("orders_of_a_release.py"), tmp_path, mode]
+        command = [
+            sys.executable,
+            str(Path(__file__).with_name("orders_of_a_release.py")),
+            str(tmp_path),
+            mode,
+        ]
         environment = os.environ | {"PYTHONPATH": f"{source}{os.pathsep}{ROOT / 'tests'}"}
-        subprocess.run(command, env=environment, cwd=tmp_path, check=True, timeout=400)
+        forks.run(
+            command, env=environment, cwd=tmp_path, check=True, timeout=400, preload=forks.STOCK_FRAMEWORKS
+        )
         result = json.loads((tmp_path / f"{mode}.json").read_text())
         assert Path(result["source"]).parents[1] == source
         return result["orders"]

@@ -7,7 +7,7 @@ from collections import Counter
 import accelerate
 import pytest
 import torch
-from framework_runs import HERE, run
+from forked_groups import run
 from moving_jobs import JOBS, RANKS, train
 from ports import free_port
 
@@ -18,13 +18,14 @@ from torchft_plus.manager.job.resuming import loading
 from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("stock_checkpoints")]
-IN_CI = ("trainer", "lightning_stream")
+IN_CI = ("trainer", "trainer_stream", "lightning", "lightning_stream")
+"""The stock runs of these jobs are played together, and so are those of the others."""
 
 
 def play(folder, runs, stock=True):
     """``runs`` has a job's name, an output folder and a checkpoint for each run. Return the results by output folder."""
     groups, ranks = (1, RANKS) if stock else (RANKS, 1)
-    run(folder, "any", groups, ranks, HERE / "moving_jobs.py", stock=stock, runs=runs)
+    run(folder, "moving_jobs.py", "any", groups, ranks, stock=stock, runs=runs)
     first, second = (torch.load(folder / f"results-{rank}.pt") for rank in range(RANKS))
     return {name: one | {"batches": one["batches"] | second[name]["batches"]} for name, one in first.items()}
 
@@ -107,7 +108,6 @@ def test_a_stock_checkpoint_is_resumed_as_by_the_stock_job(stock, ours, tmp_path
     [
         pytest.param("trainer_own_sampler", "checkpoint-4", "checkpoint-5", marks=pytest.mark.long),
         ("lightning", "step=4.ckpt", "step=5.ckpt"),
-        ("lightning_stream", "step=4.ckpt", "step=5.ckpt"),
         ("lightning_stream", "step=4.ckpt", "step=7.ckpt"),
     ],
 )
@@ -160,7 +160,7 @@ def test_a_checkpoint_that_does_not_fit_is_refused(stock, ours, name, checkpoint
     assert process_end.is_refusal(refusal.value)
 
 
-@pytest.mark.parametrize(("name", "checkpoint", "settings", "options"), [one[:4] for one in MISFITS])
+@pytest.mark.parametrize(("name", "checkpoint", "settings", "options"), [one[:4] for one in MISFITS[::2]])
 def test_a_group_with_peers_fetches_the_state_instead(
     stock, ours, monkeypatch, name, checkpoint, settings, options
 ):

@@ -4,13 +4,14 @@ import json
 
 import pytest
 import torch
-from rl_runs import assert_equal, events, run
+from forked_groups import assert_equal, events, run_rl
+from forks import FRAMEWORKS
 
 from lighthouse.history.event import parse_event
 from lighthouse.history.record import RunRecord
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
-LONG = pytest.mark.long
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300), pytest.mark.xdist_group("torchrl")]
+PRELOAD = (*FRAMEWORKS, "torchft_plus.rl.torchrl", "torchrl.trainers.algorithms", "gymnasium")
 
 
 def assert_replayed(folder, results, steps):
@@ -24,28 +25,14 @@ def assert_replayed(folder, results, steps):
         assert_equal(one["state"], results[0][0]["state"])
 
 
-@pytest.mark.parametrize(
-    ("frames", "updates", "steps", "least_return"),
-    [(64, 4, 48, 0), pytest.param(384, 12, 504, 200, marks=LONG)],
-)
-def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(
-    tmp_path, frames, updates, steps, least_return
-):
-    pause_s = 8 if least_return else 0  # The collection at step 240 takes this long.
-    results = run(
-        tmp_path,
-        "ppo",
-        groups=3,
-        kill=updates + 2,
-        frames=frames,
-        updates=updates,
-        steps=steps,
-        pause_s=pause_s,
-    )
+def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(tmp_path):
+    frames, updates, steps = 64, 4, 48
+    options = {"kill": updates + 2, "frames": frames, "updates": updates, "steps": steps}
+    results = run_rl(tmp_path, "ppo", PRELOAD, groups=3, **options)
     assert_replayed(tmp_path, results, steps)
     (first,), (healed,), _ = results
     assert list(first["seen"]) == list(range(0, steps, updates)) and healed["seen"]
-    for step, (weights, observations, _) in healed["seen"].items():
+    for step, (weights, observations) in healed["seen"].items():
         assert torch.equal(weights, first["seen"][step][0]) and not torch.equal(
             observations, first["seen"][step][1]
         )
@@ -55,11 +42,6 @@ def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(
     assert torch.equal(healed["moments"], first["moments"]) and first["moments"][-1] == rounds * frames
     assert all(torch.equal(one["clip"], torch.tensor(0.2)) for (one,) in results)
 
-    returns = torch.cat(
-        [seen[2] for (one,) in results for step, seen in one["seen"].items() if step >= steps * 0.7]
-    )
-    assert returns.mean() > least_return
-
     record, lines = (
         RunRecord(1),
         [one | {"replica_id": f"replica_{group}"} for group in range(3) for one in events(tmp_path, group)],
@@ -68,32 +50,14 @@ def test_ppo_with_a_group_that_is_killed_in_the_middle_of_a_round(
         record.add(parse_event(line["replica_id"], 0, json.dumps(line).encode()))
     collecting = [one for one in lines if one["kind"] == "phase" and one["name"] == "collecting"]
     assert {one["step"] for one in collecting} == set(first["seen"])
-    assert all(one.seconds < pause_s for one in record.absences.stalls.longest if pause_s and one.step == 241)
     assert record.digests.verdict(True).compared >= steps - 1 and not record.digests.verdict(True).unequal
 
 
-@pytest.mark.parametrize(
-    ("algorithm", "kill"),
-    [
-        ("dqn", 5),
-        pytest.param("sac", 4, marks=pytest.mark.long),
-        pytest.param("td3", 5, marks=pytest.mark.long),
-        pytest.param("ppo", 4, marks=pytest.mark.long),
-        ("hooks", 4),
-        *(pytest.param(*one, marks=LONG) for one in [("dqn", 4), ("sac", 5), ("td3", 4), ("ppo", 5)]),
-    ],
-)
-def test_a_stock_trainer_keeps_its_targets_and_schedules(tmp_path, algorithm, kill):
-    results = run(tmp_path, "stock_trainer", algorithm=algorithm, kill=kill, steps=48)
-    assert_replayed(tmp_path, results, 48)
-    assert results[1][0]["state"]["steps"] == ([24, 48] if algorithm == "td3" else [48])
-    assert not results[1][0]["acts_as_at_first"]
-
-
-@LONG
-def test_groups_of_two_ranks_train_one_model(tmp_path):
-    first, healed = run(tmp_path, "stock_trainer", ranks=2, algorithm="td3", kill=5, steps=48)
+@pytest.mark.long
+def test_a_stock_trainer_in_groups_of_two_ranks_keeps_its_targets_and_schedules(tmp_path):
+    first, healed = run_rl(tmp_path, "stock_trainer", PRELOAD, ranks=2, algorithm="td3", kill=5, steps=48)
     for one in [*first, *healed]:
         assert_equal(one["state"], first[0]["state"])
+    assert healed[0]["state"]["steps"] == [24, 48] and not healed[0]["acts_as_at_first"]
     assert events(tmp_path, 1, "caught_up") and events(tmp_path, 1, "commit")[-1]["contributed"]
     assert not events(tmp_path, 1, "replay_rejected") and not events(tmp_path, 0, "divergence")

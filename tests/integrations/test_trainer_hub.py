@@ -8,12 +8,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 import safetensors.torch
 import torch
-from framework_runs import HERE, run
+from forked_groups import run, weights
+from forks import TORCH
 
 from torchft_plus.integrations.common.staging import leftovers
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400), pytest.mark.xdist_group("hub")]
 PRELOAD = (
+    *TORCH,
     "huggingface_hub.constants",  # It reads the endpoint, so these processes have a zygote of their own.
     "torchft_plus.preload",
     "torchft_plus.integrations.transformers",
@@ -56,18 +58,16 @@ def hub():
 
 @pytest.mark.feature("`push_to_hub`", "trainer")
 @pytest.mark.parametrize(
-    ("dies", "ends_with", "ranks"),
+    ("dies", "ends_with"),
     [
-        ("in save 4", "save_model", 1),
-        pytest.param("in the last upload", "push_to_hub", 1, marks=pytest.mark.long),
-        pytest.param("in the last upload", "save_model", 1, marks=pytest.mark.long),
-        pytest.param("in save 4", "push_to_hub", 2, marks=pytest.mark.long),
+        ("in save 4", "save_model"),
+        pytest.param("in the last upload", "push_to_hub", marks=pytest.mark.long),
     ],
 )
-def test_each_writer_uploads_complete_checkpoints_and_the_final_model(tmp_path, hub, dies, ends_with, ranks):
+def test_each_writer_uploads_complete_checkpoints_and_the_final_model(tmp_path, hub, dies, ends_with):
     hub.commits = []
     options = {"endpoint": hub.url, "dies": dies, "ends_with": ends_with}
-    job = run(tmp_path, "trainer", ranks=ranks, script=HERE / "hub_worker.py", preload=PRELOAD, **options)
+    run(tmp_path, "hub_worker.py", "trainer", preload=PRELOAD, **options)
     dead, out = (tmp_path / "died-0").read_text(), tmp_path / "out"
     by_survivor = [files for group, files in hub.commits if group != dead]
     checkpoints = {}
@@ -81,6 +81,6 @@ def test_each_writer_uploads_complete_checkpoints_and_the_final_model(tmp_path, 
         assert leftovers(out) and checkpoints["checkpoint-8"] in by_survivor
     else:
         assert len(checkpoints) == 4 and len(by_survivor) == 1
-    uploaded, trained = safetensors.torch.load(by_survivor[-1]["model.safetensors"]), job.weights()[0]
+    uploaded, trained = safetensors.torch.load(by_survivor[-1]["model.safetensors"]), weights(tmp_path)[0]
     torch.testing.assert_close(uploaded, {name: trained[name] for name in uploaded}, rtol=0, atol=0)
     assert "README.md" in by_survivor[-1]

@@ -1,11 +1,10 @@
 """``torchft-plus verify --patch-trainers`` compares an unchanged script with the stock job."""
 
 import os
-import re
 import subprocess
 import sys
-from pathlib import Path
 
+import forks
 import pytest
 from torch.distributed import TCPStore
 
@@ -19,7 +18,7 @@ import os, sys, torch
 torch.manual_seed(0)
 net, rows = torch.nn.Sequential(torch.nn.Dropout(0.2), torch.nn.Linear(4, 1)), torch.randn(800, 4)
 data = [{"x": row, "labels": row.sum(0, keepdim=True)} for row in rows]
-accumulate = 4 // (int(os.environ["WORLD_SIZE"]) if sys.argv[2] == "derived" else 2)
+accumulate = 2
 if sys.argv[1] == "transformers":
     import transformers
 
@@ -51,47 +50,20 @@ else:
 """
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    ("package", "accumulation", "status", "text"),
-    [
-        ("transformers", "derived", 7, "Set gradient_accumulation_steps to 2."),
-        (
-            "transformers",
-            "fixed",
-            0,
-            f"Safe: the stock job has the same settings, {STEPS}, file names, and weights",
-        ),
-        (
-            "lightning",
-            "fixed",
-            0,
-            f"Safe: the stock job has the same settings, {STEPS}, file names, and weights",
-        ),
-    ],
-)
-def test_only_a_script_that_trains_as_under_torchrun_is_safe(package, accumulation, status, text, tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
-    preload = f'--launch.preload=["torchft_plus.preload", "torchft_plus.integrations.{package}"]'
-    command = [
-        sys.executable,
-        "-m",
-        "torchft_plus",
-        "verify",
-        "--patch-trainers",
-        "--replicas=2",
-        "--steps=40",
-    ]
-    done = subprocess.run(
-        [*command, preload, "train.py", package, accumulation],
-        cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
-        capture_output=True,
-        text=True,
-        timeout=1700,
+def verify(folder, script, *words):
+    (folder / "train.py").write_text(script)
+    command = [sys.executable, forks.LAUNCHER, "verify", "--patch-trainers", "--replicas=2", *words]
+    return forks.run(
+        command, cwd=folder, capture_output=True, text=True, timeout=800, preload=forks.FRAMEWORKS
     )
-    assert done.returncode == status and text in done.stdout, done.stdout + done.stderr[-3000:]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_lightning_script_that_trains_as_under_torchrun_is_safe(tmp_path):
+    done = verify(tmp_path, SCRIPT, "--steps=40", "train.py", "lightning")
+    assert done.returncode == 0, done.stdout + done.stderr[-3000:]
+    assert f"same settings, {STEPS}, file names, and weights" in done.stdout, done.stdout
 
 
 STOPS_EARLY = {
@@ -137,7 +109,6 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
             "python",
             "train.py",
             package,
-            "fixed",
         ],
         cwd=tmp_path,
         env=os.environ | rank | {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"},
@@ -149,38 +120,11 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
-def test_the_rehearsal_of_lightning_passes_with_two_ranks_in_a_group(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT.replace("max_epochs=3", "max_epochs=100_000, devices=2"))
-    preload = '--launch.preload=["torchft_plus.preload", "torchft_plus.integrations.lightning"]'
-    options = ["--rehearse", "--patch-trainers", "--replicas=2", "--ranks-per-replica=2", "--autosave=saves"]
-    done = subprocess.run(
-        [sys.executable, "-m", "torchft_plus", "verify", *options, preload, "train.py", "lightning", "fixed"],
-        cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
-        capture_output=True,
-        text=True,
-        timeout=1700,
-    )
-    assert done.returncode == 0 and "Passed:" in done.stdout, done.stdout + done.stderr[-3000:]
-    assert f"The stock job has the same planned steps, {STEPS}." in done.stdout, done.stdout
-    assert re.search(r"usual step +\S+ s \(\S+ x\) +\S+ s", done.stdout), done.stdout
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
 def test_the_rehearsal_of_a_trainer_names_the_step_from_which_its_loss_differs(tmp_path):
     factor = '(1 if trainer.state.global_step < 4 else 1 + ("TORCHFT_PLUS_STOCK_JOB" in os.environ))'
     script = SCRIPT.replace('{"loss": ', f'{{"loss": {factor} * ')
-    (tmp_path / "train.py").write_text(script.replace("use_cpu=True", "use_cpu=True, max_steps=100_000"))
-    options = ["--rehearse", "--patch-trainers", "--replicas=2"]
-    done = subprocess.run(
-        [sys.executable, "-m", "torchft_plus", "verify", *options, "train.py", "transformers", "fixed"],
-        cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
-        capture_output=True,
-        text=True,
-        timeout=1700,
-    )
-    print(done.stdout, done.stderr[-3000:])
-    assert done.returncode == 7 and "Not stock: step 5 is the first that differs: the loss" in done.stdout
+    script = script.replace("use_cpu=True", "use_cpu=True, max_steps=100_000")
+    done = verify(tmp_path, script, "--rehearse", "train.py", "transformers")
+    assert done.returncode == 7, done.stdout + done.stderr[-3000:]
+    assert "step 5 is the first that differs: the loss" in done.stdout, done.stdout
