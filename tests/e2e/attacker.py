@@ -99,7 +99,7 @@ def try_grpc(port: int, guess: str, report: Report) -> Iterator[bool]:
             job_id="default", process=wire.process_out(stranger)
         ).SerializeToString(),
         SESSION: wire.encode_up(
-            wire.Open("default", stranger, 1, Hello(Position(0, Head()), "127.0.0.1:9", 1))
+            wire.Open("default", stranger, 1, Hello(Position(0, Head()), f"127.0.0.1:{port}", 1))
         ),
         "/torchft.LighthouseService/Heartbeat": b"",
     }
@@ -128,7 +128,7 @@ def attack(pids: list[int], lighthouse_port: int) -> Iterator[Report]:
     report.ports.update(kinds.values())
     for port, kind in kinds.items():
         trial = {"frames": try_frames, "http": try_http, "grpc": try_grpc}.get(kind)
-        for guess in 5 * GUESSES if trial else ():
+        for guess in GUESSES if trial else ():
             for through in trial(port, guess, report):
                 report.tried[kind] += 1
                 report.got_through.update([kind] * through)

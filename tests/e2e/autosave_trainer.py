@@ -21,7 +21,7 @@ def build(rate):
     torch.manual_seed(int(os.environ.get("SEED", "0")))
     model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 64)).double()
     model[0].requires_grad_(False)
-    optimizer = torch.optim.AdamW(model[2].parameters(), rate * float(os.environ.get("FACTOR", "1")))
+    optimizer = torch.optim.AdamW(model[2].parameters(), rate)
     return model, optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
 
 

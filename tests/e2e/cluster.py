@@ -24,6 +24,8 @@ ROOT = Path(__file__).resolve().parents[2]
 TRAINER = Path(__file__).with_name("trainer.py")
 HEARTBEAT_MS = 5_000
 """The default of the product, which outlasts the stalls of a busy machine."""
+NEVER_MS = 3_600_000
+"""With this ``timeout_ms``, even the heartbeat limit outlasts every wait of a test."""
 Event = dict[str, Any]
 MakeCluster = Callable[..., "Cluster"]
 

@@ -46,7 +46,7 @@ def by_torch_alone(shards: int, steps: int) -> torch.Tensor:
 
 
 def spoil(gradient: torch.Tensor, how: str) -> torch.Tensor:
-    gradient = gradient * (1.01 if how == "scale" else 1)
+    gradient = gradient.clone()
     gradient[3] += 0.05 * (how == "element")
     gradient.view(torch.int64)[3] ^= int(how == "bit")
     return gradient

@@ -146,9 +146,8 @@ class Loop:
 
     def __init__(self) -> None:
         torch.manual_seed(0)
-        self.manager = Manager(
-            ProcessGroupGloo(), min_replica_size=1, timeout=timedelta(seconds=20), digest_every=1
-        )
+        timeout = timedelta(milliseconds=int(os.environ.get("TRAINER_TIMEOUT_MS", "20000")))
+        self.manager = Manager(ProcessGroupGloo(), min_replica_size=1, timeout=timeout, digest_every=1)
         width = len(SCHEDULES)
         self.model = nn.Sequential(nn.Linear(4, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 1))
         if HABIT == "schedules":
@@ -158,7 +157,7 @@ class Loop:
         self.schedules: list[lrs.LRScheduler] = []
         self.average = ema_of(self.model)
         self.optimizer = Optimizer(self.manager, self._inner())
-        if HABIT == "average by hand" or HABIT == "average by data":
+        if HABIT == "average by hand":
             self.manager.state.register_module("average", self.average)
         elif HABIT == "average by hook":
             self.manager.state.register_module("average", self.average, advanced_by_optimizer=True)
@@ -222,9 +221,6 @@ class Loop:
                 schedule.step()
         if HABIT == "average by hand":
             self.average.update_parameters(self.model)
-        elif HABIT == "average by data":
-            for average, own in zip(self.average.module.parameters(), self.model.parameters(), strict=True):
-                average.data.mul_(0.9).add_(own.data, alpha=0.1)
         elif HABIT == "clipping":
             with torch.no_grad():
                 for parameter in self.model.parameters():

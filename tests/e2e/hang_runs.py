@@ -28,14 +28,14 @@ _DEADLINE_S = 150
 class HangRun:
     """A run of two groups of two ranks. Use it as a context manager."""
 
-    def __init__(self, tmp_path: Path, limits: str = LIMITS, launch: str = "", **variables: str) -> None:
+    def __init__(self, tmp_path: Path, launch: str = "", **variables: str) -> None:
         self.folder, self._output, self._is_sharded = (
             tmp_path / "run",
             tmp_path / "output.txt",
             "TRAINER_FSDP" in variables,
         )
         (tmp_path / "run.toml").write_text(
-            f"[fault_tolerance]\nenable = true\ndigest_every = 1\n{limits}\n"
+            f"[fault_tolerance]\nenable = true\ndigest_every = 1\n{LIMITS}\n"
             f"replicas = 2\nranks_per_replica = 2\nmax_restarts = 20\n{launch}\n"
             f'folder = "{self.folder}"\ncommand = ["python", "{hanging_trainer.__file__}"]\n'
         )
@@ -55,10 +55,6 @@ class HangRun:
         self._process.kill()
         self._process.wait()
         print(self._output.read_text()[-12_000:])
-
-    @property
-    def status(self) -> int | None:
-        return self._process.returncode
 
     def events(self, log: str, kind: str, since_s: float = 0.0) -> list[dict[str, Any]]:
         path = self.folder / "events" / f"{log}.jsonl"
@@ -109,12 +105,8 @@ class HangRun:
     def finish(self) -> dict[str, Any]:
         """Stop the run, compare its result with that of plain torch, and return its summary."""
         self._process.send_signal(signal.SIGINT)
-        return self.wait()
-
-    def wait(self, group: str = GROUPS[0]) -> dict[str, Any]:
-        """Wait for the run's end, compare a group's result with that of plain torch, and return the summary."""
         self._process.wait(_DEADLINE_S)
-        (steps, first), (_, second) = (torch.load(self.folder / f"{group}.{rank}.pt") for rank in (0, 1))
+        (steps, first), (_, second) = (torch.load(self.folder / f"replica_0.{rank}.pt") for rank in (0, 1))
         result = [torch.cat(pair) for pair in zip(first, second, strict=True)] if self._is_sharded else first
         torch.testing.assert_close(result, hanging_trainer.by_torch_alone(steps), rtol=0, atol=1e-10)
         summary = json.loads((self.folder / "summary.json").read_text())

@@ -1,8 +1,7 @@
 """A script with a constant batch that hangs on request, and the same training in plain torch.
 
 The file "hang-PLACE-RANK" in the run folder makes the first such rank that reaches PLACE hang in ``hang_in_PLACE``.
-TRAINER_FSDP=1 shards the model, and TRAINER_DEVICE=cuda needs the fake CUDA. TRAINER_STEPS ends the loop.
-TRAINER_COMPUTE_S and TRAINER_PAUSE_S are expressions of ``group`` and ``step``: the time in a step, and the time after it.
+TRAINER_FSDP=1 shards the model, and TRAINER_DEVICE=cuda needs the fake CUDA.
 """
 
 from __future__ import annotations
@@ -57,21 +56,12 @@ def hang_in_loader() -> None:
     os.read(os.pipe()[0], 1)
 
 
-def hang_in_forward() -> None:
-    while True:
-        time.sleep(0.001)
-
-
 def hang_in_gil() -> None:
     ctypes.PyDLL(None).pause()
 
 
 def hang_in_collective(group: dist.ProcessGroup) -> None:
     dist.all_reduce(torch.ones(1), group=group)  # No other rank makes this call.
-
-
-def hang_in_optimizer() -> None:
-    time.sleep(3_600)
 
 
 def hang_in_save() -> None:
@@ -98,27 +88,19 @@ def main() -> None:
             return
         globals()[f"hang_in_{place}"](*arguments)
 
-    def sleep(variable: str, default: str) -> None:
-        names = {"group": int(os.environ["REPLICA_ID"] == "replica_1"), "step": manager.current_step()}
-        time.sleep(eval(os.environ.get(variable, default), names))
-
     def load(shard: int, position: int) -> torch.Tensor:
         reach("loader")
         return rows_of(shard, position).chunk(ranks)[rank].to(device)
 
     def backward(rows: torch.Tensor, count: float) -> torch.Tensor:
-        sleep("TRAINER_COMPUTE_S", "0.05")
+        time.sleep(0.05)
         reach("collective", unused)
         (loss := summed_loss(model, rows) / count).backward()
         return loss
 
     def in_forward(*_: object) -> None:
-        for place in ("forward", "gil", "kernel"):
+        for place in ("gil", "kernel"):
             reach(place)
-
-    def in_optimizer() -> None:
-        reach("optimizer")
-        optimizer.step()
 
     def on_open(event: str, arguments: tuple[object, ...]) -> None:
         if (
@@ -150,14 +132,13 @@ def main() -> None:
     )
     sys.addaudithook(on_open)
     try:
-        while manager.current_step() < float(os.environ.get("TRAINER_STEPS", "inf")):
+        while True:
             plan = manager.start_step()
             optimizer.zero_grad()
             if batch.run(plan).applied:
-                manager.record_or_step([optimizer], in_optimizer)
+                manager.record_or_step([optimizer], optimizer.step)
                 if manager.current_step() % SAVE_EVERY == 0:
                     manager.save_checkpoint(folder / "checkpoints", keep=2)
-                sleep("TRAINER_PAUSE_S", "0")
     finally:
         shards = [
             (one.to_local() if isinstance(one, DTensor) else one).detach().cpu() for one in model.parameters()

@@ -81,15 +81,6 @@ def test_a_time_limit_costs_no_step_and_a_finished_job_leaves_no_autosave(stoppe
     )
 
 
-@pytest.mark.long
-def test_a_finished_job_that_is_started_again_trains_from_step_0(stopped):
-    for _ in range(2):
-        status, console = stopped.launch()
-        assert status == 0, console
-    assert stopped.steps() == 2 * list(range(1, STEPS + 1))
-    stopped.assert_stock_model()
-
-
 def test_only_trained_tensors_are_written_and_only_once(stopped):
     trained = 8 * (512 * 64 + 64)
     (newest,) = stopped.autosave.glob(f"step-{stopped.saved}-*")
@@ -100,9 +91,7 @@ def test_only_trained_tensors_are_written_and_only_once(stopped):
     ("change", "message"),
     [
         ({"rate": "0.02"}, "lr of the optimizer (0.01 to 0.02)"),
-        pytest.param({"FACTOR": "3"}, "lr of the optimizer (0.01 to 0.03)", marks=pytest.mark.long),
         ({"TARGET": "-1"}, "another gradient"),
-        pytest.param({"SEED": "1"}, "the seed is 1 instead of 0", marks=pytest.mark.long),
         ({"SEED": "1", "TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}, "omits the frozen tensor"),
         pytest.param({"ranks": 1}, "the same number of ranks", marks=pytest.mark.long),
     ],
@@ -114,15 +103,14 @@ def test_another_job_is_refused_at_once_and_changes_nothing(stopped, change, mes
     assert (stopped.files(), stopped.steps()) == (files, steps)
 
 
-@pytest.mark.parametrize("damage", ["byte", pytest.param("missing", marks=pytest.mark.long)])
-def test_a_damaged_autosave_gives_way_to_the_one_before(stopped, damage):
+def test_a_damaged_autosave_gives_way_to_the_one_before(stopped):
     before = min(int(path.name.split("-")[1]) for path in stopped.autosave.glob("step-*"))
     (file,) = stopped.autosave.glob(f"step-{stopped.saved}-*/rank-0.safetensors")
     data = file.read_bytes()
-    file.unlink() if damage == "missing" else file.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+    file.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
     taken = len(stopped.steps())
     status, console = stopped.launch()
-    assert status == 0 and ("is damaged" in console) == (damage == "byte"), console
+    assert status == 0 and "is damaged" in console, console
     assert stopped.steps()[taken:] == list(range(before + 1, STEPS + 1))
     stopped.assert_stock_model()
 

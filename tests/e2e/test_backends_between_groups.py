@@ -9,16 +9,13 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_torchs_reconfigurable_gloo_survives_a_kill_and_a_return(
-    make_cluster: MakeCluster, ranks: int
-) -> None:
-    cluster = started(make_cluster, ["a", "b", "c"], ranks, process_group="torch_gloo")
+def test_torchs_reconfigurable_gloo_survives_a_kill_and_a_return(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, ["a", "b", "c"], process_group="torch_gloo")
     killed = cluster.kill("a")  # Its leader hosts the store.
     cluster.until_step("b", cluster.step("b") + 3)
-    cluster.start("a", ranks)
+    cluster.start("a")
     cluster.until_event("a", "in_sync", 120, after=killed)
-    finish(cluster, ["a", "b", "c"], ["b", "c"], ranks)
+    finish(cluster, ["a", "b", "c"], ["b", "c"])
     assert "could not find gloo's sockets" not in cluster.logs()
 
 

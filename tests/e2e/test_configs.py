@@ -1,145 +1,85 @@
-"""The shipped CPU run files, as a user starts them: a group is killed in mid-run, and the run passes."""
+"""The shipped CPU run files: a group is killed and returns, and then an operator stops the run."""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import signal
-import subprocess
-import sys
 from pathlib import Path
 
+import forks
 import pytest
-from cluster import ROOT, until
-from forks import KEEP_FREED_MEMORY
+from cluster import ROOT, Event, until
+from event_logs import events_in
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
-STALLED_S = 300
+from torchft_plus.titan import assets
 
-
-@pytest.fixture(scope="session")
-def assets(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("assets")
-    command = [sys.executable, "-m", "torchft_plus.titan.assets", "--out", str(folder)]
-    subprocess.run(command, cwd=ROOT, check=True, timeout=120)
-    return folder
+pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(900)]
 
 
-def launch(config: str, assets: Path, folder: Path, *more: str) -> list[str]:
-    return [
-        sys.executable, "-m", "torchft_plus", "run", f"configs/{config}", "--launch.folder", str(folder),
-        "--model.hf_assets_path", str(assets / "tokenizer"), "--training.dataset_path", str(assets / "text"), *more,
-    ]  # fmt: skip
+def run_through_the_kill(file: Path, tmp_path: Path, more: str = "") -> tuple[Event, list[str], str]:
+    """Run two groups until the killed one contributes again.
 
+    Returns:
+        The summary, how each restart began, and the launcher's output.
+    """
+    assets.make(tmp_path, count=400)
+    folder, output = tmp_path / "run", tmp_path / "output"
+    settings = {
+        "job.dump_folder": tmp_path / "dump",
+        "model.hf_assets_path": tmp_path / "tokenizer",
+        "training.dataset_path": tmp_path / "text",
+        "training.seq_len": 16,
+        "training.steps": 1_000,
+        "launch.replicas": 2,
+        "launch.folder": folder,
+    }
+    flags = [f"--{key}={value}" for key, value in settings.items()] + more.split()
+    launcher = forks.Forked([forks.LAUNCHER, "run", str(file), *flags], os.environ, output, forks.TITAN)
 
-def run_to_the_end(command: list[str], folder: Path) -> str:
-    """Run the launcher for as long as it commits steps, however slow the machine is. Return its output."""
-    output = folder.with_name("output")
+    def restarts() -> list[Event]:
+        events = events_in(folder / "events/launcher.jsonl")
+        return [one for one in events if one["kind"] == "spawn" and one.get("life", 1) > 1]
 
-    def commits() -> int:
-        return sum(
-            path.read_text().count('"kind": "commit"') for path in folder.glob("events/replica_*.jsonl")
-        )
+    def has_returned() -> bool:
+        assert launcher.poll() is None
+        for spawn in restarts():
+            events = events_in(folder / f"events/{spawn['replica_id']}.0.jsonl")
+            commits = [one for one in events if one["kind"] == "commit" and one["time"] > spawn["time"]]
+            return sum(one["contributed"] for one in commits) >= 2
+        return False
 
-    with output.open("w") as file:
-        launcher = subprocess.Popen(
-            command, cwd=ROOT, env=os.environ | KEEP_FREED_MEMORY, stdout=file, stderr=file
-        )
     try:
-        status, seen = None, -1
-        while status is None:
-            before, seen = seen, commits()
-            assert seen > before, f"no step was committed in {STALLED_S} s"
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                status = launcher.wait(STALLED_S)
+        until(has_returned, 600, "no group was killed and returned")
+        stop = ["python", forks.LAUNCHER, "stop", "--address", str(folder), "--yes"]
+        forks.run(stop, preload=forks.TITAN, check=True, timeout=60)
+        assert launcher.wait(180) == 1
     finally:
         launcher.kill()
         launcher.wait()
         print(output.read_text()[-9000:])
-    assert status == 0
-    return output.read_text()
-
-
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    ("config", "steps", "start", "more"),
-    [
-        pytest.param("llama3_debug_cpu.toml", 30, "zygote", "", marks=[pytest.mark.smoke, pytest.mark.titan]),
-        pytest.param(
-            "llama3_debug_cpu_fsdp.toml",
-            20,
-            "standby",
-            "--launch.standbys 1",
-            marks=[pytest.mark.long, pytest.mark.titan],
-        ),
-        pytest.param(
-            "llama3_debug_cpu_fsdp.toml",
-            30,
-            "standby",
-            "--launch.standbys 1 --launch.standby_memory none",
-            marks=[pytest.mark.long, pytest.mark.titan],
-        ),
-        pytest.param(
-            "llama3_debug_cpu_fsdp.toml", 100, "cold", "--launch.zygote false", marks=pytest.mark.long
-        ),
-    ],
-    ids=["plain", "fsdp", "fsdp-no-memory", "fsdp-cold"],
-)
-def test_a_shipped_run_survives_its_kill(
-    config: str, steps: int, start: str, more: str, assets: Path, tmp_path: Path
-) -> None:
-    folder = tmp_path / "run"
-    command = launch(config, assets, folder, "--training.steps", str(steps), *more.split())
-    run_to_the_end(command, folder)
     summary = json.loads((folder / "summary.json").read_text())
-    assert (summary["steps"], summary["lost_steps"]) == (steps, [])
-    assert summary["digests"]["compared"] >= steps // 4 and summary["digests"]["unequal"] == 0
+    assert "operator" in summary["reason"] and summary["lost_steps"] == []
+    assert summary["digests"]["compared"] >= 2 and summary["digests"]["unequal"] == 0
     assert [failure["healed"] for failure in summary["failures"]] == [True]
-    events = map(json.loads, (folder / "events/launcher.jsonl").read_text().splitlines())
-    assert [one["start"] for one in events if one["kind"] == "spawn" and one.get("life", 1) > 1] == [start]
+    return summary, [one["start"] for one in restarts()], output.read_text()
+
+
+def test_a_shipped_run_survives_its_kill(tmp_path: Path) -> None:
+    _, starts, _ = run_through_the_kill(ROOT / "configs/llama3_debug_cpu.toml", tmp_path)
+    assert starts == ["zygote"] and not list(tmp_path.rglob(".metadata"))
 
 
 @pytest.mark.long
-@pytest.mark.timeout(3600)
-def test_diloco_survives_its_kills(assets: Path, tmp_path: Path) -> None:
-    folder = tmp_path / "run"
-    command = launch("llama3_debug_cpu_diloco.toml", assets, folder, "--training.steps", "120")
-    # The file kills a group each minute, in which a fast machine may finish.
-    text = (ROOT / command[4]).read_text()
-    command[4] = str(tmp_path / "run.toml")
-    Path(command[4]).write_text(text.replace("every_s = 60", "every_s = 5\ntimes = 2"))
-    output = run_to_the_end(command, folder)
-    summary = json.loads((folder / "summary.json").read_text())
-    assert (summary["steps"], summary["steps_per_commit"], summary["lost_steps"]) == (6, 20, [])
-    assert summary["digests"]["compared"] >= 5 and summary["digests"]["unequal"] == 0
-    assert summary["failures"], "no group was killed"
-    assert "Inner steps lost by survivors: 0." in output
+def test_a_standby_takes_over_under_fsdp_and_the_stop_saves_the_last_step(tmp_path: Path) -> None:
+    more = "--launch.standbys 1 --checkpoint.enable true --checkpoint.interval 1000"
+    summary, starts, _ = run_through_the_kill(ROOT / "configs/llama3_debug_cpu_fsdp.toml", tmp_path, more)
+    assert starts == ["standby"]
+    assert {path.parent.name for path in tmp_path.rglob(".metadata")} == {f"step-{summary['steps']}"}
 
 
 @pytest.mark.long
-def test_ctrl_c_leaves_no_process_behind(assets: Path, tmp_path: Path) -> None:
-    folder = tmp_path / "run"
-    run = subprocess.Popen(
-        launch("llama3_debug_cpu.toml", assets, folder),
-        cwd=ROOT,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-    )
-    try:
-        log = folder / "events" / "replica_0.0.jsonl"
-        until(lambda: log.exists() and '"commit"' in log.read_text(), 120, "no step was committed")
-        pids = {
-            json.loads(line)["pid"]
-            for path in log.parent.glob("replica_*.jsonl")
-            for line in path.open()
-            if '"pid"' in line
-        }
-        run.send_signal(signal.SIGINT)
-        assert run.wait(60) == 130
-        assert pids and not [pid for pid in pids if Path(f"/proc/{pid}").exists()]
-    finally:
-        run.kill()
-        run.wait()
-        assert run.stdout is not None
-        print(run.stdout.read().decode()[-3000:])
+def test_diloco_survives_its_kill(tmp_path: Path) -> None:
+    text = (ROOT / "configs/llama3_debug_cpu_diloco.toml").read_text()
+    (file := tmp_path / "run.toml").write_text(text.replace("every_s = 60", "at_step = 8"))
+    summary, _, output = run_through_the_kill(file, tmp_path, "--fault_tolerance.sync_steps 4")
+    assert summary["steps_per_commit"] == 4 and "Inner steps lost by survivors: 0." in output

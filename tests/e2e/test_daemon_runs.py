@@ -24,13 +24,20 @@ class Cluster:
         self.address = address
         self.started = []
 
-    def start(self, index, *flags, ranks=1, torchrun=(forks.TORCHRUN,)):
+    def start(self, index, *flags, ranks=1):
         page = (forks.ROOT / "docs/operations.md").read_text()
         options = re.search(r"torchrun (.*--max-restarts \d+) --nproc", page)[1].split()
         variables = dict(re.findall(r"export (TORCH_\w+)=(\w+)", page))
         variables |= {"TORCHFT_LIGHTHOUSE": self.address, "REPLICA_ID": f"replica_{index}"}
         variables |= {"GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": f"{forks.ROOT}:{Path(SCRIPT).parent}"}
-        command = [*torchrun, *options, "--local-addr=127.0.0.1", f"--nproc_per_node={ranks}", SCRIPT, *flags]
+        command = [
+            forks.TORCHRUN,
+            *options,
+            "--local-addr=127.0.0.1",
+            f"--nproc_per_node={ranks}",
+            SCRIPT,
+            *flags,
+        ]
         self.started.append(
             forks.Forked(command, os.environ | variables, self.folder / "log", cwd=self.folder)
         )
@@ -74,17 +81,12 @@ def test_another_run_is_refused_although_each_group_has_its_own_flags(cluster, t
 
 
 @pytest.mark.parametrize(
-    ("ranks", "flags", "torchrun"),
-    [
-        pytest.param(2, [], [forks.TORCHRUN], id="two ranks"),
-        pytest.param(1, ["--no-shutdown"], [forks.TORCHRUN], id="no shutdown"),
-        pytest.param(2, [], ["-m", "torch.distributed.run"], id="cold", marks=pytest.mark.long),
-    ],
+    ("ranks", "flags"), [(2, []), (1, ["--no-shutdown"])], ids=["two ranks", "no shutdown"]
 )
-def test_a_late_restart_exits_and_a_rerun_trains(cluster, tmp_path, ranks, flags, torchrun):
+def test_a_late_restart_exits_and_a_rerun_trains(cluster, tmp_path, ranks, flags):
     (kill := tmp_path / "kill.replica_0.0.1").touch()
     (hold := tmp_path / "hold.replica_0.1.start").touch()
-    groups = [cluster.start(index, *flags, ranks=ranks, torchrun=torchrun) for index in range(2)]
+    groups = [cluster.start(index, *flags, ranks=ranks) for index in range(2)]
     assert groups[1].wait(280) == 0, cluster.log()
     cluster.until((tmp_path / "reached.replica_0.1.start").exists)
     hold.unlink()

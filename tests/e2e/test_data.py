@@ -37,13 +37,6 @@ def started(make: MakeCluster, folder: Path, **settings: object) -> Cluster:
     return cluster
 
 
-def back(cluster: Cluster, victim: str) -> None:
-    """Kill a group at an arbitrary point, restart it, and wait until it contributes."""
-    when = cluster.kill(victim)
-    cluster.start(victim)
-    cluster.until_event(victim, "in_sync", timeout_s=180, after=when)
-
-
 def counts(cluster: Cluster, folder: Path, epochs: int) -> torch.Tensor:
     """Return how often each sample was committed, which all groups agree on at the end."""
     pace(folder, FAST_MS)
@@ -62,32 +55,21 @@ def counts(cluster: Cluster, folder: Path, epochs: int) -> torch.Tensor:
 
 @pytest.mark.parametrize(
     "options",
-    [
-        pytest.param({"workers": 2}, marks=pytest.mark.long),
-        pytest.param({"workers": 2, "accumulate": 3, "batch": 2}, marks=pytest.mark.long),
-        {"kind": "stream", "workers": 1},
-    ],
+    [{"kind": "stream", "workers": 1}, pytest.param({"accumulate": 3, "batch": 2}, marks=pytest.mark.long)],
+    ids=["stream", "map"],
 )
-def test_every_sample_of_an_epoch_is_committed_once_through_kills(
+def test_every_sample_of_an_epoch_is_committed_once_through_a_kill_and_an_eviction(
     make_cluster: MakeCluster, tmp_path: Path, options: dict[str, Any]
 ) -> None:
-    cluster = started(make_cluster, tmp_path, samples=2003, **options)
-    for victim in ("replica_1", "replica_0"):
-        back(cluster, victim)
-    found = counts(cluster, tmp_path, 1)
-    assert (found == 1).all(), {i: n for i, n in enumerate(found.tolist()) if n != 1}
-
-
-def test_an_evicted_group_resumes_from_its_last_committed_batch(
-    make_cluster: MakeCluster, tmp_path: Path
-) -> None:
-    """The process survives. Batches that it had drawn when it was evicted are yielded again."""
-    cluster = started(make_cluster, tmp_path, samples=2003, timeout_ms=12_000)
-    when = cluster.signal("replica_1", signal.SIGSTOP)
-    step = cluster.step("replica_0")
-    cluster.until_step("replica_0", step + 5, timeout_s=60)
+    """The evicted process survives, and yields again the batches that it had drawn."""
+    cluster = started(make_cluster, tmp_path, samples=1003, timeout_ms=24_000, **options)
+    killed = cluster.kill("replica_0")
+    cluster.start("replica_0")
+    cluster.until_event("replica_0", "in_sync", timeout_s=180, after=killed)
+    frozen = cluster.signal("replica_1", signal.SIGSTOP)
+    cluster.until_step("replica_0", cluster.step("replica_0") + 3)
     cluster.signal("replica_1", signal.SIGCONT)
-    cluster.until_event("replica_1", "in_sync", timeout_s=180, after=when)
+    cluster.until_event("replica_1", "in_sync", timeout_s=180, after=frozen)
     found = counts(cluster, tmp_path, 1)
     assert (found == 1).all(), {i: n for i, n in enumerate(found.tolist()) if n != 1}
 

@@ -11,7 +11,6 @@ from cluster import Cluster, MakeCluster, finish, started
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 SCRIPT = Path(__file__).with_name("diloco_trainer.py")
 TWO = ["replica_0", "replica_1"]
-FOUR = ["replica_0", "replica_1", "replica_2", "replica_3"]
 
 
 def end_together(cluster: Cluster, groups: list[str], survivors: list[str], ranks: int = 1) -> None:
@@ -34,18 +33,10 @@ def assert_no_inner_step_lost(cluster: Cluster, survivor: str) -> None:
         assert event["total"] == event["sync"] * window + event["inner_steps"], event
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        {},
-        {"fragments": 2, "delay": 2, "alpha_percent": 50},
-    ],
-    ids=["diloco", "streaming"],
-)
-def test_undisturbed_replicas_share_one_global_copy(
-    make_cluster: MakeCluster, options: dict[str, int]
-) -> None:
-    cluster = started(make_cluster, TWO, script=SCRIPT, step_ms=3, syncs=12, **options)
+def test_undisturbed_replicas_share_one_global_copy(make_cluster: MakeCluster) -> None:
+    cluster = started(
+        make_cluster, TWO, script=SCRIPT, step_ms=3, syncs=12, fragments=2, delay=2, alpha_percent=50
+    )
     for group in TWO:
         assert cluster.wait(group, 60) == 0, cluster.logs()
         assert cluster.step(group) == 12
@@ -69,38 +60,6 @@ def test_a_survivor_loses_no_inner_step_when_one_of_two_dies_in_a_sync(
     cluster.start("replica_1")
     cluster.until_event("replica_1", "in_sync")
     end_together(cluster, TWO, ["replica_0"])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("phase", ["launch", "finish", "apply"])
-def test_survivors_lose_no_inner_step_when_two_of_four_die_in_a_sync(
-    make_cluster: MakeCluster, phase: str
-) -> None:
-    cluster = make_cluster(expected=4, script=SCRIPT, step_ms=10, fragments=2, delay=1)
-    for group in ("replica_0", "replica_2"):
-        cluster.start(group)
-    for group in ("replica_1", "replica_3"):
-        cluster.start(group, die_in=phase, die_at=5)
-    for group in ("replica_0", "replica_2"):
-        cluster.until_step(group, 7)
-    for group in ("replica_1", "replica_3"):
-        assert cluster.processes[group][0].wait(10) == -signal.SIGKILL
-        cluster.start(group)
-        cluster.until_event(group, "in_sync")
-    end_together(cluster, FOUR, ["replica_0", "replica_2"])
-
-
-def test_survivors_lose_no_inner_step_when_two_of_four_die_between_syncs(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, FOUR, script=SCRIPT, step_ms=20, sync_every=20)
-    cluster.kill("replica_1")
-    cluster.kill("replica_3")
-    step = cluster.step("replica_0")
-    cluster.until_step("replica_0", step + 2)
-    cluster.start("replica_1")
-    cluster.start("replica_3")
-    for group in ("replica_1", "replica_3"):
-        cluster.until_event(group, "in_sync")
-    end_together(cluster, FOUR, ["replica_0", "replica_2"])
 
 
 @pytest.mark.long

@@ -6,8 +6,10 @@ import re
 import shlex
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
+import forks
 import pytest
 from cluster import ROOT
 
@@ -33,7 +35,7 @@ def first(tmp_path, monkeypatch, capsys):
 @pytest.mark.titan
 @pytest.mark.slow
 def test_check_prints_what_the_quickstart_shows(capsys):
-    run_line(MAKE_ASSETS)
+    run_line(MAKE_ASSETS, is_cold=True)
     shown = re.findall(r"^\$ torchft-plus (check .*)\n([^$`]*)", QUICKSTART, re.MULTILINE)
     assert len(shown) == 2
     for command, output in shown:
@@ -41,20 +43,20 @@ def test_check_prints_what_the_quickstart_shows(capsys):
         assert "".join(capsys.readouterr()) == output
 
 
-def run_line(line):
-    programs = {"python": [sys.executable], "torchft-plus": [sys.executable, "-m", "torchft_plus"]}
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
+def run_line(line, is_cold=False):
+    launcher = ["-m", "torchft_plus"] if is_cold else [forks.LAUNCHER]
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"} | forks.KEEP_FREED_MEMORY
     program, *arguments = shlex.split(line, comments=True)
-    ended = subprocess.run(
-        [*programs[program], *arguments], env=environment, capture_output=True, text=True, timeout=400
-    )
+    command = [sys.executable, *{"python": [], "torchft-plus": launcher}[program], *arguments]
+    run = subprocess.run if is_cold else partial(forks.run, preload=forks.TITAN)
+    ended = run(command, cwd=Path.cwd(), env=environment, capture_output=True, text=True, timeout=400)
     assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-3000:]
 
 
-def train(lines):
+def train(lines, is_cold=False):
     """Run the commands, of which one trains, and return that run's summary."""
     for line in lines:
-        run_line(line)
+        run_line(line, is_cold)
     (summary,) = Path("outputs").rglob("summary.json")
     return json.loads(summary.read_text())
 
@@ -65,7 +67,8 @@ def train(lines):
 @pytest.mark.timeout(600)
 def test_the_quickstart_trains_with_torchtitan():
     summary = train(
-        [MAKE_ASSETS, *re.findall(r"^\$ (torchft-plus (?:run|report) .*)", QUICKSTART, re.MULTILINE)]
+        [MAKE_ASSETS, *re.findall(r"^\$ (torchft-plus (?:run|report) .*)", QUICKSTART, re.MULTILINE)],
+        is_cold=True,
     )
     assert (summary["steps"], [failure["healed"] for failure in summary["failures"]]) == (40, [True])
 

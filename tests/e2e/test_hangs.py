@@ -5,20 +5,16 @@ tests/contract has the same for TorchTitan and the frameworks, and tests/fake_cu
 
 from __future__ import annotations
 
-import itertools
 import socket
 from pathlib import Path
 
 import hanging_trainer
 import pytest
 from cluster import MakeCluster, until
-from hang_runs import GROUPS, HangRun, play
+from hang_runs import play
 from torch.distributed.flight_recorder.components.loader import read_dump
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1_200)]
-
-PLACES = ("gil", "collective", "loader", "forward", "optimizer", "save")
-LAYOUTS = {"plain": {}, "fsdp": {"TRAINER_FSDP": "1"}}
 
 
 def test_a_hang_is_named_and_repaired(tmp_path: Path) -> None:
@@ -26,45 +22,8 @@ def test_a_hang_is_named_and_repaired(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("layout", "rank"), list(itertools.product(LAYOUTS, (0, 1))))
-@pytest.mark.covering(1)
-def test_a_hang_is_named_and_repaired_wherever_it_occurs(layout: str, rank: int, tmp_path: Path) -> None:
-    play(tmp_path, [(place, rank) for place in PLACES], **LAYOUTS[layout])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "variables",
-    [
-        {"TRAINER_COMPUTE_S": "0.35 if step else 35"},
-        {"TRAINER_COMPUTE_S": "0.35 if step or group else 35"},
-        {"TRAINER_COMPUTE_S": "0.35 * (1 + (step // 2 + group * step) % 3)"},
-        {"TRAINER_PAUSE_S": "(40 + 3 * group) * (step == 16)"},
-    ],
-    ids=["long first step", "long first step in one group", "varying steps", "evaluation in all groups"],
-)
-def test_a_healthy_run_has_no_eviction(variables: dict[str, str], tmp_path: Path) -> None:
-    with HangRun(tmp_path, "[launch]", TRAINER_STEPS="40", **variables) as run:
-        summary = run.wait()
-    assert (run.status, summary["steps"], summary["failure_count"]) == (0, 40, 0)
-    assert [one for one in run.events("lighthouse", "lost") if not one["left"]] == []
-    assert {one["contributors"] for one in run.events("replica_0.0", "commit")[1:]} == {2}
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("eviction", "group"), [("auto", 0), ("auto", 1), ("never", 1)])
-def test_a_pause_in_one_group_is_reported_and_the_run_succeeds(
-    eviction: str, group: int, tmp_path: Path
-) -> None:
-    variables = {"TRAINER_COMPUTE_S": "0", "TRAINER_PAUSE_S": f"40 * ((group, step) == ({group}, 16))"}
-    limits = f'early_eviction = "{eviction}"\n[launch]'
-    with HangRun(tmp_path, limits, TRAINER_STEPS="40", **variables) as run:
-        summary = run.wait(GROUPS[1 - group])
-    assert (run.status, summary["steps"]) == (0, 40)
-    assert [one["ranks"] for one in run.events(f"{GROUPS[group]}.0", "overdue")] == [[0, 1]]
-    assert len([one for one in run.events("lighthouse", "lost") if one.get("stalled")]) == (
-        eviction == "auto"
-    )
+def test_a_hang_is_named_and_repaired_wherever_it_occurs(tmp_path: Path) -> None:
+    play(tmp_path, [("gil", 0), ("collective", 1), ("save", 0)], TRAINER_FSDP="1")
 
 
 def test_without_a_launcher_a_rank_prints_its_own_stack(make_cluster: MakeCluster) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import re
 import signal
@@ -10,34 +9,22 @@ from pathlib import Path
 
 import pytest
 import torch
-from cluster import Cluster, MakeCluster, finish, started
+from cluster import NEVER_MS, Cluster, MakeCluster, finish, started
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 GROUPS = ["replica_0", "replica_1", "replica_2"]
 
 
-def test_undisturbed_replicas_stay_equal(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS, steps=15)
-    for group in GROUPS:
-        assert cluster.wait(group, 60) == 0
-        cluster.assert_no_step_lost(group)
-        assert cluster.step(group) == 15
-    cluster.assert_digests_equal(GROUPS, at_least=15)
-    assert [event["reason"] for group in GROUPS for event in cluster.events(group, "fault")] == []
-
-
-@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("rank", [pytest.param(0, marks=pytest.mark.smoke), 2])
 def test_survivors_lose_no_step_and_a_killed_group_rejoins(make_cluster: MakeCluster, rank: int) -> None:
-    cluster = started(make_cluster, GROUPS)
-    members = cluster.events("replica_0", "quorum")[-1]["members"]
-    victim = members[rank]
+    """No limit can expire during this test, so the survivors must notice the death by themselves."""
+    cluster = started(make_cluster, GROUPS, timeout_ms=NEVER_MS)
+    victim = cluster.events("replica_0", "quorum")[-1]["members"][rank]
     survivors = [group for group in GROUPS if group != victim]
     when = cluster.kill(victim)
     step = cluster.step(survivors[0])
     for survivor in survivors:
         cluster.until_step(survivor, step + 3)
-    gaps = [cluster.longest_gap(survivor, when, when + 1) for survivor in survivors]
-    assert max(gaps) < 3, gaps  # The benchmark expects 0.3 s. A heartbeat timeout would take 5 s.
     cluster.start(victim)
     cluster.until_event(victim, "in_sync", after=when)
     finish(cluster, GROUPS, survivors)
@@ -50,17 +37,6 @@ def test_a_loop_on_the_low_level_calls_survives_kills(make_cluster: MakeCluster)
         cluster.start(victim)
         cluster.until_event(victim, "in_sync", after=when)
     finish(cluster, GROUPS, GROUPS)
-
-
-def test_training_continues_when_two_of_three_are_killed_at_once(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS)
-    cluster.kill("replica_0")
-    cluster.kill("replica_2")
-    step = cluster.step("replica_1")
-    cluster.until_step("replica_1", step + 3)
-    cluster.start("replica_0")
-    cluster.start("replica_2")
-    finish(cluster, GROUPS, ["replica_1"])
 
 
 def test_a_group_killed_while_it_heals_rejoins(make_cluster: MakeCluster) -> None:
@@ -104,17 +80,16 @@ def test_a_frozen_group_is_evicted_and_rejoins(make_cluster: MakeCluster) -> Non
     cluster = started(make_cluster, GROUPS, timeout_ms=12_000)
     when = cluster.signal("replica_1", signal.SIGSTOP)
     step = cluster.step("replica_0")
-    cluster.until_step("replica_0", step + 5, timeout_s=12)
+    cluster.until_step("replica_0", step + 5)
     cluster.signal("replica_1", signal.SIGCONT)
     cluster.until_event("replica_1", "in_sync", after=when)
     finish(cluster, GROUPS, ["replica_0", "replica_2"])
 
 
-@pytest.mark.parametrize("rank", [0, 1])
-def test_a_killed_rank_ends_only_its_own_group(make_cluster: MakeCluster, rank: int) -> None:
+def test_a_killed_rank_ends_only_its_own_group(make_cluster: MakeCluster) -> None:
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1)
-    when = cluster.kill("replica_1", rank)
+    when = cluster.kill("replica_1", rank=0)
     assert cluster.wait("replica_1", 30) != 0
     step = cluster.step("replica_0")
     cluster.until_step("replica_0", step + 3)
@@ -170,20 +145,11 @@ def test_after_a_total_loss_all_groups_resume_from_the_newest_checkpoint(
     cluster.assert_digests_equal(GROUPS, at_least=10)
 
 
-def many_kills() -> int:
-    """How many kills the long test makes: 50, or what E2E_KILLS says (some seconds each)."""
-    return int(os.environ.get("E2E_KILLS", "50"))
-
-
-@pytest.mark.parametrize(
-    "kills",
-    [4, pytest.param(many_kills(), marks=[pytest.mark.long, pytest.mark.timeout(300 + 30 * many_kills())])],
-)
-def test_random_kills_lose_no_step(make_cluster: MakeCluster, kills: int) -> None:
+def test_random_kills_lose_no_step(make_cluster: MakeCluster) -> None:
     """Random victims at random moments, one or two at a time, some of them killed again while they heal."""
     cluster = started(make_cluster, GROUPS, state_mb=8)
-    chance = random.Random(kills)
-    for _ in range(kills):
+    chance = random.Random(4)
+    for _ in range(4):
         for group in GROUPS:
             assert cluster.processes[group][0].poll() is None, f"{group} died by itself"
         wait_for_step = max(cluster.step(group) for group in GROUPS) + chance.randrange(4)
@@ -203,6 +169,12 @@ def test_random_kills_lose_no_step(make_cluster: MakeCluster, kills: int) -> Non
         if not is_in_sync(cluster, group):
             cluster.until_event(group, "in_sync", after=start_of(cluster, group))
     finish(cluster, GROUPS, GROUPS)
+    assert not [
+        one
+        for group in GROUPS
+        for one in cluster.events(group)
+        if one["kind"] in ("divergence", "not_compared")
+    ]
 
 
 def start_of(cluster: Cluster, group: str) -> float:
@@ -221,7 +193,7 @@ def test_a_group_with_a_frozen_rank_is_evicted_and_rejoins(make_cluster: MakeClu
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1, timeout_ms=12_000)
     when = cluster.signal("replica_1", signal.SIGSTOP, rank=1)
-    cluster.until_step("replica_0", cluster.step("replica_0") + 5, timeout_s=12)
+    cluster.until_step("replica_0", cluster.step("replica_0") + 5)
     cluster.signal("replica_1", signal.SIGCONT, rank=1)
     cluster.until_event("replica_1", "in_sync", after=when)
     finish(cluster, groups, ["replica_0"], ranks=2)

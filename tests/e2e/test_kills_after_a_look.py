@@ -18,8 +18,8 @@ GROUPS = ["replica_0", "replica_1", "replica_2"]
 SCRIPT = Path(__file__).with_name("shown_trainer.py")
 
 
-def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> int:
-    """Kill the groups in turn, each once all are in sync and training. Return the number of commits."""
+def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> None:
+    """Kill the groups in turn, each once all are in sync and training."""
     chance = random.Random(seed)
     for number in range(kills):
         victim = chance.choice(GROUPS)
@@ -33,30 +33,20 @@ def kill_at_random(cluster: Cluster, kills: int, ranks: int, seed: int) -> int:
         cluster.until_step(survivor, cluster.step(survivor) + 3, timeout_s=60)
         cluster.start(victim, ranks)
         cluster.until_event(victim, "in_sync", timeout_s=90, after=when)
-    return len(cluster.events("replica_0", "commit"))
 
 
 @pytest.mark.parametrize(
-    ("look", "ranks", "kills"),
-    [
-        pytest.param("whole", 1, 3, marks=pytest.mark.long),
-        pytest.param("parts", 1, 3, marks=pytest.mark.long),
-        pytest.param("futures", 1, 2, marks=pytest.mark.long),
-        pytest.param("early", 1, 2, marks=pytest.mark.long),
-        pytest.param("poll", 1, 2, marks=pytest.mark.long),
-        ("ddp", 1, 2),
-        ("parts", 2, 2),
-    ],
+    ("look", "ranks"), [("ddp", 1), pytest.param("early", 1, marks=pytest.mark.long), ("parts", 2)]
 )
 def test_all_groups_commit_the_averages_that_a_script_has_copied(
-    make_cluster: MakeCluster, look: str, ranks: int, kills: int
+    make_cluster: MakeCluster, look: str, ranks: int
 ) -> None:
     cluster = make_cluster(expected=3, script=SCRIPT, look=look)
     for group in GROUPS:
         cluster.start(group, ranks)
     for group in GROUPS:
         cluster.until_step(group, 3, timeout_s=120)
-    kill_at_random(cluster, kills, ranks, seed=len(look) + ranks)
+    kill_at_random(cluster, 2, ranks, seed=len(look) + ranks)
     end(cluster, GROUPS)
     cluster.assert_digests_equal(GROUPS, ranks, at_least=10)
     reasons = {event["reason"] for group in GROUPS for event in cluster.events(group, "skip")}

@@ -10,10 +10,10 @@ from cluster import MakeCluster, finish, started
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 SCRIPT = Path(__file__).parent / "loops_trainer.py"
-GROUPS = ["replica_0", "replica_1", "replica_2"]
+GROUPS = ["replica_0", "replica_1"]
 
 
-@pytest.mark.parametrize("loop", ["zero_grad last", "unfreeze", "one steps seldom"])
+@pytest.mark.parametrize("loop", ["unfreeze", "one steps seldom"])
 def test_a_restarted_group_is_bit_identical_for_each_kind_of_loop(
     make_cluster: MakeCluster, loop: str
 ) -> None:
@@ -23,13 +23,13 @@ def test_a_restarted_group_is_bit_identical_for_each_kind_of_loop(
     cluster.until_step("replica_0", cluster.step("replica_0") + 3)
     cluster.start("replica_1")
     cluster.until_event("replica_1", "in_sync", after=when)
-    finish(cluster, GROUPS, ["replica_0", "replica_2"])
+    finish(cluster, GROUPS, ["replica_0"])
 
 
 def test_a_group_that_bypasses_the_wrapper_reports_why_it_cannot_load_state(
     make_cluster: MakeCluster,
 ) -> None:
-    cluster = started(make_cluster, GROUPS[:2], script=SCRIPT, loop="bypass")
+    cluster = started(make_cluster, GROUPS, script=SCRIPT, loop="bypass")
     cluster.kill("replica_1")
     cluster.start("replica_1")
     assert cluster.wait("replica_1", 90) != 0

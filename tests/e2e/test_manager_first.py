@@ -3,7 +3,6 @@
 import json
 import os
 import socket
-import subprocess
 import sys
 from dataclasses import replace
 from datetime import timedelta
@@ -41,30 +40,19 @@ def torchrun(folder, flags):
     """Run one group of two ranks under torchrun."""
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
         variables = {"TORCHFT_LIGHTHOUSE": lighthouse.address(), "REPLICA_ID": "0", "NUM_REPLICA_GROUPS": "1"}
-        command = [
-            sys.executable,
-            "-m",
-            "torch.distributed.run",
-            "--nproc-per-node=2",
-            "--local-addr=127.0.0.1",
-        ]
+        command = [sys.executable, forks.TORCHRUN, "--nproc-per-node=2", "--local-addr=127.0.0.1"]
         command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
         command += [manager_first.__file__, str(folder), "1", *flags]
-        subprocess.run(command, env=os.environ | variables, check=True, timeout=280)
+        forks.run(command, env=os.environ | variables, check=True, timeout=280)
 
 
-@pytest.mark.parametrize(
-    "flags", [["--init"], pytest.param([], marks=pytest.mark.long)], ids=["later", "never"]
-)
-def test_a_manager_created_first_trains_under_the_launcher(tmp_path, flags):
-    launch(tmp_path, flags)
+def test_a_manager_created_first_trains_under_the_launcher(tmp_path):
+    launch(tmp_path, ["--init"])
     manager_first.assert_trained(tmp_path, 4)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("flags", [["--init"], []], ids=["later", "never"])
-def test_a_manager_created_first_trains_under_torchrun(tmp_path, flags):
-    torchrun(tmp_path, flags)
+def test_a_manager_created_first_trains_under_torchrun(tmp_path):
+    torchrun(tmp_path, [])
     manager_first.assert_trained(tmp_path, 2)
 
 
@@ -73,8 +61,7 @@ def test_a_rank_whose_store_never_starts_names_the_fix(monkeypatch):
     monkeypatch.setattr(deadlines, "RANKS_MEET", replace(deadlines.RANKS_MEET, s=1))
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
-        address = {"store_addr": "127.0.0.1", "store_port": unused.getsockname()[1]}
+        port = unused.getsockname()[1]
+        addresses = {"store_addr": "127.0.0.1", "store_port": port, "lighthouse_addr": f"127.0.0.1:{port}"}
         with pytest.raises(ConnectionError, match=r"rank 1 did not reach .* create a Manager on every rank"):
-            Manager(
-                rank=1, world_size=2, lighthouse_addr="127.0.0.1:9", timeout=timedelta(seconds=1), **address
-            )
+            Manager(rank=1, world_size=2, timeout=timedelta(seconds=1), **addresses)

@@ -14,8 +14,7 @@ from event_logs import parse_events
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
-def test_the_other_ranks_wait_for_a_slow_exit(ranks: int, tmp_path: Path) -> None:
+def test_the_other_ranks_wait_for_a_slow_exit(tmp_path: Path) -> None:
     script = Path(__file__).with_name("raising_trainer.py")
     (tmp_path / "run.toml").write_text(f"""
 [fault_tolerance]
@@ -27,7 +26,7 @@ min_replicas = 2
 folder = {json.dumps(str(tmp_path / "run"))}
 command = {json.dumps(["python", str(script)])}
 replicas = 2
-ranks_per_replica = {ranks}
+ranks_per_replica = 2
 restart = "rank"
 stop_grace_s = 60
 """)

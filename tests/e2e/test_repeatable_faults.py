@@ -20,23 +20,21 @@ def launch(folder, fault, *flags, groups=2):
     return status, (folder / "console").read_text()
 
 
-@pytest.mark.parametrize("groups", [2, pytest.param(1, marks=pytest.mark.long)])
-def test_a_repeated_exception_ends_the_run_with_its_traceback_and_loses_no_step(tmp_path, groups):
+def test_a_repeated_exception_ends_the_run_with_its_traceback_and_loses_no_step(tmp_path):
     autosave = f"--autosave={tmp_path}/saves"
-    status, console = launch(tmp_path, "raise", autosave, groups=groups)
+    status, console = launch(tmp_path, "raise", autosave)
     end = console.partition("every group has failed twice at the same step")[2]
     assert status == 1 and "Traceback (most recent call last)" in end and "in read_sample" in end, console
     assert "The checkpoint of step 6 is on disk" in end, console
     (tmp_path / "steps").unlink()
-    status, console = launch(tmp_path, "fixed", autosave, groups=groups)
+    status, console = launch(tmp_path, "fixed", autosave)
     assert status == 0 and (tmp_path / "steps").read_text().split()[0] == "7", console
     assert (tmp_path / "weight").read_text() == WEIGHT
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("groups", [1, 2])
-def test_a_repeated_hang_ends_the_run_at_the_scripts_own_timeout(tmp_path, groups):
-    status, console = launch(tmp_path, "hang", groups=groups)
+def test_a_repeated_hang_ends_the_run_at_the_scripts_own_timeout(tmp_path):
+    status, console = launch(tmp_path, "hang")
     end = console.partition("every group has failed twice at the same step")[2]
     assert status == 1 and "in read_sample" in end, console
     assert "8 s (the timeout of the script's process group)" in end, console

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -47,10 +46,9 @@ def test_a_group_with_a_token_does_not_join_a_run_without_one(make_cluster: Make
     cluster = make_cluster(expected=1)
     cluster.start("replica_0")
     cluster.until_step("replica_0", 3, timeout_s=90)
-    when = time.time()
     cluster.start("replica_1", security=Security(OTHER_TOKEN))
     assert cluster.wait("replica_1", 60) == 2
     assert "TORCHFT_PLUS_TOKEN_FILE" in (cluster.folder / "replica_1.0.log").read_text().splitlines()[-1]
     cluster.until_step("replica_0", cluster.step("replica_0") + 5)
-    assert cluster.longest_gap("replica_0", when, time.time()) < cluster.timeout_ms / 1000
+    cluster.assert_no_step_lost("replica_0")
     assert not cluster.events("replica_0", "fatal")

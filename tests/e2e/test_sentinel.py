@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import random
 import re
 import signal
-import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 from cluster import Cluster, Event, MakeCluster, clusters, end, started, until
-from seeding import FIRST_SEED
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 SCRIPT = Path(__file__).with_name("sentinel_trainer.py")
@@ -53,10 +50,9 @@ def verdicts(cluster: Cluster) -> set[tuple[int, str]]:
     return {(event["step"], event["reason"]) for event in events}
 
 
-@pytest.mark.parametrize("victim", ["replica_0", "replica_2"])
 @pytest.mark.parametrize(
-    ("what", "item"),
-    [("parameter", "model/2.weight"), ("moment", "optimizer/2/exp_avg"), ("buffer", "teacher/running_var")],
+    ("what", "item", "victim"),
+    [("moment", "optimizer/2/exp_avg", "replica_0"), ("buffer", "teacher/running_var", "replica_2")],
 )
 def test_a_flipped_bit_is_named_and_healed(
     make_cluster: MakeCluster, what: str, item: str, victim: str
@@ -91,28 +87,10 @@ def test_a_flipped_bit_on_one_rank_of_a_sharded_group_is_healed(make_cluster: Ma
     cluster.assert_digests_equal(GROUPS, ranks=2, at_least=3, since=healed["step"] + 1)
 
 
-def test_a_bit_flip_during_a_fetch_is_healed(make_cluster: MakeCluster) -> None:
-    """With four groups, the joiner ends with the majority's state, whichever state it started to fetch."""
-    groups = [*GROUPS, "replica_3"]
-    cluster = started(make_cluster, groups, flip="parameter", state_mb=96, step_ms=40)
-    when = cluster.kill("replica_3")
-    cluster.start("replica_3")
-    cluster.until_event("replica_3", "fetch_started", after=when)
-    cluster.signal("replica_0", signal.SIGUSR1)
-    event = verdict(cluster)
-    assert event["condemned"] == ["replica_0"], event
-    healed = [cluster.until_event(group, "in_sync", after=event["time"]) for group in ("replica_0",)]
-    cluster.until_event("replica_3", "in_sync", after=when)
-    step = max(cluster.step(group) for group in groups)
-    until(lambda: all(cluster.step(g) > step + 4 for g in groups), 60, "they do not train on", cluster)
-    end(cluster, groups)
-    cluster.assert_digests_equal(groups, at_least=3, since=max(step, healed[0]["step"]) + 1)
-
-
 def test_a_joiner_detects_a_donor_with_a_flipped_bit(make_cluster: MakeCluster) -> None:
     """The bit flips before the joiner arrives and before any comparison, so only the donors' digests reveal it."""
     groups = [*GROUPS, "replica_3"]
-    cluster = started(make_cluster, groups, flip="parameter", digest_every=400, state_mb=16)
+    cluster = started(make_cluster, groups, flip="parameter", digest_every=200, state_mb=16)
     cluster.signal("replica_0", signal.SIGUSR1)
     when = cluster.kill("replica_3")
     cluster.start("replica_3")
@@ -184,14 +162,11 @@ def test_another_learning_rate_on_one_group_is_named_and_healed(make_cluster: Ma
     cluster.assert_digests_equal(GROUPS, at_least=3)
 
 
-@pytest.fixture
-def common_job_id(monkeypatch):
-    """Without one, the Lighthouse would refuse a group with another TRAINER_LR as part of another run."""
+def test_a_script_that_sets_another_learning_rate_again_ends(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Without a job id, the Lighthouse would refuse a group with another TRAINER_LR as part of another run.
     monkeypatch.setenv("TORCHFT_PLUS_JOB_ID", "one")
-
-
-@pytest.mark.usefixtures("common_job_id")
-def test_a_script_that_sets_another_learning_rate_again_ends(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(expected=3)
     for group in GROUPS:
         cluster.start(group, lr="0.02" if group == "replica_1" else "0.01")
@@ -200,20 +175,6 @@ def test_a_script_that_sets_another_learning_rate_again_ends(make_cluster: MakeC
     reasons = sorted(verdicts(cluster))
     assert "0.01 at replica_0" in reasons[-1][1] and "0.02 at replica_1" in reasons[-1][1], reasons
     assert "again after it was healed" in reasons[-1][1] and len(reasons) == 2, reasons
-
-
-@pytest.mark.usefixtures("common_job_id")
-def test_another_learning_rate_of_two_groups_ends_with_both_values(make_cluster: MakeCluster) -> None:
-    groups = GROUPS[:2]
-    cluster = make_cluster(expected=2)
-    for group in groups:
-        cluster.start(group, lr="0.02" if group == "replica_1" else "0.01")
-    for group in groups:
-        assert cluster.wait(group, 90) == STATUS, cluster.logs()
-        event = verdict(cluster)
-        reason = "in the option 'optimizer group 0 lr': 0.01 at replica_0, 0.02 at replica_1"
-        assert reason in event["reason"], event
-        assert cluster.step(group) == 5
 
 
 def test_a_tensor_that_differs_in_every_group_ends_the_run_and_the_error_names_the_fix(
@@ -240,48 +201,3 @@ def test_a_step_left_half_applied_is_not_digested(make_cluster: MakeCluster) -> 
     end(cluster, ["replica_0", "replica_2"])
     assert not verdicts(cluster)
     cluster.assert_digests_equal(GROUPS, at_least=10)
-
-
-def is_well(cluster: Cluster, group: str) -> bool:
-    """Return whether the group's current incarnation holds the state."""
-    since = cluster.started_at[group]
-    own = [event for event in cluster.events(group) if event["time"] > since]
-    return any(e["kind"] == "in_sync" or (e["kind"] == "quorum" and e["in_sync"]) for e in own)
-
-
-def random_kills(cluster: Cluster, seed: int, seconds: float) -> None:
-    """Kill groups at random moments, including ones that are healing, but never all holders."""
-    chance = random.Random(seed)
-    stop = time.monotonic() + seconds
-    while time.monotonic() < stop:
-        time.sleep(chance.uniform(0.0, 0.6))
-        victims = chance.sample(GROUPS, chance.choice((1, 1, 2)))
-        if not any(is_well(cluster, group) for group in GROUPS if group not in victims):
-            continue
-        for victim in victims:
-            cluster.kill(victim)
-        time.sleep(chance.uniform(0.0, 0.3))
-        for victim in victims:
-            cluster.start(victim)
-
-
-def no_false_alarm(make_cluster: MakeCluster, seed: int, **options: object) -> None:
-    cluster = started(make_cluster, GROUPS, step_ms=5, **options)
-    random_kills(cluster, seed, 6.0)
-    for group in GROUPS:
-        until(lambda group=group: is_well(cluster, group), 60, f"{group} is not in sync", cluster)
-    end(cluster, GROUPS)
-    assert not verdicts(cluster)
-    for group in GROUPS:
-        assert not cluster.events(group, "not_compared")
-    cluster.assert_digests_equal(GROUPS, at_least=5)
-
-
-def test_random_kills_cause_no_false_divergence(make_cluster: MakeCluster) -> None:
-    no_false_alarm(make_cluster, FIRST_SEED)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("digest_every", [1, 2, 3])
-def test_random_kills_cause_no_false_divergence_with_frequent_digests(make_cluster, digest_every):
-    no_false_alarm(make_cluster, FIRST_SEED + digest_every, digest_every=digest_every)

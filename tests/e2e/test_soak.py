@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import forks
 import pytest
+from benchmarks.harness.supervised import children_of
 from cluster import ROOT, until
 from event_logs import parse_events
 
@@ -31,7 +33,7 @@ max_group_failures = 1000
 GROUPS = ["replica_0", "replica_1", "replica_2"]
 TRAINER = {"STEP_MS": 30, "NAN_EVERY": 47, "SAVE_EVERY": 70, "VALIDATE_EVERY": 110, "SAVE_MS": 400}
 FAULTS = ["kill", "full disk", "lighthouse", "terminate", "kill", "kill", "kill", "kill"]
-FAULT_COUNT = int(os.environ.get("SOAK_FAULTS", "16"))
+FAULT_COUNT = int(os.environ.get("SOAK_FAULTS", "4"))
 """scripts/soak sets a large number."""
 
 
@@ -44,6 +46,12 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         pytest.skip("no file system can be mounted here")
     yield path
     subprocess.run(["umount", "-l", path], check=True)
+
+
+def descendants(pid: int) -> Iterator[int]:
+    for child in children_of(pid):
+        yield child
+        yield from descendants(child)
 
 
 @dataclass
@@ -71,10 +79,10 @@ class Soak:
         settings = {**TRAINER, "STOP": self.stop, "COPIES": self.copies}
         environment = {f"TRAINER_{name}": str(value) for name, value in settings.items()}
         environment["PYTHONPATH"] = f"{ROOT}:{Path(__file__).parent}"
-        command = [sys.executable, "-m", "torchft_plus", "run", home / "run.toml"]
-        command += ["--launch.folder", disk / "run"]
+        command = [sys.executable, forks.LAUNCHER, "run", str(home / "run.toml")]
+        command += ["--launch.folder", str(disk / "run")]
         with self.output.open("w") as file:
-            self.launcher = subprocess.Popen(command, env=os.environ | environment, stdout=file, stderr=file)
+            self.launcher = forks.Popen(command, env=os.environ | environment, stdout=file, stderr=file)
 
     def read_events(self) -> None:
         for path in self.copies.glob("*.jsonl"):
@@ -118,8 +126,7 @@ class Soak:
                 ballast.write_bytes(bytes(16 << 20))
             self.train(20)  # Enough events to fill the last page of each log.
         if fault in ("lighthouse", "full disk"):
-            command = ["pgrep", "-P", str(self.launcher.pid), "-f", " -m lighthouse "]
-            os.kill(int(subprocess.check_output(command)), signal.SIGKILL)
+            os.kill(self.lighthouse_pid(), signal.SIGKILL)
         os.kill(old.pid, signal.SIGTERM if fault == "terminate" else signal.SIGKILL)
         self.wait_until(
             lambda: self.newest(victim) is not old and self.newest(victim).step,
@@ -128,6 +135,17 @@ class Soak:
         ballast.unlink(missing_ok=True)
         self.train(2)
         self.injected[fault] += 1
+
+    def lighthouse_pid(self) -> int:
+        """Find it by its store, because a forked process has no command line of its own."""
+        store, found = str(self.disk / "run/lighthouse.sqlite"), set()
+        for pid in descendants(self.launcher.pid):
+            for link in Path(f"/proc/{pid}/fd").glob("*"):
+                with contextlib.suppress(OSError):
+                    if os.readlink(link) == store:
+                        found.add(pid)
+        (pid,) = found
+        return pid
 
     def footprints(self) -> list[tuple[int, int]]:
         """Return the memory in MB and the open files of the launcher, and of the group that is never killed."""
@@ -146,12 +164,8 @@ class Soak:
 
 
 @pytest.mark.timeout(300 + 60 * FAULT_COUNT)
-@pytest.mark.parametrize(
-    "count", [4, pytest.param(FAULT_COUNT, marks=pytest.mark.long)], ids=["short", "full"]
-)
-def test_every_fault_is_survived_and_reported_and_nothing_grows(
-    count: int, tmp_path: Path, disk: Path
-) -> None:
+def test_every_fault_is_survived_and_reported_and_nothing_grows(tmp_path: Path, disk: Path) -> None:
+    count = FAULT_COUNT
     soak, footprints = Soak(tmp_path, disk), []
     try:
         soak.train(3)

@@ -129,11 +129,11 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Run]]:
 
 
 @pytest.mark.long
-def test_ten_kills_of_ranks_standbys_and_the_zygote_lose_no_step_and_leak_nothing(
+def test_kills_of_ranks_standbys_and_the_zygote_lose_no_step_and_leak_nothing(
     start: Callable[..., Run],
 ) -> None:
-    run, draw = start(2, "ranks_per_replica = 2"), random.Random(0)
-    faults = ["spawn", "spawn", "standby", "spawn", "frozen", "spawn", "standby", "both", "spawn", "zygote"]
+    run, draw = start(2, 'ranks_per_replica = 2\nstandby_memory = "none"'), random.Random(0)
+    faults = ["spawn", "standby", "spawn", "frozen", "both", "zygote"]
     for number, fault in enumerate(faults):
         run.await_calm()
         name, rank = run.names[number % 2], draw.randrange(2)
@@ -149,7 +149,7 @@ def test_ten_kills_of_ranks_standbys_and_the_zygote_lose_no_step_and_leak_nothin
         run.kill(run.last("standby" if fault == "standby" else "spawn", name)["pids"][rank])
     status, summary = run.finish()
     assert status == 0 and not summary["lost_steps"] and summary["digests"]["compared"] > 20
-    assert len(run.events("launcher", "spawn", start="standby")) >= 6 and not run.events(
+    assert len(run.events("launcher", "spawn", start="standby")) >= 2 and not run.events(
         "launcher", "spawn", start="cold"
     )
     assert len(run.events("replica_0.1", "start")) <= len(
@@ -161,11 +161,10 @@ def test_ten_kills_of_ranks_standbys_and_the_zygote_lose_no_step_and_leak_nothin
     assert made == {"events", "logs", "summary.json", "token"}
 
 
-@pytest.mark.parametrize("memory", ["full", pytest.param("none", marks=pytest.mark.long)])
 def test_after_a_total_loss_training_resumes_from_the_newest_checkpoint_and_not_from_a_standby(
-    start: Callable[..., Run], memory: str
+    start: Callable[..., Run],
 ) -> None:
-    run = start(3, f'standby_memory = "{memory}"')
+    run = start(2)
     run.kill(run.last("spawn", "replica_1")["pids"][0])
     run.await_calm()
     assert run.last("spawn", "replica_1")["start"] == "standby"

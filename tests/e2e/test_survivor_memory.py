@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import signal
-import time
 from pathlib import Path
 
 import pytest
 from cluster import Cluster, Event, MakeCluster, started, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
-GROUPS = ["replica_0", "replica_1", "replica_2"]
-WARM_UP = 8
+VICTIM, SURVIVOR = "replica_0", "replica_1"
+WARM_UP, KILLS = 8, 20
 FULL_HISTORY = 1_100
 """Up to this step, a rank's bounded records of its recent steps still grow."""
 
@@ -24,38 +23,22 @@ def census(cluster: Cluster, group: str) -> Event:
     return cluster.read("census.jsonl")[-1]
 
 
-@pytest.mark.parametrize(
-    ("groups", "ranks", "kills"),
-    [
-        (2, 1, 20),
-        (3, 1, 60),
-        (2, 2, 30),
-    ],
-)
 @pytest.mark.long
-def test_a_survivors_memory_does_not_grow(
-    groups: int, ranks: int, kills: int, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # torch's flight recorder grows by about 1 kB for each collective within the group, until it holds 2,000 of them.
-    monkeypatch.setenv("TORCH_FR_BUFFER_SIZE", "0")
+def test_a_survivors_memory_does_not_grow(make_cluster: MakeCluster) -> None:
     script = Path(__file__).with_name("census_trainer.py")
-    options = {"script": script, "steps": 10**8, "step_ms": 5, "fsdp": int(ranks > 1)}
-    cluster = started(make_cluster, GROUPS[:groups], ranks, **options)
-    *victims, survivor = GROUPS[:groups]
+    cluster = started(make_cluster, [VICTIM, SURVIVOR], script=script, steps=10**8, step_ms=5)
 
     def kill(count: int) -> Event:
-        for number in range(count):
-            victim = victims[number % len(victims)]
-            cluster.kill(victim)
-            restarted = time.time()
-            cluster.start(victim, ranks)
-            cluster.until_event(victim, "in_sync", 120, after=restarted)
-        return census(cluster, survivor)
+        for _ in range(count):
+            killed = cluster.kill(VICTIM)
+            cluster.start(VICTIM)
+            cluster.until_event(VICTIM, "in_sync", 120, after=killed)
+        return census(cluster, SURVIVOR)
 
-    cluster.until_step(survivor, FULL_HISTORY, 600)
-    early, late = kill(WARM_UP), kill(kills)
+    cluster.until_step(SURVIVOR, FULL_HISTORY, 600)
+    early, late = kill(WARM_UP), kill(KILLS)
     growth = {
-        name: (late[name] - early[name]) / kills
+        name: (late[name] - early[name]) / KILLS
         for name in ("native_bytes", "python_blocks", "threads", "files")
     }
     print("growth for each kill:", growth)

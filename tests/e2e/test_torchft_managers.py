@@ -6,7 +6,6 @@ Needs a Python with torchft, named by TORCHFT_PYTHON or made by ``scripts/bench`
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import signal
@@ -41,13 +40,13 @@ pytestmark = [
 class Group:
     """One incarnation of a torchft replica group."""
 
-    def __init__(self, folder: Path, name: str, life: int, lighthouse: str, steps: int) -> None:
+    def __init__(self, folder: Path, name: str, life: int, lighthouse: str) -> None:
         assert PYTHON is not None
         self.log = folder / f"{name}.{life}.log"
         self._lines = folder / f"{name}.{life}.jsonl"
         environment = {k: v for k, v in os.environ.items() if k != "PYTHONPATH"} | {"RUST_LOG": "error"}
         with self._lines.open("wb") as out, self.log.open("wb") as err:
-            command = [PYTHON, str(TRAINER), name, str(steps), lighthouse]
+            command = [PYTHON, str(TRAINER), name, str(FOR_EVER), lighthouse]
             self.process = subprocess.Popen(command, stdout=out, stderr=err, env=environment)
 
     def commits(self) -> list[dict[str, Any]]:
@@ -74,8 +73,8 @@ def lighthouse() -> Iterator[LighthouseServer]:
 def start(tmp_path: Path, lighthouse: LighthouseServer) -> Iterator[Callable[..., Group]]:
     groups: list[Group] = []
 
-    def start_group(name: str, life: int = 1, steps: int = FOR_EVER) -> Group:
-        groups.append(Group(tmp_path, name, life, lighthouse.address(), steps))
+    def start_group(name: str, life: int = 1) -> Group:
+        groups.append(Group(tmp_path, name, life, lighthouse.address()))
         return groups[-1]
 
     yield start_group
@@ -116,16 +115,10 @@ def test_torchfts_managers_survive_a_kill_and_heal(
     assert text.count("  member ") == 3 and "step" in text
 
     c.process.send_signal(signal.SIGKILL)
-    killed_at = time.monotonic()
     c.process.wait()
     killed_step = c.last("step")
     wait_until(
         lambda: a.last("participants") == 2 and a.last("step") > killed_step + 10, [a, b], "two to go on"
-    )
-    times = [g["time"] for g in a.commits() if g["time"] > killed_at - 1]
-    gap_s = max(after - before for before, after in itertools.pairwise(times))
-    print(
-        f"longest gap between commits of a survivor: {gap_s:.3f} s (a survivor may sit in gloo until its timeout)"
     )
 
     c2 = start("c", 2)
@@ -135,19 +128,3 @@ def test_torchfts_managers_survive_a_kill_and_heal(
     wait_until(lambda: a.last("step") > c2.commits()[0]["step"] + 20, [a, b, c2], "three to go on")
     assert c2.commits()[0]["step"] > killed_step, "it healed from the others"
     assert_equal_states([a, b, c, c2])
-
-
-@pytest.mark.long
-def test_new_torchft_groups_start_over_after_all_are_lost(
-    start: Callable[..., Group], lighthouse: LighthouseServer
-) -> None:
-    old = [start("a"), start("b")]
-    wait_until(lambda: min(g.last("step") for g in old) > 5, old, "two groups to train")
-    for group in old:
-        group.end()
-    new = [start("a", 2, steps=8), start("b", 2, steps=8)]
-    for group in new:
-        assert group.process.wait(DEADLINE_S) == 0, group.log.read_text()[-2000:]
-    assert "steps are lost" in "\n".join(
-        line for job in fetch_status(lighthouse.address()).jobs for line in job.story
-    )

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
-from cluster import Cluster, clusters, finish, started
+from cluster import MakeCluster, finish, started
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
-@pytest.fixture
-def make(tmp_path: Path):
-    yield from clusters(tmp_path, Cluster)
-
-
-def test_survivors_lose_no_step_when_a_relay_and_the_root_die(make) -> None:
+def test_survivors_lose_no_step_when_a_relay_and_the_root_die(make_cluster: MakeCluster) -> None:
     groups = list("abcdefghijk")
-    cluster = started(make, groups, timeout_ms=120_000, step_ms=100)
+    cluster = started(make_cluster, groups, timeout_ms=120_000, step_ms=100)
     root, relay, *others = cluster.events("a", "quorum")[-1]["members"]
     for victim in (relay, root):
         killed = cluster.kill(victim)

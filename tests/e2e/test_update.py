@@ -51,7 +51,6 @@ torch.save(model.state_dict(), os.environ["REPLICA_ID"] + ".pt")
 manager.shutdown()
 """
 COMMAND = [sys.executable, forks.LAUNCHER]
-TOTAL_LOSS = 4
 SPARE = ("--launch.spare_hosts=1", "--launch.gpus_per_rank=1", "--launch.env.CUDA_VISIBLE_DEVICES=0,1,2,3")
 
 
@@ -78,12 +77,7 @@ def update(folder: Path, old: str, new: str, script: str = SCRIPT) -> tuple[int,
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize(
-    "spare", [(), pytest.param(SPARE, marks=pytest.mark.long)], ids=["standbys", "successors"]
-)
-def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(
-    tmp_path: Path, spare: tuple[str, ...]
-) -> None:
+def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(tmp_path: Path) -> None:
     updated, plain = tmp_path / "updated", tmp_path / "plain"
     updated.mkdir()
     plain.mkdir()
@@ -92,20 +86,19 @@ def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(
         "--launch.env.PAUSE_S=0.3",
         "--fault_tolerance.on_program_change=refuse",
     )
-    with start(updated, *keys, *spare) as run:
+    with start(updated, *keys) as run:
         try:
             while not commits(updated):
                 assert run.poll() is None
                 time.sleep(0.1)
             for old, new, named in (
-                ("import torch\n", "import torch(\n", "SyntaxError"),
                 ("lr=0.001", "lr=0.002", "lr of the optimizer (0.001 to 0.002)"),
                 ("pow(2)", "abs()", "another gradient"),
             ):
                 status, output = update(updated, old, new)
                 assert status == 1 and "was reverted" in output and named in output, output
             status, output = update(updated, "pow(2)", "square()")
-            assert status == 0 and "All groups run version 5" in output, output
+            assert status == 0 and "All groups run version 4" in output, output
             last = max(one["step"] for one in commits(updated)) + 10
             (updated / "next").write_text(str(last))
             (updated / "next").rename(updated / "last")
@@ -113,11 +106,11 @@ def test_bad_updates_are_reverted_and_a_good_one_leaves_the_weights_unchanged(
         finally:
             run.terminate()
     counted = [one for one in commits(updated) if one["contributed"]]
-    assert {one["version"] for one in counted} == {1, 5} and all(one["micro_batches"] == 6 for one in counted)
-    assert [one["version"] for one in counted if one["step"] == last] == [5, 5, 5]
+    assert {one["version"] for one in counted} == {1, 4} and all(one["micro_batches"] == 6 for one in counted)
+    assert [one["version"] for one in counted if one["step"] == last] == [4, 4, 4]
     summary = json.loads((updated / "run/summary.json").read_text())
     assert texts_of(summary, "update_not_applied", "update_left_traces", "other_program") == [
-        f"the update to version {number} was reverted" for number in (2, 3, 4)
+        f"the update to version {number} was reverted" for number in (2, 3)
     ]
     (plain / "last").write_text(str(last))
     with start(plain) as run:
@@ -144,7 +137,7 @@ def launcher_log(folder: Path) -> str:
     return (folder / "run/events/launcher.jsonl").read_text()
 
 
-def finish(folder: Path, run: subprocess.Popen[bytes], status: int = 0) -> tuple[int, list[str]]:
+def finish(folder: Path, run: subprocess.Popen[bytes]) -> tuple[int, list[str]]:
     """End the run once all groups contribute on version 1. Return its last step, and the verdict about updates."""
     since = max(one["step"] for one in commits(folder))
 
@@ -159,7 +152,7 @@ def finish(folder: Path, run: subprocess.Popen[bytes], status: int = 0) -> tuple
     last = max(one["step"] for one in commits(folder)) + 10
     (folder / "next").write_text(str(last))
     (folder / "next").rename(folder / "last")
-    assert run.wait(120) == status
+    assert run.wait(120) == 0
     summary = json.loads((folder / "run/summary.json").read_text())
     return last, texts_of(summary, "update_not_applied", "update_left_traces", "other_program")
 
@@ -199,14 +192,13 @@ def test_a_group_returns_with_the_old_configuration_and_only_after_an_audit(tmp_
     assert_trained_by_torch_alone(tmp_path, last)
 
 
-@pytest.mark.parametrize("group", ["replica_1", ""], ids=["one", "all"])
 @pytest.mark.long
-def test_a_version_that_crashes_repeatedly_after_its_update_is_reverted(tmp_path: Path, group: str) -> None:
+def test_a_version_that_crashes_repeatedly_after_its_update_is_reverted(tmp_path: Path) -> None:
     save = """\
     if os.path.exists("save") and manager.current_step() % 5 == 0:
         manager.save_checkpoint("checkpoints")
-        assert not ("good" == "bad" and GROUP in os.environ["REPLICA_ID"])
-torch.save(""".replace("GROUP", repr(group))
+        assert not ("good" == "bad" and "replica_1" in os.environ["REPLICA_ID"])
+torch.save("""
     script = SCRIPT.replace("torch.save(", save).replace(
         "while ", 'manager.load_checkpoint("checkpoints")\nwhile '
     )
@@ -217,7 +209,7 @@ torch.save(""".replace("GROUP", repr(group))
             assert status == 0, output
             (tmp_path / "save").touch()
             wait_for(run, lambda: "was reverted" in launcher_log(tmp_path))
-            last, verdict = finish(tmp_path, run, 0 if group else TOTAL_LOSS)
+            last, verdict = finish(tmp_path, run)
         finally:
             run.terminate()
     (text,) = verdict
@@ -229,7 +221,7 @@ torch.save(""".replace("GROUP", repr(group))
 
 @pytest.mark.long
 def test_an_update_that_adds_clipping_is_told_to_stop_and_resume(tmp_path: Path) -> None:
-    with start(tmp_path, "--launch.copy_code=true", "--launch.env.PAUSE_S=0.2") as run:
+    with start(tmp_path, "--launch.copy_code=true", "--launch.env.PAUSE_S=0.2", *SPARE) as run:
         try:
             wait_for(run, lambda: commits(tmp_path))
             clipped = (

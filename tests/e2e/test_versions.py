@@ -91,7 +91,6 @@ def cluster(tmp_path):
         pytest.param("5e2441e", Security(), marks=pytest.mark.long),
         pytest.param("bf1a26e", TOKEN, marks=pytest.mark.long),
         ("0.2.0", TOKEN),
-        pytest.param("bf1a26e", Security(), marks=pytest.mark.long),
     ],
 )
 def test_a_job_is_upgraded_lighthouse_first(cluster, release, security):

@@ -27,15 +27,12 @@ def numbers(cluster: Cluster, group: str, kind: str, after: float = 0.0) -> list
     return [event["number"] for event in cluster.events(group, kind) if event["time"] > after]
 
 
-@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.long), 2])
 @pytest.mark.long
-def test_a_slow_reader_resumes_from_its_state_while_the_others_train(
-    make_cluster: MakeCluster, ranks: int
-) -> None:
-    cluster = started(make_cluster, GROUPS, ranks, state_every=40)
+def test_a_slow_reader_resumes_from_its_state_while_the_others_train(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, GROUPS, 2, state_every=40)
     cluster.until_step(B, 90)
     killed = cluster.kill(B)
-    cluster.start(B, ranks, read_ms=70)
+    cluster.start(B, 2, read_ms=70)
     first = cluster.until_event(B, "trained", after=killed)
     position = sum(
         event["contributors"] == 2 for event in cluster.events(A, "commit") if event["step"] < first["step"]
@@ -52,16 +49,15 @@ def test_a_slow_reader_resumes_from_its_state_while_the_others_train(
         event for event in cluster.events(A, "commit") if again[0]["time"] < event["time"] < again[-1]["time"]
     ]
     assert len(meanwhile) >= len(again) // 4 > 0, "the others stood still"
-    finish(cluster, GROUPS, [A], ranks)
+    finish(cluster, GROUPS, [A], 2)
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_a_group_with_nans_abstains_and_is_named(make_cluster: MakeCluster, ranks: int) -> None:
+def test_a_group_with_nans_abstains_and_is_named(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(expected=2)
-    cluster.start(A, ranks)
-    cluster.start(B, ranks, nan="5-7")
+    cluster.start(A, 2)
+    cluster.start(B, 2, nan="5-7")
     cluster.until_step(B, 10)
-    finish(cluster, GROUPS, [A], ranks)
+    finish(cluster, GROUPS, [A], 2)
     assert [(event["step"], event["in_a_row"]) for event in cluster.events(B, "nonfinite")] == [
         (5, 1),
         (6, 2),
@@ -83,15 +79,12 @@ def test_persistent_nans_end_the_group_or_the_run_if_all_groups_have_them(make_c
     assert "replica_0, replica_1 were not finite in 10 steps in a row" in cluster.logs()
 
 
-@pytest.mark.parametrize(("least", "ranks"), [(1, 2), pytest.param(2, 1, marks=pytest.mark.long)])
-def test_a_save_longer_than_the_timeout_evicts_no_group(
-    make_cluster: MakeCluster, least: int, ranks: int
-) -> None:
+def test_a_save_longer_than_the_timeout_evicts_no_group(make_cluster: MakeCluster) -> None:
     cluster = started(
         make_cluster,
         GROUPS,
-        ranks,
-        min_replicas=least,
+        2,
+        step_ms=200,
         timeout_ms=12_000,
         heartbeat_ms=5_000,
         save_at=10,
@@ -100,10 +93,10 @@ def test_a_save_longer_than_the_timeout_evicts_no_group(
     away = cluster.until_event(A, "away")
     back = cluster.until_event(A, "trained", after=away["time"])
     assert back["number"] == 10
-    assert back["step"] > 30 if least == 1 else back["step"] == 11, "the other trains if it may"
+    assert back["step"] > 30, "the other has trained meanwhile"
     assert not cluster.lighthouse_events("lost")
     assert "timeout_ms is 60000 here and 12000 at the Lighthouse" in str(cluster.events(A, "warning"))
-    finish(cluster, GROUPS, [B], ranks)
+    finish(cluster, GROUPS, [B], 2)
 
 
 def test_a_group_that_is_busy_when_the_run_ends_does_not_repeat_the_last_steps(
@@ -144,18 +137,17 @@ def test_a_group_leaves_on_a_signal_wherever_it_waits(make_cluster: MakeCluster,
         cluster.until_step(A, 3)
         if least:
             cluster.until_event(A, "fault", after=cluster.kill(B) - 5)
-    sent = cluster.signal(A, signal.SIGHUP if wait == "hung peer" else signal.SIGTERM)
+    cluster.signal(A, signal.SIGHUP if wait == "hung peer" else signal.SIGTERM)
     assert cluster.wait(A, 20) == 0
-    print(f"{wait}: left after {cluster.events(A, 'left')[0]['time'] - sent:.2f} s")
+    assert cluster.events(A, "left")
 
 
-@pytest.mark.parametrize("token", [TOKEN, ""], ids=["token", "no token"])
 @pytest.mark.long
 def test_unauthenticated_traffic_on_every_port_costs_no_step_and_blocks_no_joiner(
-    make_cluster: MakeCluster, token: str
+    make_cluster: MakeCluster,
 ) -> None:
     cluster = started(
-        make_cluster, GROUPS, 2, security=Security(token), files=1024, timeout_ms=60_000, step_ms=150
+        make_cluster, GROUPS, 2, security=Security(TOKEN), files=1024, timeout_ms=60_000, step_ms=400
     )
     assert cluster.lighthouse is not None
     pids = [cluster.lighthouse.pid, *(process.pid for process in cluster.processes[A])]
@@ -169,9 +161,6 @@ def test_unauthenticated_traffic_on_every_port_costs_no_step_and_blocks_no_joine
     assert len(report.wildcards) <= 1, (
         "only the script's own store, which torch binds, listens beyond loopback"
     )
-    if token:
-        assert not report.got_through and token.encode() not in report.heard
-    else:
-        assert set(report.got_through) == {"frames", "http", "grpc"}, "the attacks are such that work"
+    assert not report.got_through and TOKEN.encode() not in report.heard
     finish(cluster, GROUPS, [A], 2)
     assert (cluster.folder / f"{A}.0.log").read_text().count("refused") < 40

@@ -5,13 +5,11 @@ TRAINER_WIDTH (of the model), TRAINER_STATE_MB (ballast in the state), TRAINER_S
 does not fetch it), TRAINER_TIMEOUT_MS, TRAINER_FSDP (1: FSDP2 inside the group), TRAINER_CHECKPOINT_EVERY (every N
 steps a checkpoint is written to the folder TRAINER_CHECKPOINTS, and loaded at the start; 0: never),
 TRAINER_LEAVE_PATIENCE_MS (how long a group that is asked to leave waits for the others),
-TRAINER_GIL_DEADLOCK_AFTER (after contributing to N steps this process holds the GIL forever; 0: never),
 TRAINER_PROCESS_GROUP (the backend between groups).
 """
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import os
 import sys
@@ -126,13 +124,10 @@ def main() -> None:
     if checkpoint_every:
         checkpoints.load()
     seed = sum(replica.encode())
-    deadlock_after, contributions = setting("GIL_DEADLOCK_AFTER", 0), 0
     while manager.current_step() < steps:
         before = manager.current_step()
         optimizer.zero_grad()  # starts the step
         time.sleep(setting("STEP_MS", 20) / 1000)
-        if deadlock_after and contributions == deadlock_after:
-            ctypes.PyDLL(None).sleep(1_000_000)
         generator = torch.Generator().manual_seed(seed * 100_003 + manager.current_step())
         batch = torch.randn(8, 16, generator=generator)
         loss = (wrapped(batch) - batch.sum(1, keepdim=True)).square().mean()
@@ -143,8 +138,6 @@ def main() -> None:
             optimizer.step()
         if manager.current_step() > before:
             scheduler.step()
-            if deadlock_after and manager.last_outcome.contributed:
-                contributions += 1
             if (
                 checkpoint_every
                 and manager.is_participating()

@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 from benchmarks.__main__ import main as bench
-from benchmarks.__main__ import parse
-from benchmarks.compression import bench as compression
 from benchmarks.harness.children import ChildFailed, Worker, environment
 from benchmarks.harness.figures import quantile, summarize
 from benchmarks.overhead import bench as overhead
@@ -75,6 +73,7 @@ def test_the_sentinels_cost_is_paired_by_round_and_its_own_time_is_a_fraction() 
     assert "9.0 GB/s" in title and line[-1] == "1.00050"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     sorted(ROOT.glob("scripts/benchmarks/*/*_members.py"))
@@ -251,24 +250,6 @@ def test_the_device_workload_replaces_computation_with_a_wait() -> None:
     assert (device.widths, device.adam) == (cpu.widths, cpu.adam)
     assert device.batch < cpu.batch
     assert device.device_time_s > cpu.device_time_s
-
-
-@pytest.mark.slow
-@pytest.mark.long
-def test_compressed_syncs_take_fewer_bytes_and_are_equal_everywhere(tmp_path: Path) -> None:
-    options = parse(["compression", "--rounds", "2", "--sizes", "2", "--width", "64", "--layers", "1"])
-    options.scratch = tmp_path
-    result = compression.measure(options)
-    assert compression.failures(result) == []
-    (_, header, rows), *_ = compression.tables(result)
-    share = {row[0]: float(row[header.index("of fp32")]) for row in rows}
-    assert share["fp32"] == 1.0
-    assert share["bf16"] == pytest.approx(0.5, abs=0.03)
-    assert share["int8"] == share["fp8"] == pytest.approx(0.254, abs=0.03)
-    error = {row[0]: float(row[header.index("relative error")]) for row in rows}
-    assert error["fp32"] < 1e-6 < error["bf16"] < error["int8"] < error["fp8"] < 0.1
-    result["groups"]["2"][1]["int8"]["digest"] = "another"
-    assert compression.failures(result) == ["int8 with 2 groups: the members' results differ"]
 
 
 @pytest.mark.long

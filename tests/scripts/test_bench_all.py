@@ -83,7 +83,7 @@ def _supervise(folder: Path, deadline_s: float, deaf: str, seconds: float) -> tu
 @pytest.mark.long
 @pytest.mark.parametrize("deaf", ["deaf", "hearing"])
 def test_a_hung_bench_is_killed_with_all_its_children(tmp_path: Path, deaf: str) -> None:
-    (status, timed_out, left_behind), child = _supervise(tmp_path, 8.0, deaf, 600.0)
+    (status, timed_out, left_behind), child = _supervise(tmp_path, 3.0, deaf, 600.0)
     assert timed_out
     assert status != 0
     assert left_behind == 1

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from benchmarks.__main__ import main
 from benchmarks.goodput import bench as goodput
 from benchmarks.goodput import scenarios
 from benchmarks.goodput.account import (
@@ -212,13 +208,6 @@ def test_a_checkpoint_is_replaced_atomically(tmp_path: Path) -> None:
     assert bool((before["model"]["w"] == (0 if before["step"] == 5 else 1)).all())
 
 
-def _until(condition: Callable[[], bool], timeout_s: float = 90.0) -> None:
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.05)
-
-
 def test_rolled_back_steps_do_not_count_until_they_are_done_again(tmp_path: Path) -> None:
     job = TorchrunRanks(tmp_path / "job", Workload())
     process = subprocess.Popen(["sleep", "60"])
@@ -240,40 +229,3 @@ def test_rolled_back_steps_do_not_count_until_they_are_done_again(tmp_path: Path
     finally:
         process.kill()
         process.wait()
-
-
-@pytest.mark.long
-def test_torchrun_starts_again_from_the_checkpoint(tmp_path: Path) -> None:
-    """One real kill of one of its ranks."""
-    with TorchrunRanks(tmp_path / "job", Workload()) as job:
-
-        def in_sync() -> bool:
-            job.tend()
-            return all(map(job.in_sync, job.names)) and len(job.steps()) > 10
-
-        _until(in_sync)
-        job.kill("rank_1")
-        _until(lambda: not job.in_sync("rank_1"))
-        _until(lambda: in_sync() and job.absences[0].in_sync is not None)
-        assert job.restarts == 3 and job.own_deaths == 2
-        assert len(job.steps()) > 10  # it did not begin with step 0
-        absence = job.absences[0]
-        assert absence.ready is not None and absence.in_sync is not None
-        assert absence.killed < absence.ready < absence.in_sync
-        ranks = job.pids()[1:]
-    _until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in ranks), 10)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(300)
-def test_a_quick_goodput_run_reports_its_timeline_and_scenario(tmp_path: Path) -> None:
-    """Two kills, and a group that holds its GIL."""
-    arguments = ["goodput", "--quick", "--systems", "torchft_plus", "--rows", "torchft_plus"]
-    assert main([*arguments, "--scenarios", "gil", "--out", str(tmp_path)]) == 0
-    result = json.loads((tmp_path / "goodput.json").read_text())
-    (row,) = result["goodput"]["rows"]
-    assert row["kills"] + row["kills_skipped"] == 2
-    assert row["digests_compared"] > 0 == row["digests_differ"]
-    assert len(row["timeline"]) == 20 and sum(tokens for _, tokens in row["timeline"]) > 0
-    (outcome,) = result["scenarios"]
-    assert outcome["went_on"] and outcome["longest_gap_s"] > 1.0

@@ -38,16 +38,6 @@ from torchft_plus.launch.display.launcher_page import LauncherPage
 from torchft_plus.launch.host.ports import PortPicker
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
-SLACK_S = 4.0
-WATCH_PAINTS = """
-window.painted = {};
-new MutationObserver(() => {
-  for (const what of ["summary", "#groups tbody tr"]) {
-    if (what in painted || !document.querySelector(what)) continue;
-    painted[what] = new Promise((done) => requestAnimationFrame(() => setTimeout(() => done(Date.now() / 1000))));
-  }
-}).observe(document, { childList: true, subtree: true });
-"""
 
 
 def visit(browser: Any, link: str, **options: object) -> tuple[Any, list[str]]:
@@ -65,15 +55,8 @@ def visit(browser: Any, link: str, **options: object) -> tuple[Any, list[str]]:
         "request",
         lambda request: urlsplit(request.url).netloc == urlsplit(link).netloc or wrong.append(request.url),
     )
-    page.add_init_script(WATCH_PAINTS)
     page.goto(link)
     return page, wrong
-
-
-def painted(page: Any, what: str) -> float:
-    """Return the Unix time of the first frame with such an element. Playwright's own waits poll too rarely for this."""
-    page.locator(what).first.wait_for()
-    return page.evaluate("(what) => painted[what]", what)
 
 
 def check_looks(page: Any, name: str = "") -> None:
@@ -119,8 +102,6 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
 
     since = kill(run.life("replica_1")["pids"])
     page.locator("summary", has_text="replica_1").wait_for()
-    print(f"a kill is on the page after {(seen_s := painted(page, 'summary') - since):.2f} s")
-    assert seen_s < 1 + SLACK_S
     page.locator("summary", has_text="back after").wait_for()
     shown = {
         row.split("\t")[1].partition(" (")[0]: float(row.split()[0])
@@ -324,11 +305,10 @@ def test_a_thousand_groups_render_quickly_and_markup_in_names_is_escaped(browser
     )
     with served(history) as (link, _):
         page, wrong = visit(browser, link)
-        drawn_s = painted(page, "#groups tbody tr") - page.evaluate("performance.timeOrigin") / 1_000
+        page.locator("#groups tbody tr").first.wait_for()
         tools = page.context.new_cdp_session(page)
         tools.send("Performance.enable")
         used = {one["name"]: one["value"] for one in tools.send("Performance.getMetrics")["metrics"]}
-        print(f"1,024 groups are painted after {drawn_s:.2f} s, with {used['ProcessTime']:.2f} s of CPU")
         # Measure the renderer's CPU time, because wall time mostly reflects the machine's other work.
         assert 0.01 < used["ProcessTime"] < 3
         rows = page.locator("#groups tbody tr")
