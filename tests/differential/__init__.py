@@ -1,10 +1,10 @@
 """The differential test: whatever fails, a job under torchft_plus leaves what it leaves under stock torchrun.
 
-``traits.py`` draws a case from a seed, and ``jobs/`` has its script for each front end. ``play.py`` runs that twice,
+``traits.py`` says what a case consists of, and ``jobs/`` has its script for each front end. ``play.py`` runs that twice,
 ``disturbances.py`` acts on our run, and ``judge.py`` compares the two. ``known.py`` lists what fails today.
 
-Our run has two or three groups and the default timeouts, on CPUs or on the fake CUDA. The jobs have no dropout, because our
-random numbers differ from the stock job's. These are the checks:
+Our run has two or three groups and the default timeouts, on CPUs, the fake CUDA or the fake ROCm. The jobs have no dropout,
+because our random numbers differ from the stock job's. These are the checks:
 
 - ``verdict``: No healthy group is doubted, but one that returns while its peer is paused may be reported as unchecked. If
   TorchTitan without ``batch`` loses a group, a reservation names that key, in place of ``weights`` and ``samples``.
@@ -18,13 +18,12 @@ random numbers differ from the stock job's. These are the checks:
 - ``restarts``, ``recovery``: Only the fault restarts a group, or a pause of 150 s in that group alone. The group contributes
   again, unless it has lost ``hidden_state``.
 
-CI plays seeds that kill a group of each front end on both devices, and with one and two ranks. DiLoCo only loses all
-groups at once. The same seeds have each reader of data, each spelling (``spellings.py``), and three groups of one rank.
+TorchTitan's groups use DDP, FSDP2, or tensor, pipeline, expert or context parallelism, as the stock job does.
 
-With the trait ``windows``, a DiLoCo or LocalSGD job is stopped and resumed twice. Each saved model must be within 1e-6 of
-``jobs/outer_loop.py``, which follows the rules of docs/diloco.md in plain torch.
+With the trait ``windows``, a DiLoCo or LocalSGD job is stopped and resumed twice, and then loses all groups. Each saved model
+must be within 1e-6 of ``jobs/outer_loop.py``, which follows the rules of docs/diloco.md in plain torch.
 
-``--long`` covers the pairs of values that occur in 3,000 seeds without a known defect. Pauses of 45 and
-150 s take real time in a few ``--long`` cases. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope,
-moment and length in virtual time.
+``cases.py`` lists what CI and ``--long`` play. At least a third of each tier's cases are TorchTitan's. ``--long`` adds three
+seeded cases, one hang and one pause of 150 s. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope, moment and
+length of a pause in virtual time. ``scripts/differential --seeds 0-2999 --pairs`` plays all pairs of values.
 """

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from differential import traits
+from differential import seeds, traits
 from differential.known import known_for
 
 
@@ -29,11 +29,20 @@ def parse_arguments():
     parser.add_argument("words", nargs="*", metavar="TRAIT=VALUE", help="one case")
     parser.add_argument("--seeds", type=seed_range, metavar="FIRST[-LAST]", help="draw the cases instead")
     parser.add_argument(
+        "--pairs",
+        action="store_true",
+        help="of --seeds, play only enough to have each of their pairs of values",
+    )
+    parser.add_argument(
         "--shrink", action="store_true", help="remove traits for as long as a case still fails"
     )
     arguments = parser.parse_args()
     if arguments.seeds and arguments.words:
         parser.error("give either traits or --seeds")
+    if arguments.pairs and not arguments.seeds:
+        parser.error("--pairs needs --seeds, such as 0-2999")
+    if arguments.pairs:
+        return seeds.all_pairs(arguments.seeds), arguments.shrink
     try:
         cases = map(traits.draw, arguments.seeds) if arguments.seeds else [traits.parse(arguments.words)]
     except ValueError as error:

@@ -9,6 +9,7 @@ import signal
 from pathlib import Path
 
 from differential.jobs import SAVE_EVERY, STEPS, STOP_IN_TIME, STOP_WITHOUT_TIME
+from differential.jobs.outer_loop import LAST_SAVE_BEFORE_LOSS
 from lighthouse import cli
 
 _FIRST_STEP = 5
@@ -134,6 +135,9 @@ def _sit_out(launch, case):
 
 def kill(launch, case, group=0):
     """Group 0 is the first writer."""
+    if case.near_the_end:
+        _kill_near_the_end(launch, case)
+        return
     if case.clears_output:
         launch.until(lambda: launch.step > SAVE_EVERY)
     _kill_and_restart(launch, case, group)
@@ -155,8 +159,8 @@ def kills(launch, case):
         kill(launch, case, group)
 
 
-def kill_near_the_end(launch, case):
-    """The restarted group is admitted at the end of the last step, and stays while the last save is slow. No seed draws this."""
+def _kill_near_the_end(launch, case):
+    """The restarted group is admitted at the end of the last step, and stays while the last save is slow."""
     victim = launch.catch(lambda one: (one.group, one.rank) == (0, 0) and one.step >= STEPS - 3)
     pids = {one.pid for one in launch.reports}
     os.kill(victim.pid, signal.SIGKILL)
@@ -225,6 +229,12 @@ def stop_without_time(launch, case):
     held = _catch_all(launch, case, STOP_WITHOUT_TIME)
     launch.process.send_signal(signal.SIGUSR1)
     _release_after(launch, case, held, "left")
+
+
+def loss_after_a_sync(launch, case):
+    """For ``windows``. All ranks die after a sync that no checkpoint holds."""
+    for report in _catch_all(launch, case, LAST_SAVE_BEFORE_LOSS + 3):
+        _signal(report.pid, signal.SIGKILL)
 
 
 def _catch_all(launch, case, step):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from differential import other_runs, outputs
 from differential.jobs import SAVE_EVERY, STEPS, WINDOW
-from differential.jobs.outer_loop import DELAY
+from differential.jobs.outer_loop import DELAY, LAST_SAVE_BEFORE_LOSS
 from differential.known import known_for
 from differential.traits import LIGHTNINGS
 
@@ -67,7 +67,7 @@ def status(case, stock, ours):
     statuses = [one.status for one in ours.launches]
     expected = [0] if case.has(fault="total_loss", asks_to_resume=False) else _STATUSES.get(case.fault, [0])
     if case.windows != "none":
-        expected = [1, 128 + signal.SIGUSR1, 0]
+        expected = [1, 128 + signal.SIGUSR1, 4]
     return statuses != expected and f"the launches ended with {statuses} instead of {expected}"
 
 
@@ -111,6 +111,8 @@ def restarts(case, stock, ours):
     count = starts - case.groups * len(ours.launches)
     by_fault = {"kill": 1, "hang": 1, "kills": case.groups, "total_loss": case.groups}
     expected = by_fault.get(case.fault, 0) + case.has(moment="recovery")
+    if case.windows != "none":
+        expected = case.groups
     if case.has(pause_s=150, paused="one_rank") and count == expected + 1:
         return None
     return count != expected and f"groups were restarted {count} times instead of {expected}"
@@ -125,7 +127,8 @@ def steps(case, stock, ours):
     for index, batch in enumerate(ours.batches):
         earliest = latest - (latest - 1) % SAVE_EVERY if case.fault == "total_loss" else latest
         if case.windows != "none":
-            earliest = latest - (latest - 1) % WINDOW
+            saved = min(latest, LAST_SAVE_BEFORE_LOSS)
+            earliest = saved - (saved - 1) % WINDOW
         if index > alive_until and batch.step < earliest:
             return f"the job went back from step {latest} to step {batch.step}"
         latest = max(latest, batch.step)

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import forks
 from fake_cuda import build
+from fake_cuda.control import PRIMUS
 from ports import free_port
 
-from differential import disturbances, other_runs, spellings
+from differential import disturbances, moving, other_runs, spellings
 from differential.jobs import SAVE_EVERY, WINDOW, outer_loop
 from differential.jobs.data import count_samples
 from differential.judge import Record, Result, judge
@@ -36,6 +37,8 @@ class Player:
 
     def compare(self, case, folder):
         """Return how our run differs from the stock job: see ``judge``."""
+        if case.from_stock_checkpoint:
+            return moving.compare_resumed(self, case, folder)
         if case.other_job == "beside":
             return self._compare_both(case, folder)
         return judge(case, self._stock_of(case), self._ours(case, folder))
@@ -74,13 +77,13 @@ class Player:
         assert launch.process.returncode == 0, f"the stock job has failed:\n{describe(folder)}"
         return Result(folder / "output", [_record(launch)])
 
-    def _stopped_twice(self, case, folder):
+    def _interrupted_three_times(self, case, folder):
         """Only the ranks get the grace time. The launcher would enforce it."""
         records = []
         for disturb, grace_ms in (
             (disturbances.stop_in_time, 600_000),
             (disturbances.stop_without_time, 1),
-            (disturbances.none, 1),
+            (disturbances.loss_after_a_sync, 1),
         ):
             variables = {"TORCHFT_PLUS_STOP_GRACE_MS": str(grace_ms)}
             home = folder / disturb.__name__
@@ -89,11 +92,11 @@ class Player:
                     disturb(launch, case)
                 launch.finish()
             records.append(_record(launch))
-        return Result(folder / "output", records)
+        return records
 
     def _ours(self, case, folder):
         if case.windows != "none":
-            return self._stopped_twice(case, folder)
+            return self._result(case, folder, self._interrupted_three_times(case, folder))
         self._prepare(case, folder, _launcher, _our_imports(case))
         unfinished = None
         with self._launch(case, folder / "first", _launcher, _our_imports(case)) as launch:
@@ -109,6 +112,9 @@ class Player:
             with self._launch(case, folder / "second", _launcher, _our_imports(case)) as launch:
                 launch.finish()
             records.append(_record(launch))
+        return self._result(case, folder, records, unfinished)
+
+    def _result(self, case, folder, records, unfinished=None):
         misordered = self._tools / "misordered"  # The fake CUDA writes it.
         assert case.device != "cuda" or not misordered.exists(), misordered.read_text()
         return Result(folder / "output", records, unfinished)
@@ -118,7 +124,7 @@ class Player:
         home = folder.parent
         (home / "output").mkdir(parents=True, exist_ok=True)
         folder.mkdir()
-        interpreter = self._interpreter(case.needs_frameworks(), case.device)
+        interpreter = self._interpreter(case.needs_frameworks(), case.device, case.rocm)
         environment = os.environ | dict(interpreter.variables) | {"SLOW_FOLDER": str(home)}
         environment["PLAN"] = str(folder / "plan.json")  # The command is the same in every launch.
 
@@ -141,7 +147,7 @@ class Player:
     def _shards(self, case):
         """Return a folder with two files of samples for each rank."""
         arguments = (case.reader, str(count_samples(case)), str(2 * case.world_size))
-        interpreter = self._interpreter(True, case.device)
+        interpreter = self._interpreter(True, case.device, case.rocm)
 
         def write(folder):
             command = [interpreter.python, str(HERE / "jobs/write_shards.py"), *arguments, str(folder)]
@@ -158,14 +164,16 @@ class Player:
 
         return self._shared(arguments, write)
 
-    def _make_interpreter(self, has_frameworks, device):
+    def _make_interpreter(self, has_frameworks, device, is_rocm):
         python = (
             forks.ROOT / _FRAMEWORKS_ON[device] / "bin/python" if has_frameworks else Path(sys.executable)
         )
         assert python.exists(), f"{python} is missing: scripts/differential creates it"
         variables = {"PYTHONPATH": f"{forks.ROOT}:{HERE.parent}"}
         if device == "cuda":
-            variables = build.environment(self._tools) | {"CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5"}
+            variables = build.environment(self._tools, is_rocm) | {"CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5"}
+        if is_rocm:
+            variables |= PRIMUS
         variables |= {
             "LD_PRELOAD": str(self._tools / "slow_storage.so"),
             "DS_ACCELERATOR": device,
@@ -223,14 +231,16 @@ def _launcher(case, folder, script):
     }
     if case.windows != "none":
         keys |= {f"fault_tolerance.{key}": value for key, value in _window_keys(case).items()}
-    elif case.batch != "unset" and case.front_end != "diloco":
+    elif case.batch != "unset":
         keys["fault_tolerance.batch"] = case.batch
     if case.names_autosave():
         keys["fault_tolerance.autosave"] = str(folder.parent / "autosave")
     if case.device == "cuda":
         keys["launch.gpus_per_rank"] = 1
     if case.has(device="cuda", front_end="titan"):
-        keys["fault_tolerance.process_group"] = "nccl"
+        keys["fault_tolerance.process_group"] = "rccl" if case.rocm else "nccl"
+    if case.audits:
+        keys |= {"fault_tolerance.audit_every": 2, "fault_tolerance.reader_state_every": 2}
     (folder / "run.toml").write_text("".join(f"{key} = {json.dumps(one)}\n" for key, one in keys.items()))
     return [forks.LAUNCHER, "run", str(folder / "run.toml")]
 

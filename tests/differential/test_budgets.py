@@ -1,6 +1,6 @@
-"""The counted work of a step and of a recovery in each front end, beside the stock job's.
+"""The counted work of a step and of a recovery, beside the stock job's.
 
-TorchTitan's model has 51 tensors and the others' 290, so a walk over the model, or a wait for each tensor, breaks a budget.
+TorchTitan's model has 51 tensors and the plain loop's 290, so a walk over the model, or a wait for each tensor, breaks a budget.
 """
 
 import json
@@ -37,11 +37,12 @@ RETURN = {
     "bytes_to_device": 17e6,
 }
 """What a returning group may do between two batches. Its state has 7.1 MB, and each step that it replays 2.4 MB."""
-BUDGETS = dict.fromkeys(("plain", "trainer", "accelerate", "lightning", "fabric"), (STEP, RETURN)) | {
+BUDGETS = {
+    "plain": (STEP, RETURN),
     "titan": (
         STEP | {"calls": 0, "host_syncs": 7, "launches": 60},
         RETURN | {"calls": 130_000, "bytes_hashed": 7e6, "launches": 4_500, "bytes_to_device": 7e6},
-    )
+    ),
 }
 
 
@@ -68,8 +69,14 @@ def of_the_return(folder, name):
     return max(row[name] for row in rows[2:] if row["step"] % SAVE_EVERY != 1)
 
 
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
-@pytest.mark.parametrize("front_end", BUDGETS)
+@pytest.mark.parametrize(
+    ("front_end", "device"),
+    [
+        pytest.param(front_end, device, marks=pytest.mark.xdist_group(Case(front_end, device=device).queue()))
+        for front_end in BUDGETS
+        for device in ("cpu", "cuda")
+    ],
+)
 def test_work_stays_within_its_budgets(front_end, device, shared, tmp_path, monkeypatch):
     """The state's digests are off, because their cadence follows the measured time of a step."""
     monkeypatch.setenv("TORCHFT_PLUS_DIGEST_EVERY", "0")

@@ -1,28 +1,32 @@
-"""The draws cover what they claim, a failure shrinks, and the judge notices each kind of difference."""
+"""The cases cover what they claim, a failure shrinks, and the judge notices each kind of difference."""
 
 import dataclasses
+import importlib
 import itertools
 import runpy
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch.utils.data import DistributedSampler
 
-from differential import seeds, spellings
+from differential import cases, seeds, spellings
 from differential.jobs import EPOCHS, STEPS, recipe, with_plain
 from differential.jobs.data import TrainingData
 from differential.judge import TOLERANCE, Record, Result, judge, miscounted_steps
 from differential.known import KNOWN, Known, known_for, surprises
 from differential.launch import Report
-from differential.traits import DRAWN, SYNCHRONOUS, VALUES, Case, draw, parse, shrink
+from differential.traits import DRAWN, VALUES, Case, draw, parse, shrink
+
+FIXED = [*cases.IN_CI.values(), *cases.IN_LONG.values()]
 
 
 def test_every_value_is_drawn_and_every_case_has_a_command():
-    cases = [draw(seed) for seed in range(400)]
-    assert [parse(case.words()) for case in cases] == cases
+    drawn = [draw(seed) for seed in range(400)]
+    assert [parse(case.words()) for case in drawn] == drawn
     for name, values in DRAWN.items():
-        assert {getattr(case, name) for case in cases} == set(values)
+        assert {getattr(case, name) for case in drawn} == set(values)
 
 
 @pytest.mark.parametrize(
@@ -33,22 +37,67 @@ def test_a_wrong_trait_is_refused(word, text):
         parse([word])
 
 
-def test_ci_recovers_every_front_end_on_both_devices_and_meets_every_known_defect():
-    killed = [case for case in map(draw, seeds.essential(0)) if case.has(fault=("kill", "kills"))]
-    for trait in ("device", "ranks"):
-        found = {(case.front_end, getattr(case, trait)) for case in killed}
-        assert found == set(itertools.product(SYNCHRONOUS, VALUES[trait]))
-    assert [known_for(draw(seed)) for seed in seeds.expected_failures()] == [[one] for one in KNOWN]
+def played_cases():
+    """Yield whether each end-to-end test of this folder is TorchTitan's, and whether it is long."""
+    for file in Path(__file__).parent.glob("test_*.py"):
+        module = importlib.import_module(f"differential.{file.stem}")
+        for test in (one for name, one in vars(module).items() if name.startswith("test_")):
+            marks = [*getattr(module, "pytestmark", ()), *getattr(test, "pytestmark", ())]
+            if not any(mark.name == "e2e" for mark in marks):
+                continue
+            for row in itertools.product(*(mark.args[1] for mark in marks if mark.name == "parametrize")):
+                own = [mark for value in row for mark in getattr(value, "marks", ())]
+                yield "'titan'" in repr(row), any(mark.name == "long" for mark in marks + own)
 
 
-def test_ci_has_every_reader_and_spelling_and_two_survivors():
-    cases = [draw(seed) for seed in seeds.essential(0)]
-    killed = [case for case in cases if case.has(fault=("kill", "kills"), batch=("constant", "unset"))]
-    assert {case.reader for case in killed} == set(VALUES["reader"])
-    assert {
-        case.penalty for case in killed if case.has(groups=3, accumulate=2, buffers=False, parallel="ddp")
-    } == {False, True}
-    assert {case.spelling for case in cases if case.spelled_traits()} == set(VALUES["spelling"])
+def test_a_third_of_the_cases_are_torchtitans_in_ci_and_with_the_long_ones():
+    played = list(played_cases())
+    in_ci = [is_titan for is_titan, is_long in played if not is_long]
+    assert 3 * sum(in_ci) >= len(in_ci) >= len(cases.IN_CI)
+    assert 3 * sum(is_titan for is_titan, _ in played) >= len(played) > len(FIXED)
+
+
+def test_ci_takes_torchtitan_through_a_failure_with_each_parallelism_and_with_rccl():
+    titan = [case for case in cases.IN_CI.values() if case.front_end == "titan"]
+    killed = [case for case in titan if case.fault == "kill"]
+    assert {case.parallel for case in killed} == {"ddp", "fsdp2", "tensor", "pipeline", "expert", "context"}
+    assert any(case.rocm for case in killed)
+    assert any(case.windows == "diloco" for case in titan)
+
+
+def test_the_fixed_cases_have_nearly_every_value():
+    absent = {
+        (name, value)
+        for name, values in VALUES.items()
+        for value in set(values) - {getattr(case, name) for case in FIXED}
+        if name != "variant"
+    }
+    assert absent == {("condition", "very_late_rank"), ("pause_s", 45)}
+
+
+def test_the_fixed_cases_kill_every_front_end_and_meet_every_known_defect():
+    killed = [case for case in FIXED if case.has(fault=("kill", "kills"))]
+    assert {case.front_end for case in killed} == set(VALUES["front_end"])
+    assert {case.reader for case in killed if case.batch == "constant"} == set(VALUES["reader"])
+    waiting = {case.stock_job().front_end for case in FIXED if case.batch == "wait"}
+    assert waiting >= {"plain", "trainer", "accelerate", "lightning"}
+    assert [known for known in map(known_for, FIXED) if known] == [[one] for one in KNOWN]
+
+
+@pytest.mark.parametrize("seed", range(0, 1000, 100))
+def test_a_seeded_case_is_small_and_short(seed):
+    for case in cases.seeded(seed).values():
+        assert case.is_possible() and case.world_size <= 4
+        assert not seeds.waits_for_minutes(case) and not known_for(case)
+
+
+def test_fewer_cases_have_all_pairs_of_many_seeds():
+    drawn = [case for case in map(draw, range(60)) if not known_for(case)]
+    chosen = seeds.all_pairs(range(60))
+    assert set(chosen) < set(drawn)
+    assert {(case.fault, case.ranks) for case in drawn if not seeds.waits_for_minutes(case)} <= {
+        (case.fault, case.ranks) for case in chosen
+    }
 
 
 @pytest.mark.parametrize("spelling", VALUES["spelling"])

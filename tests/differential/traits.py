@@ -15,9 +15,10 @@ from differential.jobs import VARIANTS
 TRAINERS = ("trainer", "patched_trainer")
 LIGHTNINGS = ("lightning", "patched_lightning")
 FRAMEWORKS = (*TRAINERS, "accelerate", *LIGHTNINGS, "fabric")
-SYNCHRONOUS = ("plain", "titan", *FRAMEWORKS)
+FRONT_ENDS = ("plain", "titan", *FRAMEWORKS)
 READS_FILES = ("webdataset", "litdata")
 ZERO = ("zero0", "zero1", "zero2", "zero3")
+SPLITS_MODEL = ("tensor", "pipeline", "interleaved", "expert", "context")
 PAUSES = ("storage_pause", "gil_pause", "sigstop")
 RESTARTS_ONE = ("kill", "kills", "hang")
 LEAVES = ("stop", "time_limit", "sigterm", "stop_in_hang")
@@ -33,10 +34,11 @@ def _trait(*values, of_stock_job=True):
 class Case:
     """A job, and what happens to it."""
 
-    front_end: str = _trait(*SYNCHRONOUS, "diloco")
+    front_end: str = _trait(*FRONT_ENDS)
     ranks: int = _trait(1, 2)
     """In each group."""
-    parallel: str = _trait("ddp", "ddp", "fsdp2", "fsdp2", *ZERO)
+    parallel: str = _trait("ddp", "ddp", "fsdp2", "fsdp2", *ZERO, *SPLITS_MODEL)
+    """How the ranks of a group work together. "pipeline" has the schedule 1F1B, and "expert" includes FSDP2."""
     offload: bool = _trait(False, True)
     """Whether DeepSpeed keeps the optimizer on the CPU."""
     precision: str = _trait("float32", "float32", "bf16")
@@ -87,8 +89,16 @@ class Case:
     """Rank 0 of the script empties the output folder when it starts."""
     other_job: str = _trait(*["none"] * 6, *["before"] * 4, "beside")
     """A second job in the working folder. It has finished in the same output folder, or runs meanwhile with its own."""
+    rocm: bool = _trait(False, True)
+    """The fake devices act as AMD's, with RCCL."""
+    audits: bool = _trait(False, True, of_stock_job=False)
+    """The groups audit each other, and share the states of their readers, in every second step."""
     windows: str = _trait("none", "diloco", "streaming", "local_sgd")
-    """The job is stopped and resumed twice, and ``jobs/outer_loop.py`` takes the place of the stock job. No seed draws this."""
+    """The job is stopped twice and then loses all groups, and ``jobs/outer_loop.py`` is its oracle. No seed draws this."""
+    from_stock_checkpoint: bool = _trait(False, True, of_stock_job=False)
+    """Both jobs resume from a checkpoint of the stock job: see ``moving.py``. No seed draws this."""
+    near_the_end: bool = _trait(False, True, of_stock_job=False)
+    """The killed group is admitted again at the end of the last step. No seed draws this."""
     rounds_attention: bool = _trait(False, True)
     """A float32 job on a GPU keeps TorchTitan's own attention, which rounds to bf16. No seed draws this."""
     variant: str = _trait(*VARIANTS)
@@ -102,6 +112,14 @@ class Case:
     def needs_frameworks(self):
         """Return whether the job runs in the frameworks' environment, which also has the data libraries."""
         return self.front_end in FRAMEWORKS or self.reader in READS_FILES
+
+    def queue(self):
+        """Return an xdist group. Its cases share a worker, and with it their imports."""
+        if self.needs_frameworks():
+            return "frameworks" if self.device == "cpu" else "frameworks-cuda"
+        if self.device == "cuda":
+            return "rocm" if self.rocm else "cuda"
+        return self.front_end
 
     def spelled_traits(self):
         """Return the names of the traits whose code the spelling changes in this case."""
@@ -147,10 +165,8 @@ class Case:
     def neighbour(self):
         """Return the job of ``other_job``, which trains another model."""
         hook = "none" if self.hook == "attribute" else "attribute"
-        layout = {
-            name: getattr(self, name) for name in ("front_end", "ranks", "parallel", "device", "other_job")
-        }
-        return Case(**layout, hook=hook)
+        shared = ("front_end", "ranks", "parallel", "device", "rocm", "other_job")
+        return Case(**{name: getattr(self, name) for name in shared}, hook=hook)
 
     def words(self):
         """Return ``trait=value`` for each trait that is not at its simplest."""
@@ -166,9 +182,10 @@ class Case:
 
 _FIELDS = {one.name: one for one in dataclasses.fields(Case)}
 VALUES = {name: one.metadata["values"] for name, one in _FIELDS.items()}
-_NOT_DRAWN = ("windows", "rounds_attention", "variant")
+_NOT_DRAWN = ("windows", "from_stock_checkpoint", "near_the_end", "rounds_attention", "variant")
 DRAWN = {name: values for name, values in VALUES.items() if name not in _NOT_DRAWN}
 
+_LAYOUT = ("ranks", "groups", "device", "rocm")
 _NO_GROUP_IS_LEFT_OUT = {
     "condition": ("none", "late_rank", "gil_pause", "sigstop"),
     "paused": ("everything", "each_group"),
@@ -182,6 +199,7 @@ _NEEDS = [
         {"ranks": 2, "front_end": ("plain", "titan", *TRAINERS, "accelerate", *LIGHTNINGS)},
     ),
     ({"parallel": ZERO}, {"front_end": (*TRAINERS, "accelerate")}),
+    ({"parallel": SPLITS_MODEL}, {"ranks": 2, "front_end": "titan"}),
     # On a single CPU, ZeRO-3's gathered weights share one storage, of which Accelerate saves only the first.
     ({"parallel": "zero3"}, {"ranks": 2}),
     ({"offload": True}, {"parallel": ZERO[1:]}),
@@ -200,11 +218,6 @@ _NEEDS = [
     ({"batch": "unset", "front_end": "titan"}, _NO_GROUP_IS_LEFT_OUT),
     # After a slow save the writer gets no batches for about ten steps, which leaves too few for two kills.
     ({"front_end": LIGHTNINGS, "condition": "slow_close", "fault": "kills"}, {"batch": "wait"}),
-    # DiLoCo promises no result for a sync that lacks a group.
-    (
-        {"front_end": "diloco"},
-        {**_NO_GROUP_IS_LEFT_OUT, "fault": ("none", "stop", "time_limit", "total_loss")},
-    ),
     (
         {"asks_to_resume": False},
         {"front_end": ("plain", *FRAMEWORKS), "fault": (*RESTARTS_ONE, *RESTARTS_ALL)},
@@ -249,22 +262,35 @@ _NEEDS = [
         {"other_files": False, "clears_output": False, "condition": "none"},
     ),
     ({"other_job": "before"}, {"asks_to_resume": False}),
-    # The oracle knows only these traits.
+    ({"rocm": True}, {"device": "cuda", "front_end": ("plain", "titan")}),
+    ({"audits": True}, {"front_end": "titan", "batch": "constant", "hidden_state": False}),
+    # The oracle knows only these traits. DiLoCo promises no result for a sync that lacks a group.
     (
         {"windows": VALUES["windows"][1:]},
-        {name: values[0] for name, values in DRAWN.items() if name not in ("ranks", "groups", "parallel")}
-        | {"front_end": ("plain", "titan")},
+        {name: values[0] for name, values in DRAWN.items() if name not in _LAYOUT}
+        | {"front_end": ("plain", "titan"), "parallel": ("ddp", "fsdp2")},
     ),
     ({"windows": VALUES["windows"][1:], "front_end": "plain"}, {"parallel": "ddp"}),
+    (
+        {"from_stock_checkpoint": True},
+        {"front_end": ("titan", *TRAINERS, *LIGHTNINGS), "fault": ("none", "kill"), "asks_to_resume": True},
+    ),
+    ({"near_the_end": True}, {"front_end": "titan", "fault": "kill"}),
     ({"rounds_attention": True}, {"front_end": "titan", "device": "cuda", "precision": "float32"}),
 ]
 _NEEDS_OF = {name: [row for row in _NEEDS if name in row[0] | row[1]] for name in VALUES}
 
 
-def draw(seed):
-    """Each trait has its own generator, so a new trait does not change the others of a seed."""
+def draw(seed, **fixed):
+    """Each trait has its own generator, so a new trait does not change the others of a seed.
+
+    ``fixed`` may hold the front end, and other traits at their simplest.
+    """
     traits = {}
     for name, values in DRAWN.items():
+        if name in fixed:
+            traits[name] = fixed[name]
+            continue
         for value in random.Random(f"{seed} {name}").sample(values, len(values)):
             traits[name] = value
             if value == values[0] or Case(**traits).is_possible(name):

@@ -11,6 +11,8 @@ from differential.jobs import SAVE_EVERY, STEPS, STOP_IN_TIME, STOP_WITHOUT_TIME
 DELAY = 1
 ALPHA = 0.5
 """These two are for Streaming DiLoCo."""
+LAST_SAVE_BEFORE_LOSS = 4 * SAVE_EVERY
+"""All groups die a few steps after this inner step, which is within a window."""
 
 
 def make_outer_optimizer(case, parameters):
@@ -56,6 +58,7 @@ class OuterLoop:
         self._alpha = ALPHA if case.windows == "streaming" else 0.0
         self._stops = [STOP_IN_TIME + -STOP_IN_TIME % WINDOW, STOP_WITHOUT_TIME]
         self._has_synced = False
+        self._is_lost = False
 
     def step_done(self, step):
         """Return the number of steps from which training continues."""
@@ -69,10 +72,15 @@ class OuterLoop:
             self._has_synced = True
         if step in self._stops:
             self._stops.remove(step)
-            return self._stop_and_resume(step - step % WINDOW)
+            self._load(self._global)
+            self._save(step - step % WINDOW)
+            return self._resume(step)
         if self._has_synced and (step % SAVE_EVERY == 0 or step == STEPS):
             with self._global_model():
                 self._save(step)
+        if step == LAST_SAVE_BEFORE_LOSS and not self._is_lost:
+            self._is_lost = True
+            return self._resume(step)
         return step
 
     def _average(self, turn):
@@ -82,16 +90,15 @@ class OuterLoop:
         ):
             shared.grad = torch.stack(parts).mean(0)
 
-    def _stop_and_resume(self, step):
-        """All groups continue from the global model, with the inner optimizer of group 0."""
+    def _resume(self, step):
+        """All groups continue from the last sync's global model, with the inner optimizer of group 0."""
         self._load(self._global)
-        self._save(step)
         own = [_shard(one) for state in self._inner.state.values() for one in state.values()]
         [of_writer] = self._peers.exchange(own, [self._peers.rank])
         for tensor, saved in zip(own, of_writer, strict=True):
             tensor.copy_(saved)
         self._has_synced = False
-        return step
+        return step - step % WINDOW
 
     @contextlib.contextmanager
     def _global_model(self):

@@ -55,5 +55,8 @@ def train_in_windows(trainer, case, peers):
     while (done := engine.num_completed_steps) < STEPS:
         scheduler.last_epoch = done - 1
         scheduler.step()
+        trainer.metrics_processor.step_last_log = (
+            done  # The log divides by the steps since, and steps are repeated.
+        )
         trainer.train_step(trainer.microbatch_generator(batches[done:]))
         engine.num_completed_steps = loop.step_done(done + 1)

@@ -1,13 +1,15 @@
-"""TorchTitan 0.4 with its own loader, and a Llama of one narrow layer.
+"""TorchTitan 0.4 with its own loader, and a Llama of one narrow layer. A pipeline has two, and experts have a DeepSeek-V3.
 
 TorchTitan cannot train without a GPU. So on CPUs the stock job has the product's kernels for CPUs, but not its trainer.
 """
 
 import functools
+import itertools
 import os
 import sys
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import torch
 
@@ -24,22 +26,32 @@ import spmd_types
 import torchtitan.train
 import torchtitan.trainer
 from grain import ReadOptions
-from tiny_llama import tiny_llama
+from tiny_llama import narrow_rest, tiny_llama
 from torch.nn.attention import varlen
 from torchtitan.components import data
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data.text_datasets import TextProcessor
-from torchtitan.config.transform import LoRATransform, apply_transforms
+from torchtitan.config.transform import ContextParallelTransform, LoRATransform, apply_transforms
 from torchtitan.models.base.sharding import ShardingConfig
 from torchtitan.models.common.attention import VarlenInnerAttention
+from torchtitan.models.common.attention.cp_attention import UlyssesVarlenInnerAttention
 from torchtitan.models.common.decoder import Decoder
 from torchtitan.models.common.decoder_sharding import dense_param_placement
 from torchtitan.models.common.linear import Linear
+from torchtitan.models.deepseek_v3 import flavors as deepseek
 from torchtitan.training_engine import TrainingEngine
 
 from differential.jobs import HOOK_STEP, SAVE_EVERY, STEPS, tally
 
 _TOKENS = 16
+_PIPELINES = {
+    "pipeline": ("1F1B", [["tok_embeddings", "tally", "layers.0"], ["layers.1", "norm", "lm_head"]]),
+    "interleaved": (
+        "Interleaved1F1B",
+        [["tok_embeddings", "tally"], ["layers.0"], ["layers.1"], ["norm", "lm_head"]],
+    ),
+}
+"""The schedule, and the modules of each stage."""
 
 
 def make_source(job):
@@ -60,9 +72,50 @@ def attend_in_float32(self, q_THK, k_THK, v_THV, *, attention_metadata, scale=No
     return varlen.varlen_attn(q_THK, k_THK, v_THV, attention_metadata.cu_seq_q, **options)
 
 
+def make_experts(width, parallelism):
+    """Return a DeepSeek-V3 of one narrow layer, with its auxiliary loss and its bias that balances the experts."""
+    build_layers = deepseek._build_dsv3_layers
+    narrow = {"n_layers": 1, "n_dense_layers": 0, "dim": width, "n_heads": 2, "moe_hidden_dim": width}
+    narrow |= {"num_experts": 4, "router_top_k": 2}
+    narrow |= dict.fromkeys(("kv_lora_rank", "qk_nope_head_dim", "qk_rope_head_dim"), 8) | {"v_head_dim": 16}
+
+    def build(**sizes):
+        sizes["rope"].dim = narrow["qk_rope_head_dim"]
+        return build_layers(**sizes | narrow)
+
+    with mock.patch.object(deepseek, "_build_dsv3_layers", build):
+        model = deepseek.build_model_config("debugmodel", seq_len=_TOKENS, parallelism=parallelism)
+    model.local_compile_regions = []
+    return narrow_rest(model)
+
+
+def set_parallelism(case, parallelism):
+    """Each kind spans the ranks of one group. The stock job has a replica for each group."""
+    if case.parallel in ("fsdp2", "expert"):
+        parallelism.data_parallel_shard_degree = case.ranks
+    else:
+        parallelism.data_parallel_shard_degree = 1
+    if case.parallel in ("tensor", "expert", "context"):
+        setattr(parallelism, f"{case.parallel}_parallel_degree", case.ranks)
+    if case.parallel in _PIPELINES:
+        schedule, stages = _PIPELINES[case.parallel]
+        parallelism.pipeline_parallel_degree = parallelism.num_pp_microbatches = case.ranks
+        parallelism.pipeline_parallel_schedule = schedule
+        parallelism.pipeline_parallel_module_fqns_per_model_part = stages
+    ranks_of_replica = 1 if case.parallel == "ddp" else case.ranks
+    parallelism.data_parallel_replicate_degree = int(os.environ["WORLD_SIZE"]) // ranks_of_replica
+
+
 def make_config(job):
     case = job.case
-    config = tiny_llama(_TOKENS, layers=8 if job.counts_work else 1)
+    config = tiny_llama(_TOKENS, layers=8 if job.counts_work else 1 + (case.parallel in _PIPELINES))
+    set_parallelism(case, config.parallelism)
+    if case.parallel == "expert":
+        config.model = make_experts(config.model.dim, config.parallelism)
+    if case.has(parallel="expert", precision="float32"):
+        torch.Tensor.bfloat16 = lambda tensor: (
+            tensor
+        )  # The experts would round too: see ``attend_in_float32``.
     if job.is_stock and job.on_cpu:
         from torchft_plus.titan.v04.attention import use_plain_attention
 
@@ -76,19 +129,23 @@ def make_config(job):
     config.dataloader.read_options = ReadOptions(num_threads=2, prefetch_buffer_size=8)
     config.training.steps = STEPS
     if case.windows == "none":
-        config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * case.world_size
+        batches = case.groups if case.parallel in ("tensor", "context") else case.world_size
+        config.training.num_tokens_per_train_step = _TOKENS * case.accumulate * batches
     config.training.mixed_precision_param = "bfloat16" if case.precision == "bf16" else "float32"
     config.training.disable_cuda_graphs = True
-    shards = case.ranks if case.parallel == "fsdp2" else 1
-    config.parallelism.data_parallel_shard_degree = shards
-    config.parallelism.data_parallel_replicate_degree = int(os.environ["WORLD_SIZE"]) // shards
     [optimizer] = config.optim.optimizer.optimizers
     optimizer.lr = 0.01
     optimizer.eps = 0.01  # See ``recipe.EPSILON``.
     config.checkpointer = CheckpointManager.Config(folder=str(job.output), interval=SAVE_EVERY)
     config.metrics.log_freq = SAVE_EVERY
-    adapters = LoRATransform(rank=2, alpha=4.0, target_modules=["wqkv", "wo"])
-    return apply_transforms(config, [adapters]) if case.lora else config
+    transforms = []
+    if case.parallel == "context":
+        # The other kernels gather keys and values for flex attention, which needs triton and a real GPU.
+        kernels = {VarlenInnerAttention: UlyssesVarlenInnerAttention}
+        transforms.append(ContextParallelTransform(inner_attention_map=kernels))
+    if case.lora:
+        transforms.append(LoRATransform(rank=2, alpha=4.0, target_modules=["wqkv", "wo"]))
+    return apply_transforms(config, transforms) if transforms else config
 
 
 def add_hooks(job):
@@ -96,16 +153,19 @@ def add_hooks(job):
     optim_step = TrainingEngine.optim_step
 
     def reporting(engine, *, microbatch_groups, **named):
-        for [batch] in microbatch_groups:
+        for batch in itertools.chain.from_iterable(microbatch_groups):
             job.report(engine.num_completed_steps + 1, batch.input.tolist())
         return forward_backward(engine, microbatch_groups=microbatch_groups, **named)
 
     def changing_once(engine):
         norm = optim_step(engine)
-        if engine.num_completed_steps == HOOK_STEP and job.case.hook == "attribute":
-            engine.model_parts[0].norm.eps = 1000.0
-        if engine.num_completed_steps == HOOK_STEP and job.case.hidden_state:
-            engine.model_parts[0].norm.register_forward_hook(lambda module, inputs, output: 2 * output)
+        layer = engine.model_parts[-1].norm  # In a pipeline, only the last stage has it.
+        if engine.num_completed_steps != HOOK_STEP or layer is None:
+            return norm
+        if job.case.hook == "attribute":
+            layer.eps = 1000.0
+        if job.case.hidden_state:
+            layer.register_forward_hook(lambda module, inputs, output: 2 * output)
         return norm
 
     TrainingEngine.forward_backward = reporting
@@ -125,9 +185,9 @@ class AddToLoss(torch.autograd.Function):
 
 
 def add_tally():
-    """A micro-batch is one sample, whose number is the hash of its tokens."""
+    """A micro-batch is one sample, whose number is the hash of the rank's tokens. A pipeline counts in its first stage."""
     build = Decoder.__init__
-    compute = TrainingEngine._non_pp_forward_backward_microbatch
+    compute = TrainingEngine._forward_backward_body
 
     def building(model, config):
         build(model, config)
@@ -140,18 +200,19 @@ def add_tally():
             ),
         ).build()
 
-    def counting(engine, *, inputs, loss_kwargs, **named):
+    def counting(engine, microbatch_groups, token_counts, **named):
         def add_term(model, arguments, output):
-            term = tally.term(
-                model.tally, engine.num_completed_steps, [hash(tuple(inputs.tolist()))], like=output
-            )
-            return AddToLoss.apply(output, term * _TOKENS / loss_kwargs["global_loss_token_counts"].sum())
+            if model.tally is None:
+                return output
+            sample = hash(tuple(arguments[0].tolist()))
+            term = tally.term(model.tally, engine.num_completed_steps, [sample], like=output)
+            return AddToLoss.apply(output, term * _TOKENS / token_counts.sum())
 
         with engine.model_parts[0].register_forward_hook(add_term, prepend=True):
-            return compute(engine, inputs=inputs, loss_kwargs=loss_kwargs, **named)
+            return compute(engine, microbatch_groups, token_counts, **named)
 
     Decoder.__init__ = building
-    TrainingEngine._non_pp_forward_backward_microbatch = counting
+    TrainingEngine._forward_backward_body = counting
 
 
 def train(job):

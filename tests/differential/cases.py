@@ -1,0 +1,113 @@
+"""The cases that the suite plays, by name. ``scripts/differential`` takes the same words.
+
+To keep a regression, add its trait to a case that can carry it. A new case must fit the suite's budget.
+"""
+
+from differential import seeds
+from differential.traits import parse
+
+_TITAN_IN_CI = {
+    "titan-fsdp2-rccl-kill": "ranks=2 parallel=fsdp2 precision=bf16 accumulate=2 device=cuda rocm=True fault=kill",
+    "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True fault=kill",
+    "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute fault=kill",
+    "titan-expert-kill": "ranks=2 parallel=expert fault=kill",
+    "titan-context-kill": "ranks=2 parallel=context fault=kill",
+    "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
+    "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
+    "titan-stream-time-limit": "data=stream lora=True condition=slow_close fault=time_limit",
+}
+_OTHERS_IN_CI = {
+    "plain-two-survivors": (
+        "groups=3 accumulate=2 reader=one_buffer sets_epoch=True holds_scheduler=True spelling=helper"
+        " hook=unfreeze fault=kill"
+    ),
+    "plain-wait-kill": (
+        "ranks=2 lora=True workers=1 data=stream buffers=True sets_epoch=True spelling=helper batch=wait"
+        " condition=slow_close fault=kill"
+    ),
+    "patched-trainer-zero3-kill": (
+        "front_end=patched_trainer ranks=2 parallel=zero3 accumulate=2 lora=True best_model=True buffers=True"
+        " hook=attribute penalty=True spelling=helper batch=unset asks_to_resume=False condition=storage_pause"
+        " fault=kill"
+    ),
+    "accelerate-stop-in-hang": (
+        "front_end=accelerate parallel=zero0 accumulate=2 lora=True hook=attribute holds_scheduler=True"
+        " spelling=helper other_files=True fault=stop_in_hang"
+    ),
+    "lightning-kill": "front_end=lightning best_model=True reader=one_buffer clears_output=True fault=kill",
+    "patched-lightning-kills": (
+        "front_end=patched_lightning accumulate=2 workers=1 data=stream reader=litdata best_model=True"
+        " buffers=True hook=unfreeze penalty=True spelling=property other_files=True asks_to_resume=False"
+        " fault=kills"
+    ),
+}
+_TITAN_IN_LONG = {
+    "titan-pause-of-150-s": "ranks=2 condition=sigstop paused=one_rank pause_s=150",
+    "titan-hang": "hook=attribute fault=hang",
+    "titan-return-after-the-last-step": "ranks=2 parallel=fsdp2 near_the_end=True fault=kill",
+    "titan-own-attention-nccl-kill": (
+        "ranks=2 parallel=fsdp2 device=cuda rounds_attention=True clears_output=True fault=kill"
+    ),
+    "titan-interleaved-rccl-sigterm": "ranks=2 parallel=interleaved accumulate=2 device=cuda rocm=True fault=sigterm",
+    "titan-expert-total-loss": "ranks=2 parallel=expert fault=total_loss",
+    "titan-streaming-diloco-rccl": "ranks=2 device=cuda rocm=True windows=streaming",
+    "titan-elastic-kill": "batch=unset fault=kill",
+}
+_OTHERS_IN_LONG = {
+    "plain-local-sgd": "groups=3 windows=local_sgd",
+    "plain-hidden-state": "lora=True workers=1 data=stream spelling=main other_files=True hidden_state=True fault=kill",
+    "plain-pause-in-recovery": "groups=3 condition=gil_pause paused=one_rank moment=recovery",
+    "plain-torchdata-nccl-kill": (
+        "workers=1 buffers=True reader=torchdata sets_epoch=True holds_scheduler=True spelling=property"
+        " device=cuda other_files=True fault=kill"
+    ),
+    "trainer-two-survivors-nccl": (
+        "front_end=trainer groups=3 accumulate=2 lora=True workers=1 data=stream shuffle_buffer=True"
+        " hook=attribute penalty=True spelling=helper device=cuda condition=gil_pause paused=each_group"
+        " moment=start fault=kill"
+    ),
+    # The paused group's kernel reads buffers that its peer frees.
+    "trainer-nccl-pause-in-save": (
+        "front_end=trainer ranks=2 device=cuda condition=gil_pause paused=each_group moment=save"
+    ),
+    "trainer-curriculum-kill": (
+        "front_end=trainer ranks=2 parallel=zero1 precision=bf16 data=stream sets_epoch=True curriculum=True"
+        " spelling=helper fault=kill"
+    ),
+    "patched-trainer-webdataset-kill": (
+        "front_end=patched_trainer accumulate=2 workers=1 data=stream reader=webdataset asks_to_resume=False"
+        " fault=kill"
+    ),
+    "trainer-wait-stock-checkpoint": "front_end=trainer data=stream batch=wait from_stock_checkpoint=True",
+    "accelerate-wait-kill": (
+        "front_end=accelerate ranks=2 parallel=zero2 offload=True precision=bf16 accumulate=2 data=stream"
+        " sets_epoch=True holds_scheduler=True spelling=property batch=wait fault=kill"
+    ),
+    "lightning-wait-kill": (
+        "front_end=lightning batch=wait curriculum=True spelling=getattr other_job=before asks_to_resume=False"
+        " fault=kill"
+    ),
+    "patched-lightning-beside-another": (
+        "front_end=patched_lightning other_job=beside asks_to_resume=False fault=time_limit"
+    ),
+    "fabric-kill": "front_end=fabric batch=unset curriculum=True spelling=method condition=late_rank fault=kill",
+    "known-read-ahead": "data=stream curriculum=True",
+    "known-autosave-of-a-stream": (
+        "front_end=accelerate data=stream shuffle_buffer=True curriculum=True asks_to_resume=False fault=stop"
+    ),
+    "known-autosave-of-a-collator": "data=stream reader=litdata curriculum=True asks_to_resume=False fault=stop",
+}
+
+
+def _parsed(table, *common):
+    return {name: parse([*common, *words.split()]) for name, words in table.items()}
+
+
+IN_CI = _parsed(_TITAN_IN_CI, "front_end=titan") | _parsed(_OTHERS_IN_CI)
+IN_LONG = _parsed(_TITAN_IN_LONG, "front_end=titan") | _parsed(_OTHERS_IN_LONG)
+
+
+def seeded(seed):
+    """Return the further cases of ``--long``. Their names are the same for every seed."""
+    titan, other = (seeds.short_cases(seed, is_titan) for is_titan in (True, False))
+    return {"titan-seeded-1": next(titan), "titan-seeded-2": next(titan), "seeded": next(other)}
