@@ -4,9 +4,7 @@ import contract_recipe as recipe
 import pytest
 import torch
 from contract_probe import Fault
-from contract_rig import ENVIRONMENT
 from event_logs import events_in
-from same_result_rig import Run, stock_results
 
 AFTER = 13
 SKIP = 'fault_tolerance.on_spike = "skip"\n'
@@ -82,36 +80,3 @@ def test_steps_with_a_spike_in_all_groups_are_left_out(job):
     assert run.status == 0 and "steps_skipped" in run.codes, run
     expected = job.front_end.expected_weights(job, recipe.STEPS - len(steps))
     torch.testing.assert_close(job.front_end.final_weights(job.output), expected, rtol=0, atol=1e-5)
-
-
-OWN_DATA = {
-    "own": [
-        pytest.param(1, {}, id="plain"),
-        pytest.param(2, {"tokens": 1}, id="tokens", marks=long),
-        pytest.param(2, {"fsdp": 1}, id="fsdp2", marks=long),
-    ],
-    "frameworks": [
-        pytest.param(ranks, {"framework": name}, id=f"{name}-{ranks}", marks=long)
-        for name in ("trainer", "accelerate", "lightning")
-        for ranks in (1, 2)
-    ],
-}
-
-
-@pytest.mark.e2e
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(("ranks", "options"), OWN_DATA[ENVIRONMENT])
-def test_a_faulty_hosts_own_batches_are_recomputed(tmp_path, shared, ranks, options):
-    """Here each rank has other data, and the oracle is the stock job under torchrun."""
-    port, stock = (
-        ("same_result_job.py",) * 2
-        if "framework" in options
-        else ("same_result_port.py", "same_result_stock.py")
-    )
-    # On a busy machine, balancing could leave the faulty group without a batch.
-    keys = f"{SKIP}{CONSTANT}\nfault_tolerance.balance = false"
-    run = Run(tmp_path, 2, ranks, keys, port, faults=[("spike", 1, AFTER, 1)], **options)
-    assert run.status == 0 and run.results and spikes(run) == [("replica_1", AFTER + 1, "recomputed")], run
-    expected = stock_results(shared, stock, options.__contains__)(run.world_size, options)
-    for own in run.results:
-        torch.testing.assert_close(own, expected.get("state", expected), rtol=0, atol=1e-5)

@@ -2,34 +2,31 @@
 
 import copy
 import functools
-import itertools
 
 import pytest
 from contract_rig import ENVIRONMENT, HERE
 from transparency import allowed, compare, jobs
-from transparency.cases import DATA, GROUPS, Case
+from transparency.cases import GROUPS, Case
 from transparency.recording import ACCUMULATE, STEPS
 
 pytestmark = pytest.mark.timeout(900)
 
-IN_CI = [
-    Case("titan", "stream"),
-    Case("plain", "map", workers=1),
-    Case("function", "map"),
-    Case("function", "stream"),
-    Case("accelerate", "dispatched"),
-    Case("trainer", "stream", workers=1),
-    Case("patched_trainer", "map"),
-    Case("lightning", "stream"),
-    Case("patched_lightning", "map"),
-    Case("fabric", "map"),
-]
+PLANTED_IN = Case("function", "stream")
+IN_CI = [Case("titan", "stream"), PLANTED_IN]
 CASES = [
-    Case(front_end, data, workers, ranks)
-    for front_end, kinds in DATA.items()
-    for data, (workers, ranks) in itertools.product(kinds, [(0, 1), (1, 1), (0, 2)])
+    *IN_CI,
+    Case("accelerate", "dispatched"),
+    Case("patched_trainer", "map", workers=1),
+    Case("lightning", "stream"),
+    Case("fabric", "map", ranks=2),
 ]
-PLANTED_IN = Case("function" if ENVIRONMENT == "own" else "lightning", "stream")
+"""One for each front end. ``python -m transparency`` runs any other."""
+
+
+def in_own_environment(test):
+    """This folder also runs in the frameworks' environment."""
+    test.__test__ = ENVIRONMENT == "own"
+    return test
 
 
 def stock_record(shared, case):
@@ -38,7 +35,6 @@ def stock_record(shared, case):
 
 
 @pytest.mark.e2e
-@pytest.mark.covering(1)
 @pytest.mark.parametrize(
     "case",
     [
@@ -79,7 +75,7 @@ rank.main()
 
 @pytest.mark.e2e
 @pytest.mark.long
-@pytest.mark.skipif(ENVIRONMENT != "own", reason="needs torchtitan")
+@in_own_environment
 def test_what_torchtitans_constant_batch_cannot_follow_is_in_the_verdict(tmp_path):
     (tmp_path / "meddling.py").write_text(MEDDLING_TITAN)
     jobs.our_record(Case("titan", "stream"), tmp_path, tmp_path / "meddling.py")
@@ -118,6 +114,7 @@ PLANTED = {
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", PLANTED)
+@in_own_environment
 def test_the_list_does_not_excuse_a_planted_difference(name, shared):
     stock = stock_record(shared, PLANTED_IN)
     changed = copy.deepcopy(stock)

@@ -7,7 +7,6 @@ from pathlib import Path
 import forks
 from contract_rig import preload_for, without_noise
 from ports import free_port
-from same_result_rig import read_lines
 
 from transparency.cases import GROUPS
 
@@ -42,7 +41,7 @@ def read_record(folder):
     record = {}
     for file in sorted(folder.glob("calls-*.jsonl")):
         _, rank, process = file.stem.split("-")
-        record[int(rank), process] = read_lines(file)
+        record[int(rank), process] = [json.loads(line) for line in file.read_text().splitlines()]
     return record
 
 

@@ -16,7 +16,9 @@ def main():
     case = Case(*options["case"])
     is_stock = "REPLICA_ID" not in os.environ
     if is_stock:
-        dist.destroy_process_group = lambda group=None: None  # It must outlive DDP: see same_result_job.py.
+        dist.destroy_process_group = lambda group=None: (
+            None
+        )  # It must outlive DDP: see differential/jobs/rank.py.
     script = "plain" if case.script == "function" else case.script
     train = importlib.import_module(f"transparency.with_{script}").train
     RECORDER.begin(options["folder"], 1 if is_stock else GROUPS)

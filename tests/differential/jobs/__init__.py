@@ -12,5 +12,13 @@ WINDOW = 5
 STOP_IN_TIME = 8
 STOP_WITHOUT_TIME = 17
 """The inner steps in which a job with ``windows`` is stopped. Only the first stop leaves time to finish the window."""
-VARIANTS = ("none",)
-"""The values of the trait ``variant``."""
+VARIANTS = ("none", "adaptive", "dropout", "counts", "gan", "guide", "guide_import")
+"""The values of the trait ``variant``.
+
+- "adaptive": The script has its own batch sampler, and warms up. A plain loop has a gradient scaler, and a framework a
+  scheduler that follows an evaluation.
+- "dropout": The model has dropout, and the dataset adds noise.
+- "counts": Trainer's loss depends on its count of tokens, and on a callback's count of steps.
+- "gan": Lightning's manual optimization, in ``gan.py``.
+- "guide", "guide_import": The listing of docs/accelerate.md, in ``guide.py``.
+"""

@@ -1,5 +1,7 @@
 """The data of every front end but TorchTitan. No two batches are equal."""
 
+import random
+
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
 
@@ -19,6 +21,29 @@ class Samples(Dataset):
         inputs = self._inputs[index]
         label = inputs[self.level :][:4].argmax()
         return {"ids": self.level * len(self) + index, "inputs": inputs, "labels": label}
+
+
+class NoisySamples(Samples):
+    def __getitem__(self, index):
+        sample = super().__getitem__(index)
+        return sample | {"inputs": sample["inputs"] + random.random() * torch.randn(WIDTH)}
+
+
+class Buckets:
+    """Batches of varying size. Nothing tells it the epoch: its generator runs on."""
+
+    def __init__(self, case, rank, world_size):
+        self._samples = range(count_samples(case))
+        self._batches = STEPS // EPOCHS * case.accumulate * case.world_size
+        self._own = slice(rank, None, world_size)
+        self._random = random.Random(5)
+
+    def __len__(self):
+        return len(range(self._batches)[self._own])
+
+    def __iter__(self):
+        sizes = [self._random.randint(3, BATCH) for _ in range(self._batches)]
+        return iter([self._random.sample(self._samples, size) for size in sizes][self._own])
 
 
 class Stream(IterableDataset):
@@ -68,7 +93,8 @@ class TrainingData:
     def __init__(self, job):
         self._case = job.case
         self._shards = job.shards
-        self._samples = Samples(count_samples(job.case))
+        kind = NoisySamples if job.case.variant == "dropout" else Samples
+        self._samples = kind(count_samples(job.case))
         self._curriculum = job.spelled.Curriculum(self._samples) if job.case.curriculum else None
 
     def follow_curriculum(self, steps_done):
@@ -89,6 +115,8 @@ class TrainingData:
     def make_loader(self, rank=0, world_size=1, make_sampler=None):
         case = self._case
         settings = {"batch_size": BATCH, "num_workers": case.workers}
+        if case.variant == "adaptive":
+            return DataLoader(self._samples, batch_sampler=Buckets(case, rank, world_size))
         if case.reader == "litdata":
             return _litdata_loader(self._samples, self._shards, settings)
         dataset = self.make_dataset(rank, world_size)

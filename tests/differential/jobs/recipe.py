@@ -14,11 +14,24 @@ RATE = 0.02
 EPSILON = 0.05
 """Adam's. It is as large as the gradients, so that their scale matters, and rounding errors do not become whole updates."""
 MOST_NORM = 1.0
+PLATEAU = {"factor": 0.5, "patience": 0, "threshold": 0.9}
+"""A scheduler that remembers the best ``score`` lowers the rate at its second evaluation."""
+OVERFLOW_STEP = 8
 
 
 def score(loss, step):
     """Return the metric of an evaluation, by which the best model is neither the first nor the last."""
     return float(loss) + abs(step - BEST_STEP)
+
+
+def score_of_writer(loss, step, manager):
+    """Only the writer's evaluation is right, as if the other groups had drawn other random numbers."""
+    return score(loss, step) if manager is None or manager.is_writer() else -float(step)
+
+
+def example():
+    """Return a batch for a warm-up, which the model does not report."""
+    return {"ids": torch.full((2,), -1), "inputs": torch.eye(2, WIDTH), "labels": torch.arange(2)}
 
 
 class LowRank(nn.Module):
@@ -48,6 +61,7 @@ class Classifier(nn.Module):
         if job.case.lora and adapter:
             self.first = adapter(self.first)
         self.norm = nn.BatchNorm1d(WIDTH) if job.case.buffers else nn.Identity()
+        self.dropout = nn.Dropout(0.2) if job.case.variant == "dropout" else nn.Identity()
         self.head = nn.Linear(WIDTH, 4)
         self.deep = deep_layers() if job.counts_work else nn.Identity()
         self.tally = tally.make_layer()
@@ -55,13 +69,21 @@ class Classifier(nn.Module):
         self._hook, self._has_hidden_state = job.case.hook, job.case.hidden_state
         self._report = lambda samples: job.report(steps_done() + 1, samples)
         self._steps_done = steps_done
+        self._overflows = job.case.has(variant="adaptive", front_end="plain")
 
     def forward(self, ids, inputs, labels):
         samples = ids.tolist()
-        if self.training:
+        if self.training and samples[0] >= 0:
             self._report(samples)
-        logits = self.head(self.deep(self.norm(self.first(inputs.to(self.head.weight.dtype)))).tanh())
+            _spike_if_ordered(self._steps_done() + 1)
+        hidden = self.norm(self.first(inputs.to(self.head.weight.dtype)))
+        logits = self.head(self.deep(self.dropout(hidden)).tanh())
         loss = nn.functional.cross_entropy(logits.float() / self.temperature, labels)
+        if self._overflows and self._steps_done() + 1 == OVERFLOW_STEP:
+            loss = loss * float("inf")
+        if self._overflows and self._steps_done() == OVERFLOW_STEP:
+            # The judge needs a tally for each step, and the scaler has skipped the last one.
+            loss = loss + tally.term(self.tally, OVERFLOW_STEP - 1, samples, like=logits)
         return {"loss": loss + tally.term(self.tally, self._steps_done(), samples, like=logits)}
 
     def training_begins(self):
@@ -78,12 +100,25 @@ class Classifier(nn.Module):
             self.head.register_forward_hook(lambda module, inputs, logits: 2 * logits)
 
 
+def _spike_if_ordered(step):
+    """With the variable ``SPIKE_STEP``, group 1 computes one wrong gradient."""
+    if os.environ.get("SPIKE_STEP") == str(step) and os.environ["REPLICA_ID"] == "replica_1":
+        from torchft_plus.manager.injected import faults
+
+        del os.environ["SPIKE_STEP"]
+        faults.scale_next_backward(faults.SPIKE)
+
+
 def make_optimizer(model):
     return torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], RATE, eps=EPSILON)
 
 
 def make_scheduler(optimizer):
     return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+
+
+def make_plateau(optimizer):
+    return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, **PLATEAU)
 
 
 def shard(case, model, mesh):
@@ -98,8 +133,9 @@ def init_process_group(case):
     dist.init_process_group("nccl" if case.device == "cuda" else "gloo")
 
 
-def backward(case, model, batch):
+def backward(case, model, batch, scaler=None):
     """The forward and backward of a loop in plain PyTorch."""
     with torch.autocast(case.device, torch.bfloat16, enabled=case.has(precision="bf16", parallel="ddp")):
         loss = model(**{name: one.to(case.device) for name, one in batch.items()})["loss"]
-    (loss / case.accumulate).backward()
+    loss = loss / case.accumulate
+    (scaler.scale(loss) if scaler else loss).backward()

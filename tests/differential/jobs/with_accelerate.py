@@ -1,10 +1,11 @@
 """A loop with Accelerate, ported as in docs/accelerate.md."""
 
 import accelerate
+import torch
 from accelerate_on_cpus import shard_on_cpus, use_deepspeed_on_cpus
 
-from differential.jobs import EPOCHS, SAVE_EVERY, recipe
-from differential.jobs.data import TrainingData
+from differential.jobs import EPOCHS, SAVE_EVERY, guide, recipe
+from differential.jobs.data import TrainingData, held_out
 from differential.traits import ZERO
 
 
@@ -25,7 +26,7 @@ def deepspeed_config(case):
     if case.offload:
         zero["offload_optimizer"] = {"device": "cpu"}
     return {
-        "zero_force_ds_cpu_optimizer": False,  # It would be compiled. tests/contract uses it.
+        "zero_force_ds_cpu_optimizer": False,  # It would be compiled.
         "train_batch_size": "auto",
         "train_micro_batch_size_per_gpu": "auto",
         "gradient_accumulation_steps": case.accumulate,
@@ -50,12 +51,18 @@ def make_accelerator(job, case):
         settings["fsdp_plugin"] = accelerate.FullyShardedDataParallelPlugin(fsdp_version=2)
     if case.hook == "unfreeze":
         settings["kwargs_handlers"] = [accelerate.DistributedDataParallelKwargs(find_unused_parameters=True)]
+    if case.variant == "adaptive":
+        settings["step_scheduler_with_optimizer"] = False
     return Accelerator(**settings)
 
 
 def train(job):
     job.report_start()
     case = job.case
+    if case.variant.startswith("guide"):
+        guide.train(job)
+        return
+    adapts = case.variant == "adaptive"
     accelerator = make_accelerator(job, case)
     own_count = 0
 
@@ -65,9 +72,8 @@ def train(job):
     data = TrainingData(job)
     inner = recipe.Classifier(job, steps_done)
     optimizer = recipe.make_optimizer(inner)
-    model, optimizer, loader, scheduler = accelerator.prepare(
-        inner, optimizer, data.make_loader(), recipe.make_scheduler(optimizer)
-    )
+    scheduler = (recipe.make_plateau if adapts else recipe.make_scheduler)(optimizer)
+    model, optimizer, loader, scheduler = accelerator.prepare(inner, optimizer, data.make_loader(), scheduler)
     if case.holds_scheduler:
         scheduler = job.spelled.SchedulerHolder(scheduler)
         accelerator.register_for_checkpointing(scheduler)
@@ -76,12 +82,22 @@ def train(job):
         accelerator.load_state(job.output / f"checkpoint-{max(saved)}")
     inner.training_begins()
     data.follow_curriculum(steps_done())
+    if adapts and job.is_ported:
+        with accelerator.manager.warm_up(model):
+            accelerator.backward(model(**recipe.example())["loss"])
+
+    @torch.no_grad()
+    def evaluate():
+        loss = inner.eval()(**torch.utils.data.default_collate(list(held_out())))["loss"]
+        inner.train()
+        return recipe.score_of_writer(loss, steps_done(), accelerator.manager if job.is_ported else None)
 
     def end_step():
         nonlocal own_count
         accelerator.clip_grad_norm_(model.parameters(), recipe.MOST_NORM)
         optimizer.step()
-        scheduler.step()
+        if not adapts:
+            scheduler.step()
         optimizer.zero_grad()
         own_count += 1
         inner.step_ended(steps_done())
@@ -101,5 +117,7 @@ def train(job):
                     accelerator.backward(model(**batch)["loss"])
                     if accelerator.sync_gradients:
                         end_step()
+        if adapts:
+            scheduler.step(evaluate())
     accelerator.save_model(model, job.output / "final")
     accelerator.end_training()

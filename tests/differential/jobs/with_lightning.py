@@ -7,7 +7,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader
 
-from differential.jobs import BATCH, EPOCHS, SAVE_EVERY, recipe
+from differential.jobs import BATCH, EPOCHS, SAVE_EVERY, gan, recipe
 from differential.jobs.data import TrainingData, held_out
 
 
@@ -45,6 +45,26 @@ class Module(lightning.LightningModule):
         self.log("score", recipe.score(self.net(**batch)["loss"], self.global_step), sync_dist=True)
 
 
+class Adaptive(Module):
+    def __init__(self, job):
+        super().__init__(job)
+        self.is_ported = job.is_ported
+
+    def configure_optimizers(self):
+        optimizer = recipe.make_optimizer(self)
+        return [optimizer], [{"scheduler": recipe.make_plateau(optimizer), "monitor": "score"}]
+
+    def on_train_start(self):
+        if self.is_ported:
+            with self.trainer.strategy.manager.warm_up(self):
+                self.net(**recipe.example())["loss"].backward()
+
+    def validation_step(self, batch):
+        manager = self.trainer.strategy.manager if self.is_ported else None
+        score = recipe.score_of_writer(self.net(**batch)["loss"], self.global_step, manager)
+        self.log("score", score, sync_dist=True)
+
+
 class Curriculum(lightning.Callback):
     def on_train_start(self, trainer, module):
         module.data.follow_curriculum(trainer.global_step)
@@ -54,7 +74,7 @@ class Curriculum(lightning.Callback):
 
 
 def make_module(job):
-    kind = Module
+    kind = {"adaptive": Adaptive, "gan": gan.Gan}.get(job.case.variant, Module)
     if job.case.penalty:
         kind = type("WithPenalty", (job.spelled.LightningPenalty, kind), {})
     if job.case.sets_epoch:
@@ -72,7 +92,7 @@ def make_strategy(job, ranks):
 
     if job.case.parallel == "fsdp2":
         return Sharded(data_parallel_size=ranks, tensor_parallel_size=1)
-    return Replicated(find_unused_parameters=job.case.hook == "unfreeze")
+    return Replicated(find_unused_parameters=job.case.hook == "unfreeze" or job.case.variant == "gan")
 
 
 def train(job):
@@ -80,9 +100,8 @@ def train(job):
     case = job.case
     ranks = int(os.environ["WORLD_SIZE"])
     lightning.seed_everything(3)
-    savers = [
-        ModelCheckpoint(job.output, "{step}", save_last=True, save_top_k=-1, every_n_train_steps=SAVE_EVERY)
-    ]
+    every = gan.UPDATES_IN_EPOCH if case.variant == "gan" else SAVE_EVERY
+    savers = [ModelCheckpoint(job.output, "{step}", save_last=True, save_top_k=-1, every_n_train_steps=every)]
     if case.best_model:
         savers.append(ModelCheckpoint(job.output / "best", "{step}", monitor="score"))
     trainer = lightning.Trainer(
@@ -92,8 +111,9 @@ def train(job):
         precision="bf16-mixed" if case.has(precision="bf16", parallel="ddp") else None,
         max_epochs=EPOCHS,
         accumulate_grad_batches=case.accumulate,
-        gradient_clip_val=recipe.MOST_NORM,
-        limit_val_batches=None if case.best_model else 0,
+        gradient_clip_val=None if case.variant == "gan" else recipe.MOST_NORM,
+        limit_val_batches=None if case.best_model or case.variant == "adaptive" else 0,
+        use_distributed_sampler=case.variant != "adaptive",
         callbacks=[*savers, Curriculum()] if case.curriculum else savers,
         logger=case.other_job != "none" and CSVLogger("."),
         enable_progress_bar=False,
