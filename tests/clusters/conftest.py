@@ -1,9 +1,26 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
+
+import pytest
 
 sys.path.append(str(Path(__file__).parents[1] / "e2e"))  # For the network namespace helpers.
 
-from cluster_run import make_run  # noqa: F401 - It is a fixture.
+from forked_run import ForkedRun
 from kube.cluster import cluster, server  # noqa: F401 - They are fixtures.
+
+
+@pytest.fixture
+def make_run(tmp_path: Path) -> Iterator[Callable[..., ForkedRun]]:
+    """Create runs. Afterwards, print their output and kill their remaining processes."""
+    runs: list[ForkedRun] = []
+
+    def make(*arguments: object, **named: object) -> ForkedRun:
+        runs.append(ForkedRun(tmp_path, *arguments, **named))
+        return runs[-1]
+
+    yield make
+    for run in runs:
+        run.close()

@@ -10,7 +10,7 @@ from cluster_run import ROOT, ClusterRun, kill
 from netns import Network
 
 PYTHON = str(ROOT / ".venv-monarch/bin/python")
-"""``scripts/test --long`` creates this environment."""
+"""``scripts/test --ci`` creates this environment."""
 _WORKER = """
 import sys
 from monarch.actor import run_worker_loop_forever
@@ -30,7 +30,7 @@ RUN_ONCE = 'sys.exit(run_job("run.toml", [address], hosts=hosts).exit_code)'
 
 
 class MonarchCluster:
-    """Its hosts have the names that the launcher gives them. It is also the reference experiment's ``Cluster``."""
+    """Its hosts have the names that the launcher gives them."""
 
     def __init__(self, run: ClusterRun, count: int) -> None:
         self.hosts = [f"host-{index}-0" for index in range(count)]
@@ -55,16 +55,11 @@ class MonarchCluster:
             "launcher", [*self.network.enter("head"), PYTHON, "controller.py"]
         )
 
-    def run_folder(self) -> Path:
-        return self._run.folder
-
-    def lose_host(self, host: str) -> None:
+    def lose_host(self, host: str) -> float:
+        """Kill all its processes, and return the time when none could write any more."""
         kill(self.processes(host), signal.SIGSTOP)
-        kill(self.processes(host))
         self._workers.pop(host, None)
-
-    def exit_status(self) -> int | None:
-        return self._run.launcher.poll()
+        return kill(self.processes(host))
 
     def processes(self, *hosts: str) -> set[int]:
         commands = (["ip", "netns", "pids", self.network.namespace(host).name] for host in hosts)

@@ -1,4 +1,4 @@
-"""A small copy of the reference experiment, which every kind of cluster must pass.
+"""A small copy of the reference experiment, for the two kinds of cluster that have a shipped file.
 
 Two groups train TorchTitan's Llama with DiLoCo. The run file's faults fail a communicator and kill a group, and then the
 cluster loses a host. The saved model must equal an outer loop in plain torch over the weights that the groups had at each sync.
@@ -26,16 +26,16 @@ from torchft_plus.titan import assets
 SLURM = ROOT / "configs/reference_mi300_slurm.toml"
 KUBERNETES = ROOT / "configs/reference_mi355_kubernetes.toml"
 GROUPS = ("replica_0", "replica_1")
-WINDOW = 20
+WINDOW = 5
 SYNCS = 12
 _SAVE_EVERY = 2 * WINDOW
 _FAULT_STEPS = {"fail_communicator": WINDOW, "kill": 2 * WINDOW}
 _PATIENCE_S = 900
 
 # The pause before each inner step. The survivor must not use up the run while the other group is away.
-_ABSENT_S = 4.0
-_JOINING_S = 0.5
-_TOGETHER_S = 0.1
+_ABSENT_S = 16.0
+_JOINING_S = 2.0
+_TOGETHER_S = 0.3
 
 
 class Cluster(Protocol):
@@ -58,7 +58,7 @@ class Experiment:
         directory: A folder for the inputs and outputs.
         reference: The shipped file to shrink.
         mounted_at: The path of ``directory`` on the hosts, if it is another one.
-        tables: The cluster's own keys, such as ``launch={"backend": "monarch"}``. They are merged into the file's tables.
+        tables: The cluster's own keys, such as ``launch={"spare_hosts": 1}``. They are merged into the file's tables.
     """
 
     def __init__(
@@ -215,6 +215,7 @@ def _small(root: str) -> dict[str, Any]:
     return {
         "job": {"dump_folder": f"{root}/output"},
         "model": {"flavor": "debugmodel", "hf_assets_path": f"{root}/assets/tokenizer"},
+        "metrics": {"log_freq": WINDOW},
         "optimizer": {"lr": 3e-3},
         "lr_scheduler": {"warmup_steps": WINDOW},
         "training": {
@@ -227,7 +228,12 @@ def _small(root: str) -> dict[str, Any]:
         "activation_checkpoint": {"mode": "none"},
         "compile": {"enable": False},
         "checkpoint": {"interval": _SAVE_EVERY, "async_mode": "async"},
-        "fault_tolerance": {"process_group": "gloo", "min_replica_size": 1, "catch_up_max_mb": 64},
+        "fault_tolerance": {
+            "process_group": "gloo",
+            "min_replica_size": 1,
+            "catch_up_max_mb": 64,
+            "sync_steps": WINDOW,
+        },
         "launch": {
             "replicas": len(GROUPS),
             "ranks_per_replica": 1,

@@ -19,7 +19,7 @@ from torchtitan.models import llama3
 from torchtitan.training_engine import TrainingEngine
 
 FOLDER = Path(__file__).parent
-WINDOW = 20
+WINDOW = 5
 
 
 def narrow_model(*arguments, build=llama3.build_model_config, **named):

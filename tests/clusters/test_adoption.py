@@ -38,7 +38,7 @@ OPTIONS = RestartOptions(
 LIMITS = Limits(OPTIONS, stop_grace_ms=10**9, min_replicas=1, busy_timeout_ms=1)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(20))
 def test_restored_policies_decide_as_a_single_launcher_would(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

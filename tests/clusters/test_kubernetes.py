@@ -45,7 +45,7 @@ Render = Callable[[str], list[dict[str, Any]]]
 @pytest.fixture
 def render(capsys: pytest.CaptureFixture[str]) -> Render:
     def documents(options: str) -> list[dict[str, Any]]:
-        assert main(["kubernetes", FILE, *options.split()]) == 0
+        assert main(["kubernetes", FILE, "--no-check", *options.split()]) == 0
         return list(yaml.safe_load_all(capsys.readouterr().out))
 
     return documents
@@ -74,15 +74,9 @@ def validate(made: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "options",
-    [
-        VARIANTS["all"],
-        *(pytest.param(VARIANTS[k], marks=pytest.mark.long) for k in ("plain", "workers", "one")),
-    ],
-)
-def test_every_object_fits_its_schema_and_a_misspelled_field_does_not(render: Render, options: str) -> None:
-    objects = render(options.replace("demo", "d" * 36))
+def test_every_object_fits_its_schema_and_a_misspelled_field_does_not(render: Render) -> None:
+    """The other variants are checked by the real API server."""
+    objects = render(VARIANTS["all"].replace("demo", "d" * 36))
     for made in objects:
         validate(made)
     for spoil in (
@@ -162,6 +156,7 @@ def helm(values: dict[str, Any], folder: Path) -> subprocess.CompletedProcess[st
     return subprocess.run([*command, "--kube-version", "1.34.0"], capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.slow
 @needs_helm
 @pytest.mark.parametrize(
     ("folder", "values", "error"),
@@ -184,6 +179,7 @@ def test_the_chart_refuses_wrong_values(
     assert bool(done.returncode) == bool(error) and error in done.stderr, done.stderr
 
 
+@pytest.mark.slow
 @needs_helm
 @pytest.mark.parametrize("options", VARIANTS.values(), ids=VARIANTS)
 def test_the_chart_renders_the_same_objects_as_the_command(

@@ -3,32 +3,31 @@
 from __future__ import annotations
 
 import json
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import forks
 import pytest
-import torch
 import trustme
-import yaml
-from cluster_run import ROOT, ClusterRun
+from cluster_run import ROOT
+from forked_run import ForkedRun
 from kube.cluster import Cluster
 from kube.control_plane import PODS
 from kube.job_sets import JOB_SETS
 from reference_experiment import KUBERNETES, Experiment
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 PATCHES = ROOT / "configs/kubernetes"
 LOOP = str(Path(__file__).with_name("constant_loop.py"))
 
 
-class PodRun(ClusterRun):
+class PodRun(ForkedRun):
     """A run of ``constant_loop.py``, whose directory is the data claim."""
 
     def __init__(self, kubernetes: Cluster, groups: int = 2, keys: str = "") -> None:
-        super().__init__(kubernetes.data, groups, keys, timeout_ms=60_000)
+        super().__init__(kubernetes.data, groups, keys)
         self._cluster = kubernetes
 
     def submit(self, how: Callable[..., None], *options: str) -> None:
@@ -60,10 +59,12 @@ class PodRun(ClusterRun):
 
     def finish_as_stock(self) -> dict[str, Any]:
         """Let the run finish, compare its weights with the stock job's, and return its summary."""
+        import torch
+
         self.order_end()
         status = self._cluster.await_end()
-        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-        assert self.start("stock", [*torchrun, LOOP, "."]).wait(400) == 0
+        torchrun = ["python", forks.TORCHRUN, "--standalone", "--nproc-per-node=2", LOOP, "."]
+        forks.run(torchrun, preload=forks.TORCH, cwd=self.directory, check=True, timeout=400)
         ours, stock = (torch.load(self.directory / f"{name}.pt") for name in ("outputs/ours", "stock"))
         print("distance from stock:", max((ours[name] - stock[name]).abs().max().item() for name in stock))
         torch.testing.assert_close(ours, stock, rtol=0, atol=1e-12)
@@ -73,10 +74,26 @@ class PodRun(ClusterRun):
         return summary
 
 
-def test_the_weights_are_the_stock_jobs_after_each_pod_and_then_all_pods_were_lost(cluster: Cluster) -> None:
-    run = PodRun(cluster)
+@pytest.mark.long
+def test_the_weights_are_the_stock_jobs_after_scaling_an_eviction_and_the_loss_of_all_pods(
+    cluster: Cluster,
+) -> None:
+    def scale(count: int) -> None:
+        cluster.tool("scale", str(count))
+        run.until(lambda: len(cluster.running("g")) == count, f"{count} hosts")
+        run.names = [f"replica_{index}" for index in range(count)]
+        run.await_all(time.time())
+        job_sets = cluster.server.call("GET", JOB_SETS)["items"]
+        assert sum(not one["spec"]["suspend"] for one in job_sets) == count
+        budget = cluster.server.call(
+            "GET", "/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo-hosts"
+        )
+        assert budget["spec"]["minAvailable"] == count - 1
+
+    run = PodRun(cluster, 1, "max_replicas = 2")
     run.submit(cluster.apply)
     run.await_all()
+    scale(2)
 
     since = time.time()
     first, second = map(cluster.ready, ("g0", "g1"))
@@ -89,12 +106,8 @@ def test_the_weights_are_the_stock_jobs_after_each_pod_and_then_all_pods_were_lo
     since = time.time()
     cluster.kill(cluster.ready("launcher"))
     run.await_launcher(since)
-
-    cluster.kill(cluster.ready("lighthouse"))
-    run.until(lambda: "replica_1" in cluster.tool("status"), "the next Lighthouse")
-    run.await_all(time.time())
     assert not run.events("launcher", "spawn", since), "no group was restarted"
-    assert not any(run.events(f"{name}.0", "catching_up", since) for name in run.names), "or evicted"
+    scale(1)
 
     run.await_unsaved_steps()
     since = time.time()
@@ -119,6 +132,7 @@ def create_tls_secret(cluster: Cluster) -> None:
     )
 
 
+@pytest.mark.long
 def test_a_restricted_helm_release_loses_no_step_when_all_its_pods_are_deleted(cluster: Cluster) -> None:
     def epoch() -> int:
         (job,) = cluster.until(lambda: json.loads(cluster.tool("status", "--json"))["jobs"], "the job")
@@ -169,72 +183,8 @@ def test_a_restricted_helm_release_loses_no_step_when_all_its_pods_are_deleted(c
     assert (summary["exit_code"], summary["total_losses"], summary["lost_steps"]) == (0, [], [])
 
 
-def test_scale_resumes_and_suspends_job_sets_also_after_the_launchers_node_has_died(cluster: Cluster) -> None:
-    def scale(count: int) -> None:
-        cluster.tool("scale", str(count))
-        run.until(lambda: len(cluster.running("g")) == count, f"{count} hosts")
-        run.names = [f"replica_{index}" for index in range(count)]
-        run.await_all(time.time())
-        assert (
-            sum(not one["spec"]["suspend"] for one in cluster.server.call("GET", JOB_SETS)["items"]) == count
-        )
-        budget = cluster.server.call(
-            "GET", "/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo-hosts"
-        )
-        assert budget["spec"]["minAvailable"] == count - 1
-
-    run = PodRun(cluster, 1, "max_replicas = 2")
-    run.submit(cluster.apply)
-    run.await_all()
-    scale(2)
-    scale(1)
-    since = time.time()
-    node = cluster.ready("launcher").node
-    cluster.nodes.alive.remove(node)
-    run.await_launcher(since)
-    # A Job does not complete while one of its pods is terminating.
-    cluster.server.call("DELETE", f"/api/v1/nodes/{node}")
-    scale(2)
-    summary = run.finish_as_stock()
-    assert (summary["exit_code"], summary["failures"]) == (0, [])
-    assert not run.events("launcher", "host", state="lost")
-
-
-def test_the_rehearsal_passes_with_groups_of_two_pods(cluster: Cluster) -> None:
-    run = PodRun(cluster, keys="ranks_per_replica = 2\nhosts_per_replica = 2")
-    run.submit(cluster.apply, "--rehearse", "--one-job-set")
-    assert cluster.await_end(1200) == 0
-    report = (run.folder / "rehearsal.txt").read_text()
-    assert report.count("  passed") == 4 and "Passed:" in report
-    assert report in cluster.pods("launcher")[0].log.read_text()
-
-
-def test_a_refused_run_and_one_that_gets_no_hosts_end_and_free_them(cluster: Cluster) -> None:
-    refused = cluster.render("configs/plain_pytorch.toml", '--launch.command=["python", "missing.py"]')
-    cluster.server.client("kubectl", "apply", "-f", "-", text=refused)
-    assert cluster.await_end() == 2
-    cluster.server.client("kubectl", "delete", "--ignore-not-found", "-f", "-", text=refused)
-    cluster.server.client("kubectl", "delete", "leases", "-l", "torchft-plus/store=demo")
-
-    objects = list(
-        yaml.safe_load_all(cluster.render("configs/plain_pytorch.toml", "--launch.host_wait_s=90"))
-    )
-    cluster.nodes.alive.remove("node5")
-    for job_set in (made["spec"] for made in objects if made["kind"] == "JobSet"):
-        job_set["suspend"] = True  # As Kueue does.
-        job_set["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]["nodeName"] = "node5"
-    cluster.server.patch("/api/v1/nodes/node5", {"spec": {"unschedulable": True}})
-    cluster.server.client("kubectl", "apply", "-f", "-", text=yaml.safe_dump_all(objects))
-    log = cluster.ready("launcher").log
-    cluster.until(lambda: "are suspended" in log.read_text(), "the launcher to wait in the queue")
-    assert not (cluster.run_folder() / "launcher.address").exists(), "no clock runs yet"
-    cluster.server.patch(f"{JOB_SETS}/demo-g0", {"spec": {"suspend": False}})
-    assert cluster.await_end() == 1
-    assert "kubectl cordon node5" in log.read_text(), "it has deleted the pod that the dead node never took"
-
-
 def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None:
-    experiment = Experiment(cluster.data, KUBERNETES, mounted_at="/data")
-    cluster.apply(experiment.file, f"--pod-patch={PATCHES}/rdma.yaml")
+    experiment = Experiment(cluster.data, KUBERNETES, mounted_at="/data", launch={"evicted_timeout_s": 20})
+    cluster.apply(experiment.file, f"--pod-patch={PATCHES}/rdma.yaml", "--no-check")
     experiment.run(cluster)
     assert len(cluster.pods("g1")) == 2

@@ -7,14 +7,15 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 
+import constant_titan
 import pytest
-from cluster_run import ClusterRun, kill
-from monarch_cluster import PYTHON, MonarchCluster
-from reference_experiment import Experiment
+from cluster_run import kill
+from forked_run import ForkedRun
+from monarch_cluster import MonarchCluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
-MakeRun = Callable[..., ClusterRun]
-MakeCluster = Callable[[ClusterRun, int], MonarchCluster]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+MakeRun = Callable[..., ForkedRun]
+MakeCluster = Callable[[ForkedRun, int], MonarchCluster]
 CUT_S = 100
 """Longer than Monarch's limits for a message, a reconnection and an orphaned process."""
 
@@ -23,7 +24,7 @@ CUT_S = 100
 def make_cluster(make_run: MakeRun) -> Iterator[MakeCluster]:
     with contextlib.ExitStack() as clusters:
 
-        def make(run: ClusterRun, count: int) -> MonarchCluster:
+        def make(run: ForkedRun, count: int) -> MonarchCluster:
             cluster = clusters.enter_context(contextlib.closing(MonarchCluster(run, count)))
             cluster.start_workers()
             return cluster
@@ -31,14 +32,11 @@ def make_cluster(make_run: MakeRun) -> Iterator[MakeCluster]:
         yield make
 
 
-def agent_of(run: ClusterRun, name: str) -> int:
-    return run.events("launcher", "host", host=run.life(name)["hosts"][0], state="up")[-1]["pid"]
-
-
-def await_hosts(run: ClusterRun, count: int, since: float = 0.0) -> None:
+def await_hosts(run: ForkedRun, count: int, since: float = 0.0) -> None:
     run.until(lambda: len(run.events("launcher", "host", since, state="up")) >= count, "the hosts", 400)
 
 
+@pytest.mark.long
 def test_the_groups_outlive_the_controllers_link_and_two_controllers(
     make_run: MakeRun, make_cluster: MakeCluster
 ) -> None:
@@ -62,8 +60,14 @@ def test_the_groups_outlive_the_controllers_link_and_two_controllers(
     run.await_all(time.time())
     assert [run.life(name) for name in run.names] == lives
 
+    host = run.host_of("replica_0")
+    kill([run.agent_of(host)], signal.SIGSTOP)
+    log = run.folder / f"logs/agent-{host}.log"
+    run.until(lambda: "already has an agent" in log.read_text(), "a second agent to give way")
+    run.await_all(kill([run.agent_of(host)], signal.SIGCONT))
+
     # The new controller can use Monarch: the group moves to the spare, and its old host gets a new agent.
-    since = kill([agent_of(run, "replica_1")])
+    since = kill([run.agent_of(run.host_of("replica_1"))])
     run.await_life("replica_1", since)
     await_hosts(run, 1, since)
 
@@ -82,29 +86,6 @@ def test_the_groups_outlive_the_controllers_link_and_two_controllers(
         range(1, summary["steps"] + 1)
     )
     cluster.await_idle()
-
-
-def test_the_command_line_survives_a_paused_agent_a_killed_agent_and_an_excluded_host(
-    make_run: MakeRun,
-) -> None:
-    run = make_run(2, 'backend = "monarch"\nspare_hosts = 1\nmax_host_failures = 1\nbind = "127.0.0.1:0"')
-    run.launcher = run.start("launcher", [PYTHON, "-m", "torchft_plus", "run", "run.toml"])
-    await_hosts(run, 3)
-    run.await_all()
-
-    kill([agent_of(run, "replica_0")], signal.SIGSTOP)
-    log = run.folder / f"logs/agent-{run.life('replica_0')['hosts'][0]}.log"
-    run.until(lambda: "already has an agent" in log.read_text(), "a second agent to give way")
-    run.await_all(kill([agent_of(run, "replica_0")], signal.SIGCONT))
-
-    run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
-    since = kill([agent_of(run, "replica_0")])
-    run.await_life("replica_0", since)
-    await_hosts(run, 1, since)
-    run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
-    moves = [(event["replica_id"], event["reason"]) for event in run.events("launcher", "moved")]
-    assert moves == [("replica_0", "has lost its host"), ("replica_1", "failed 2 times within 3600 s")]
-    assert [failure["healed"] for failure in run.finish()["failures"]] == [True] * 3
 
 
 SEVERAL_RUNS = """
@@ -129,6 +110,7 @@ with pytest.raises(ConfigError, match="attach to workers that are running"):
 """
 
 
+@pytest.mark.long
 def test_a_script_keeps_its_mesh_after_refusals_a_stop_and_a_host_that_dies_while_it_starts(
     make_run: MakeRun, make_cluster: MakeCluster
 ) -> None:
@@ -157,12 +139,25 @@ def test_a_script_keeps_its_mesh_after_refusals_a_stop_and_a_host_that_dies_whil
     cluster.await_idle()
 
 
-def test_the_reference_experiment(make_run: MakeRun, make_cluster: MakeCluster) -> None:
+def test_torchtitan_loses_a_host_and_ends_with_the_stock_jobs_weights(
+    make_run: MakeRun, make_cluster: MakeCluster
+) -> None:
     run = make_run(2)
-    experiment = Experiment(run.directory, launch={"spare_hosts": 1, "folder": "run"})
+    constant_titan.prepare(run, "spare_hosts = 1")
     cluster = make_cluster(run, 3)
     cluster.start_controller()
-    experiment.run(cluster)
-    assert [event["host"] for event in experiment.events("launcher", "moved")] == ["host-2-0"]
+    await_hosts(run, 3)
+    run.until(lambda: run.events("replica_1.0", "commit", contributors=2), "a step of both groups", 600)
+
+    since = cluster.lose_host(run.host_of("replica_1"))
+    run.until(lambda: run.events("replica_1.0", "commit", since, contributors=2), "the group's return", 600)
+    constant_titan.hurry(run)
+    assert run.launcher.wait(600) == 0
     run.launcher = None
     cluster.await_idle()
+
+    summary = constant_titan.check_against_stock(run)
+    assert [(one["replica_id"], one["healed"]) for one in summary["failures"]] == [("replica_1", True)]
+    assert [event["host"] for event in run.events("launcher", "moved")] == ["host-2-0"]
+    assert run.events("replica_0.0", "commit", since, contributors=1), "the survivor trained the whole batch"
+    assert run.events("replica_1.0", "fetched", since), "its state came from the survivor"

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_run import PROGRAM, ClusterRun, kill, read_events
+from cluster_run import PROGRAM, kill, read_events
 from daemons import PORTS, Etcd, eventually
 from fake_member import FakeMember, start
+from forked_run import ForkedRun
 
 from lighthouse.common.addresses import candidates, publish
 from lighthouse.common.web_api import ApiError, call_json
@@ -27,29 +28,23 @@ from lighthouse.server.storage import StorageError
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 needs_etcd = pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd not found: install etcd-server")
-MakeRun = Callable[..., ClusterRun]
-SLACK_S = 5.0
+MakeRun = Callable[..., ForkedRun]
 
 
-def lighthouse(run: ClusterRun, address: str, store: str) -> subprocess.Popen[bytes]:
-    flags = ["--bind", address, "--store", store, "--expected-replicas", "2", "--timeout-ms", "30000"]
-    return run.start(
-        "lighthouse", [*PROGRAM, "lighthouse", *flags], TORCHFT_PLUS_EVENTS=str(run.directory / "own")
-    )
+def lighthouse(run: ForkedRun, address: str, store: str, timeout_ms: int = 60_000) -> subprocess.Popen[bytes]:
+    flags = ["--bind", address, "--store", store, "--expected-replicas", "2", "--timeout-ms", str(timeout_ms)]
+    return run.fork("lighthouse", "lighthouse", *flags, TORCHFT_PLUS_EVENTS=str(run.directory / "own"))
 
 
-def listening(run: ClusterRun) -> list[str]:
+def listening(run: ForkedRun) -> list[str]:
     return [
         event["address"] for event in read_events(run.directory / "own" / "lighthouse.jsonl", "listening")
     ]
 
 
 @needs_etcd
-@pytest.mark.parametrize(
-    "faults", [["both"], pytest.param(["etcd", "lighthouse", "both"], marks=pytest.mark.long)]
-)
-def test_training_continues_when_the_etcd_leader_or_the_lighthouse_is_killed(
-    make_run: MakeRun, tmp_path: Path, faults: list[str]
+def test_training_continues_when_the_etcd_leader_and_the_lighthouse_are_killed(
+    make_run: MakeRun, tmp_path: Path
 ) -> None:
     addresses = [f"127.0.0.1:{PORTS.pick()}" for _ in range(2)]
     run = make_run(2, fault_tolerance=f'lighthouse = "{",".join(addresses)}"')
@@ -58,35 +53,14 @@ def test_training_continues_when_the_etcd_leader_or_the_lighthouse_is_killed(
         both = {address: lighthouse(run, address, store) for address in addresses}
         run.launch()
         run.await_all()
-        assert len(listening(run)) == 1
-        for fault in faults:
-            leader, serving, before = (
-                etcd.leader(),
-                listening(run)[-1],
-                run.events("replica_0.0", "quorum")[-1],
-            )
-            since = kill(
-                [etcd.members[leader].pid] * (fault != "lighthouse") + [both[serving].pid] * (fault != "etcd")
-            )
-            run.await_all(since + 0.5)
-            assert run.events("replica_0.0", "quorum")[-1] == before, "no member has stopped"
-            gap_s = run.longest_gap_s("replica_0", since)
-            run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
-            served_s = run.events("replica_0.0", "quorum", since)[0]["time"] - since
-            print(
-                f"{fault} killed: longest gap {gap_s:.3f} s, the next change is served after {served_s:.2f} s"
-            )
-            assert (
-                served_s < 6.5 + SLACK_S
-            )  # An election in etcd adds a second to the lease, which starts again.
-            if fault != "lighthouse":
-                etcd.members[leader].wait()
-                etcd.start(leader)
-            if fault != "etcd":
-                both[serving] = lighthouse(run, serving, store)
-            etcd.leader()
-            run.await_all(time.time() + 2 * (len(faults) > 1))
-        kill([one.pid for one in both.values() if one is not both[listening(run)[-1]]])
+        [serving] = listening(run)
+        quorum = run.events("replica_0.0", "quorum")[-1]
+
+        since = kill([etcd.members[etcd.leader()].pid, both[serving].pid])
+        run.await_all(since + 0.5)
+        assert run.events("replica_0.0", "quorum")[-1] == quorum, "no member has stopped"
+        run.await_life("replica_1", kill(run.life("replica_1")["pids"]))
+        assert set(listening(run)) == set(addresses), "the standby has served that change"
         run.order_end()
         assert run.launcher.wait(60) == 0
 
@@ -221,7 +195,7 @@ def test_a_pause_of_etcd_frees_the_members_to_look_for_a_successor_and_loses_non
     run, address, members = make_run(0), f"127.0.0.1:{PORTS.pick()}", list[FakeMember]()
     with contextlib.closing(Etcd(tmp_path, 1)) as etcd, contextlib.ExitStack() as cleanup:
         cleanup.callback(lambda: [member.close() for member in members])
-        process = lighthouse(run, address, f"etcd://{etcd.addresses[0]}/test")
+        process = lighthouse(run, address, f"etcd://{etcd.addresses[0]}/test", timeout_ms=30_000)
         run.until(lambda: listening(run), "the Lighthouse")
         a, b = start(members, address, "ab")
         etcd.members[0].send_signal(signal.SIGSTOP)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import time
@@ -14,7 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
+from cluster_run import PROGRAM, ROOT, TOKEN, kill
+from forked_run import ForkedRun
+from ssh_server import Ssh
 
 from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
@@ -26,39 +27,22 @@ from torchft_plus.launch.host.ports import PortPicker
 from torchft_plus.pb import host_pb2 as pb
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
-MakeRun = Callable[..., ClusterRun]
-
-
-def agent_of(run: ClusterRun, name: str) -> int:
-    return run.events("launcher", "host", host=run.life(name)["hosts"][0], state="up")[-1]["pid"]
+MakeRun = Callable[..., ForkedRun]
 
 
 def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: MakeRun) -> None:
-    run = make_run(2, f'backend = "agents"\nadopt = true\nbind = "127.0.0.1:{(port := PortPicker().pick())}"')
-    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
-    agent = [
-        *PROGRAM,
-        "agent",
-        "run.toml",
-        "--launcher",
-        f"127.0.0.1:{port}",
-        "--folder",
-        "elsewhere",
-        "--host",
-    ]
-    agents = [run.start(host, [*agent, host]) for host in ("host-0-0", "host-1-0")]
+    run = make_run(2, "adopt = true")
+    run.use_own_agents()
+    agents = [run.start_agent(host, "elsewhere") for host in ("host-0-0", "host-1-0")]
     run.launch()
     run.await_all()
     lives = [run.life(name) for name in run.names]
-    assert run.start("twin", [*agent, "host-0-0"]).wait(60) == 3
-    assert (
-        run.start("stranger", [*agent, "x", "--launch.zygote=false"], TORCHFT_PLUS_TOKEN=TOKEN[::-1]).wait(60)
-        == 2
-    )
+    assert run.start_agent("host-0-0", "elsewhere").wait(60) == 3, "the host has an agent"
+    assert run.start_agent("stranger", "elsewhere", TORCHFT_PLUS_TOKEN=TOKEN[::-1]).wait(60) == 2
 
     # Its ranks keep training, so the agent's silence has no effect.
     since = kill([agents[0].pid], signal.SIGSTOP)
-    run.until(lambda: run.events("replica_1.0", "commit", since + 4), "more than the heartbeat limit to pass")
+    run.until(lambda: run.events("replica_1.0", "commit", since + 7), "more than the heartbeat limit to pass")
     kill([agents[0].pid], signal.SIGCONT)
     kill([run.launcher.pid])
     run.launch()
@@ -81,15 +65,11 @@ def test_the_launcher_dies_or_is_cut_off_and_the_groups_keep_training(make_run: 
 
 @pytest.mark.long
 def test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse(make_run: MakeRun) -> None:
-    bind = f"127.0.0.1:{PortPicker().pick()}"
-    run = make_run(
-        3, f'backend = "agents"\nadopt = true\nbind = "{bind}"\n[lighthouse]\nbind = "127.0.0.1:0"'
-    )
-    run.environment |= {"TORCHFT_PLUS_TOKEN": TOKEN, "TORCHFT_PLUS_BIND": "lo"}
+    run = make_run(3, 'adopt = true\n[lighthouse]\nbind = "127.0.0.1:0"')
+    run.use_own_agents()
+    run.environment["TORCHFT_PLUS_BIND"] = "lo"
     for host in ("host-0-0", "host-1-0", "host-2-0"):
-        run.start(
-            host, [*PROGRAM, "agent", "run.toml", "--launcher", bind, "--folder", "run", "--host", host]
-        )
+        run.start_agent(host)
     run.launch()
     run.await_all()
     run.tool("drain", "replica_2", "--yes", "--address", str(run.folder))
@@ -153,52 +133,42 @@ def test_the_hosts_inherit_a_bind_interface_but_not_the_launchers_address(
 
 
 @pytest.mark.long
-def test_the_ssh_backend_starts_hosts_and_reports_an_unreachable_one(
+def test_the_ssh_backend_restarts_agents_and_scales_only_to_the_hosts_that_answer(
     make_run: MakeRun, tmp_path: Path
 ) -> None:
-    port, key = PortPicker().pick(), str(tmp_path / "key")
-    subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
-    ssh = [
-        "ssh",
-        "-F/dev/null",
-        f"-p{port}",
-        "-i",
-        key,
-        "-oStrictHostKeyChecking=no",
-        "-oUserKnownHostsFile=/dev/null",
-    ]
-    hosts = ["127.0.0.2", "127.0.0.3", "nobody.invalid"]
-    run = make_run(2, f'backend = "ssh"\nhosts = {json.dumps(hosts)}\nssh_command = {json.dumps(ssh)}')
-    Path("/run/sshd").mkdir(exist_ok=True)
-    options = [
-        f"AuthorizedKeysFile={key}.pub",
-        "StrictModes=no",
-        "PidFile=none",
-        f"SetEnv=PYTHONPATH={run.environment['PYTHONPATH']}",
-    ]
-    listen = [f"ListenAddress={host}:{port}" for host in hosts[:2]]
-    sshd = [
-        shutil.which("sshd"),
-        "-De",
-        "-f/dev/null",
-        "-h",
-        key,
-        *(f"-o{option}" for option in (*options, *listen)),
-    ]
-    server = run.start("sshd", sshd, TORCHFT_PLUS_MARK="")
+    port, ssh = PortPicker().pick(), Ssh(tmp_path)
+    hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
+    client = json.dumps([*ssh.client, f"-p{port}"])
+    run = make_run(
+        2, f'backend = "ssh"\nmax_replicas = 3\nhosts = {json.dumps(hosts)}\nssh_command = {client}'
+    )
+    for host in hosts[:2]:
+        server = ssh.server(f"{host}:{port}", {"PYTHONPATH": str(ROOT), "HOME": str(tmp_path)})
+        run.start(host, server, TORCHFT_PLUS_MARK="")
+        run.until(lambda host=host: "listening" in (tmp_path / f"{host}.out").read_text(), "sshd")
     run.launch()
     run.await_all()
+    commands = {pid: command_of(pid) for pid in run.left()}
     token = (run.folder / "token").read_text().strip()
-    assert not [pid for pid in run.left() if token in Path(f"/proc/{pid}/cmdline").read_text()]
-    first, since = run.life("replica_0"), time.time()
-    subprocess.run(
-        ["pkill", "-KILL", "-f", f"^ssh .*-p{port} .* 127.0.0.2 "], check=True
-    )  # Its agent outlives that.
-    run.await_life("replica_1", max(since, kill([agent_of(run, "replica_1")])))
-    assert run.life("replica_0") == first
-    assert "Could not resolve" in run.events("launcher", "host", host="nobody.invalid")[0]["reason"]
+    assert not [words for words in commands.values() if token in " ".join(words)]
+
+    first = run.life("replica_0")
+    [connection] = (
+        pid for pid, words in commands.items() if words[0] == "ssh" and first["hosts"][0] in words
+    )
+    kill([connection])
+    run.await_life("replica_1", kill([run.agent_of(run.host_of("replica_1"))]))
+    assert run.life("replica_0") == first, "its agent has outlived the connection"
+    assert "Connection refused" in run.events("launcher", "host", host=hosts[2])[0]["reason"]
+    assert "1 more working host" in run.tool("scale", "3", "--address", str(run.folder), status=2)
     run.finish()
-    server.terminate()
+
+
+def command_of(pid: int) -> list[str]:
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+    except OSError:  # It has just ended.
+        return [""]
 
 
 @pytest.mark.parametrize("trouble", ["run file", "directory", "interpreter"])

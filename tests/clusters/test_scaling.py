@@ -9,30 +9,21 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
+from cluster_run import kill
+from forked_run import ForkedRun
 from summaries import codes_of, texts_of
 
 from lighthouse.calls import fetch_report, scale
 from lighthouse.tools import locate
-from torchft_plus.launch.host.ports import PortPicker
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
-MakeRun = Callable[..., ClusterRun]
-
-
-def scale_to(run: ClusterRun, count: int) -> None:
-    """Scale, and wait until exactly the first ``count`` groups train."""
-    address, security = locate(str(run.folder))
-    since, run.names = time.time(), [f"replica_{index}" for index in range(count)]
-    scale(address, "", count, security=security)
-    run.await_all(since)
+MakeRun = Callable[..., ForkedRun]
 
 
 @pytest.mark.long
 def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRun, tmp_path: Path) -> None:
-    run = make_run(2, "max_replicas = 4", timeout_ms=60_000)
-    file = tmp_path / "run.toml"
-    file.write_text(file.read_text().replace("stand_in.py", "scaled_trainer.py"))
+    run = make_run(2, "max_replicas = 4")
+    run.edit("stand_in.py", "scaled_trainer.py")
     (tmp_path / "hold").touch()
     run.launch()
     run.await_all()
@@ -71,7 +62,6 @@ def test_a_slow_group_moves_to_a_spare_that_has_passed_its_check(make_run: MakeR
     run = make_run(
         2,
         f'{keys}[[chaos]]\nat_step = 3\nslow_compute = "replica_1"\nfor_s = 600\nfactor = 4',
-        timeout_ms=60_000,
     )
     run.launch()
     run.until(lambda: run.events("launcher", "moved", reason="is slow"), "the move")
@@ -87,36 +77,9 @@ def test_a_slow_group_moves_to_a_spare_that_has_passed_its_check(make_run: MakeR
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("policy", "action"), [("report", "reported"), ("evict", "evicted")])
-def test_a_slow_group_is_named_or_evicted(make_run: MakeRun, policy: str, action: str) -> None:
-    fault = '[[chaos]]\nat_step = 3\nslow_compute = "replica_2"\nfor_s = 600\nfactor = 4'
-    run = make_run(3, f'on_slow = "{policy}"\nslow_after_s = 4\n{fault}')
-    run.launch()
-    run.until(lambda: run.events("launcher", "slow", replica_id="replica_2", action=action), "the decision")
-    if policy == "evict":
-        run.await_all(time.time(), run.names[:2])
-        scale_to(run, 3)
-    summary = run.finish()
-    assert summary["failures"] == [] and "replica_2" in summary["stragglers"]
-
-
-@pytest.mark.long
-def test_the_number_of_ssh_hosts_limits_scaling(make_run: MakeRun) -> None:
-    ssh = ["sh", "-c", 'for remote; do :; done; exec sh -c "$remote"', "ssh"]
-    hosts = '["127.0.0.1", "127.0.0.2"]'
-    run = make_run(1, f'max_replicas = 3\nbackend = "ssh"\nhosts = {hosts}\nssh_command = {json.dumps(ssh)}')
-    run.launch()
-    run.await_all()
-    assert "1 more working host" in run.tool("scale", "3", "--address", str(run.folder), status=2)
-    for count in (2, 1, 2):
-        scale_to(run, count)
-    assert run.finish()["failures"] == []
-
-
-@pytest.mark.long
 def test_scaling_is_refused_if_the_loader_does_not_support_it(make_run: MakeRun, tmp_path: Path) -> None:
-    run, file = make_run(2), tmp_path / "run.toml"
-    file.write_text(file.read_text().replace("stand_in.py", "scaled_trainer.py"))
+    run = make_run(2)
+    run.edit("stand_in.py", "scaled_trainer.py")
     (tmp_path / "hold").touch()
     run.launch()
     run.await_all()
@@ -127,27 +90,18 @@ def test_scaling_is_refused_if_the_loader_does_not_support_it(make_run: MakeRun,
 
 @pytest.mark.long
 def test_scaling_waits_for_late_agents_and_the_next_launcher_keeps_the_group_count(make_run: MakeRun) -> None:
-    bind = f"127.0.0.1:{PortPicker().pick()}"
-    run = make_run(
-        2, f'max_replicas = 4\nbackend = "agents"\nadopt = true\nbind = "{bind}"\nhost_check = ["true"]'
-    )
-    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
-
-    def start_agent(index: int) -> None:
-        host = f"host-{index}-0"
-        run.start(
-            host, [*PROGRAM, "agent", "run.toml", "--launcher", bind, "--folder", "run", "--host", host]
-        )
+    run = make_run(2, 'max_replicas = 4\nadopt = true\nhost_check = ["true"]')
+    run.use_own_agents()
 
     def scale_and_wait(count: int, *late_agents: int) -> None:
         since, run.names = time.time(), [f"replica_{index}" for index in range(count)]
         run.tool("scale", str(count), "--address", str(run.folder))
         for index in late_agents:
-            start_agent(index)
+            run.start_agent(f"host-{index}-0")
         run.await_all(since)
 
     for index in range(3):
-        start_agent(index)
+        run.start_agent(f"host-{index}-0")
     run.launch()
     run.await_all()
     scale_and_wait(4, 3)

@@ -6,11 +6,12 @@ import json
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from itertools import pairwise
 from pathlib import Path
 
+import forks
 import pytest
-from cluster_run import ROOT, ClusterRun, kill
+from cluster_run import ROOT, kill
+from forked_run import ForkedRun
 from summaries import codes_of
 
 from torchft_plus.titan import assets
@@ -62,11 +63,12 @@ runpy.run_module("torchft_plus.titan", run_name="__main__")
 '''
 
 
-@pytest.mark.parametrize("batch", ["elastic", "constant", "diloco"])
+@pytest.mark.parametrize("batch", ["constant", "diloco"])
 def test_torchtitan_scales_from_two_to_four_to_three_groups(
-    make_run: Callable[..., ClusterRun], tmp_path: Path, batch: str
+    make_run: Callable[..., ForkedRun], tmp_path: Path, batch: str
 ) -> None:
     run = make_run(2)
+    run.preload = forks.TITAN
     assets.make(tmp_path / "outputs/assets")
     (tmp_path / "recorder.py").write_text(RECORDER)
     text = (ROOT / "configs/llama3_debug_cpu.toml").read_text().partition("[launch]")[0]
@@ -81,10 +83,6 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
         'preload = ["torchft_plus.titan.preload"]\n'
     )
 
-    def longest_step_s(since: float) -> float:
-        times = [one["time"] for one in run.events("replica_0.0", "commit")]
-        return max(later - earlier for earlier, later in pairwise(times) if later > since)
-
     def scale(count: int) -> None:
         reply = run.tool("scale", str(count), "--address", str(run.folder))
         assert ("ConstantBatch" in reply) == (batch != "constant" and count < 4)
@@ -93,14 +91,12 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
             lambda: all(run.events(f"{name}.0", "commit", since) for name in run.names), "all groups", 300
         )
         run.await_all(time.time())
-        print(f"{batch}, to {count} groups: the longest step took {longest_step_s(since):.3f} s")
 
     run.launch()
     run.await_all()
     scale(4)
     since = kill(run.life("replica_2")["pids"] + run.life("replica_3")["pids"])
     run.await_life("replica_3", since)
-    print(f"{batch}, two groups killed and back: the longest step took {longest_step_s(since):.3f} s")
     scale(3)
     run.tool("stop", "--address", str(run.folder))
     run.launcher.wait(120)

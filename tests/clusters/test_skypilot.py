@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -17,7 +16,7 @@ import yaml
 from cluster_run import TOKEN, ClusterRun, kill
 from netns import Network
 from offline_skypilot import CLUSTER, SkyPilotOnSlurm, make_home
-from reference_experiment import SLURM, WINDOW, Experiment
+from reference_experiment import SLURM
 from slurm_cluster import kill_host
 
 pytestmark = [
@@ -27,7 +26,7 @@ pytestmark = [
     pytest.mark.xdist_group("network"),
 ]
 TASK_ID = "sky-managed-2026-01-01-00-00-00-000000_run_1-0"
-MACHINES = ("n1", "n2", "n3")
+MACHINES = ("n1", "n2")
 PARSE = """
 import json, sky, yaml
 task = sky.Task.from_yaml_config(yaml.safe_load(open("task.yaml")), secrets_overrides=[("TORCHFT_PLUS_TOKEN", "a")])
@@ -99,72 +98,46 @@ def network():
             kill_host(machine)
 
 
-class Attempt:
-    """Starts the task's commands with SkyPilot's variables. It is the reference experiment's ``Cluster``."""
-
-    def __init__(self, run: ClusterRun, task: dict, network: Network, machines: list[str], folder: str):
-        assert task["num_nodes"] == len(machines)
-        self._machines = machines
-        self._folder = run.directory / folder
-        variables = {
-            "TORCHFT_PLUS_TOKEN": TOKEN,
-            "SKYPILOT_NODE_IPS": "\n".join(map(network.address, machines)),
-            "SKYPILOT_NUM_NODES": str(len(machines)),
-            "SKYPILOT_TASK_ID": TASK_ID,
-            "HOME": str(run.directory),
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        }
-        self._nodes = [
-            run.start(
-                name,
-                [*network.enter(name), "bash", "-c", task["run"]],
-                SKYPILOT_NODE_RANK=str(rank),
-                **variables,
-            )
-            for rank, name in enumerate(machines)
-        ]
-
-    def run_folder(self) -> Path:
-        return self._folder
-
-    def lose_host(self, host: str) -> None:
-        rank = int(host.split("-")[1])
-        kill_host(self._machines[rank])
-        self._nodes.pop(rank).wait(60)
-
-    def exit_status(self) -> int | None:
-        statuses = [node.poll() for node in self._nodes]
-        return next(filter(None, statuses), None if None in statuses else 0)
+def start_attempt(
+    run: ClusterRun, task: dict, network: Network, machines: tuple[str, ...]
+) -> list[subprocess.Popen]:
+    """Start the task's commands with SkyPilot's variables."""
+    assert task["num_nodes"] == len(machines)
+    variables = {
+        "TORCHFT_PLUS_TOKEN": TOKEN,
+        "SKYPILOT_NODE_IPS": "\n".join(map(network.address, machines)),
+        "SKYPILOT_NUM_NODES": str(len(machines)),
+        "SKYPILOT_TASK_ID": TASK_ID,
+        "HOME": str(run.directory),
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+    return [
+        run.start(
+            name, [*network.enter(name), "bash", "-c", task["run"]], SKYPILOT_NODE_RANK=str(rank), **variables
+        )
+        for rank, name in enumerate(machines)
+    ]
 
 
-def test_the_reference_experiment_loses_a_node_and_resumes_under_the_same_task_id(network, make_run):
-    run = make_run(2)
-    experiment = Experiment(run.directory, launch={"folder": "run"})
+def test_a_failed_launcher_ends_the_task_and_the_next_attempt_restarts_a_pools_host(network, make_run):
+    run = make_run(1, '[[launch.workers]]\nname = "a"\ncommand = ["sleep", "600"]\nhosts = 1')
     task = render(run)
-    first = Attempt(run, task, network, ["n1", "n2"], f"run/{TASK_ID}")
-    since = experiment.lose_host(first)
-    experiment.set_pace(0.1)
-    run.until(lambda: experiment.events("replica_0.0", "commit", since, contributors=1), "the survivor", 600)
-    kill_host("n1")  # SkyPilot has noticed the loss, and cancels the task.
-    complete = run.directory.glob("output/checkpoint/step-*/.metadata")
-    saved = max(int(path.parent.name.removeprefix("step-")) for path in complete)
-
-    # Its faults are set by step, and would fire again.
-    experiment.file.write_text(re.sub(r"(?m)^chaos = .*\n", "", experiment.file.read_text()))
-    second = Attempt(run, task, network, ["n3", "n1"], f"run/{TASK_ID}.2")
-    experiment.until(second, lambda: len(experiment.events("launcher", "run")) == 2, "the next launcher")
-    summary = experiment.finish(second)
-    assert (summary["first_step"], summary["failures"]) == (saved // WINDOW, [])
-    assert sorted(path.name for path in second.run_folder().glob("hosts/*")) == ["host-0-0", "host-1-0"]
-    run.until(lambda: not run.left(), "all processes to end")
-
-
-def test_a_launcher_that_fails_ends_the_task_and_its_agent(network, make_run):
-    run = make_run(1, "zygote = false")
-    attempt = Attempt(run, render(run), network, ["n1"], f"run/{TASK_ID}")
-    run.folder = attempt.run_folder()
+    head, _ = start_attempt(run, task, network, MACHINES)
+    run.folder = run.directory / f"run/{TASK_ID}"
     run.await_all()
     [launcher] = (pid for pid in run.left() if b"\0run\0" in Path(f"/proc/{pid}/cmdline").read_bytes())
     kill([launcher])
+    assert head.wait(60) == 137
+    kill_host("n2")  # SkyPilot cancels the rest of a failed task.
+    run.until(lambda: not run.left(), "the first node's agent to end")
+
+    nodes = start_attempt(run, task, network, MACHINES[::-1])
+    run.folder = run.directory / f"run/{TASK_ID}.2"
+    run.await_all()
+    run.until(lambda: run.events("launcher", "worker", state="running", host="host-a-0"), "the worker")
+    kill([run.agent_of("host-a-0")])
+    run.until(lambda: run.events("launcher", "worker", state="running", life=2), "its restart")
+    run.order_end()
+    assert [node.wait(120) for node in nodes] == [0, 0]
+    assert json.loads((run.folder / "summary.json").read_text())["failures"] == []
     run.until(lambda: not run.left(), "all processes to end")
-    assert attempt.exit_status() == 137

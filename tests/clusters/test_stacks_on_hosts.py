@@ -7,20 +7,15 @@ import signal
 from collections.abc import Callable
 
 import pytest
-from cluster_run import PROGRAM, TOKEN, ClusterRun
-
-from torchft_plus.launch.host.ports import PortPicker
+from forked_run import ForkedRun
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
 
 
-def test_every_host_is_asked_and_a_frozen_one_is_named(make_run: Callable[..., ClusterRun]) -> None:
-    address, hosts = f"127.0.0.1:{PortPicker().pick()}", ("host-0-0", "host-0-1")
-    keys = f'backend = "agents"\nbind = "{address}"\nranks_per_replica = 2\nhosts_per_replica = 2'
-    run = make_run(1, keys, timeout_ms=360_000)
-    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
-    command = [*PROGRAM, "agent", "run.toml", "--launcher", address, "--folder", "elsewhere", "--host"]
-    agents = [run.start(host, [*command, host]) for host in hosts]
+def test_every_host_is_asked_and_a_frozen_one_is_named(make_run: Callable[..., ForkedRun]) -> None:
+    run = make_run(1, "ranks_per_replica = 2\nhosts_per_replica = 2", timeout_ms=360_000)
+    run.use_own_agents()
+    agents = [run.start_agent(host, "elsewhere") for host in ("host-0-0", "host-0-1")]
     run.launch()
     run.await_all()
 

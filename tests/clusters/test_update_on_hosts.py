@@ -8,30 +8,23 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_run import PROGRAM, TOKEN, ClusterRun, kill
-
-from torchft_plus.launch.host.ports import PortPicker
+from cluster_run import kill
+from forked_run import ForkedRun
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize("spares", [0, 1])
-def test_the_next_launcher_completes_an_update(make_run: Callable[..., ClusterRun], spares: int) -> None:
-    address = f"127.0.0.1:{PortPicker().pick()}"
-    run = make_run(
-        3, f'backend = "agents"\nadopt = true\ncopy_code = true\nbind = "{address}"\nspare_hosts = {spares}'
-    )
-    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+def test_the_next_launcher_completes_an_update(make_run: Callable[..., ForkedRun]) -> None:
+    run = make_run(3, "adopt = true\ncopy_code = true\nspare_hosts = 1")
+    run.use_own_agents()
     run.launch()
     run.until((run.folder / "versions/state.json").exists, "the copy")
-    for host in ("host-0-0", "host-1-0", "host-2-0", "host-3-0")[: 3 + spares]:
-        run.start(
-            host, [*PROGRAM, "agent", "run.toml", "--launcher", address, "--folder", "run", "--host", host]
-        )
+    for index in range(4):
+        run.start_agent(f"host-{index}-0")
     run.await_all()
-    update = run.start("update", [*PROGRAM, "update", "run"])
+    update = run.fork("update", "update", "run")
     run.until(lambda: run.events("launcher", "update", state="passed"), "the canary")
-    run.until(lambda: len(run.events("launcher", "migration", state="started")) >= 2 * spares, "a successor")
+    run.until(lambda: len(run.events("launcher", "migration", state="started")) >= 2, "a successor")
     kill([run.launcher.pid, *run.life("replica_0")["pids"]])
     run.launch()
     run.until(lambda: update.poll() is not None, "the end of the update")
@@ -42,20 +35,14 @@ def test_the_next_launcher_completes_an_update(make_run: Callable[..., ClusterRu
 
 
 def test_a_changed_program_is_refused_on_a_host_that_has_run_nothing_yet(make_run):
-    address = f"127.0.0.1:{PortPicker().pick()}"
-    run = make_run(
-        2, f'backend = "agents"\nbind = "{address}"\nspare_hosts = 1', 'on_program_change = "refuse"'
-    )
+    run = make_run(2, "spare_hosts = 1", 'on_program_change = "refuse"')
+    run.use_own_agents()
     original, script = Path(__file__).with_name("stand_in.py"), run.directory / "train.py"
     script.write_text(original.read_text())
-    run_file = run.directory / "run.toml"
-    run_file.write_text(run_file.read_text().replace(json.dumps(str(original)), '"train.py"'))
-    run.environment["TORCHFT_PLUS_TOKEN"] = TOKEN
+    run.edit(json.dumps(str(original)), '"train.py"')
     run.launch()
-    for host in ("host-0-0", "host-1-0", "host-2-0"):
-        run.start(
-            host, [*PROGRAM, "agent", "run.toml", "--launcher", address, "--folder", "run", "--host", host]
-        )
+    for index in range(3):
+        run.start_agent(f"host-{index}-0")
     run.await_all()
     used = {host for name in run.names for host in run.life(name)["hosts"]}
     script.write_text(f"{original.read_text()}# edited\n")

@@ -1,6 +1,5 @@
 """A TorchTitan recipe whose first checkpoint is due after its last step. As a script, it is the stock job."""
 
-import os
 import sys
 import time
 from pathlib import Path
@@ -18,7 +17,7 @@ from torchtitan.training_engine import TrainingEngine  # noqa: E402
 
 from torchft_plus.titan.v04.attention import use_plain_attention  # noqa: E402
 
-STEPS, LIMITS = 20, (8, 16)
+STEPS = 50
 TOKENS = 16
 IS_STOCK = __name__ == "__main__"
 
@@ -42,22 +41,20 @@ def small_llama():
     if IS_STOCK:
         config.parallelism.data_parallel_replicate_degree = 2
         use_plain_attention(config.model)
+    else:
+        TrainingEngine.optim_step = paced_step
     return config
 
 
-def traced_step(engine, optim_step=TrainingEngine.optim_step):
-    """Write down the steps, and let a job's time limit fall on each of ``LIMITS``."""
+def paced_step(engine, optim_step=TrainingEngine.optim_step):
+    """While the file ``slow`` exists, each step takes longer than the last, so the run outlasts even a slow recovery."""
     norm = optim_step(engine)
-    step = engine.num_completed_steps
-    with Path("steps").open("a") as trace:
-        print(step, file=trace)
-    while step in LIMITS and not Path(f"stopping {step}").exists():
+    end_s = time.monotonic() + (engine.num_completed_steps - 4) / 4
+    while Path("slow").exists() and time.monotonic() < end_s:
         time.sleep(0.05)
     return norm
 
 
-if os.environ.get("REPLICA_ID") == "replica_0":
-    TrainingEngine.optim_step = traced_step
 if IS_STOCK:
     sys.argv[1:] = ["--module", __name__, "--config", "small_llama"]
     torchtitan.train.main()
