@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import ctypes
 import importlib
-import multiprocessing
 import os
+import pickle
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
+import forks
 import pytest
 
 from fake_cuda.build import RCCL_VERSIONS, Unavailable, amd_bindings, fake_libraries, real_libraries
@@ -160,11 +162,21 @@ def _answers(path: Path) -> list[object]:
 
 def test_the_fake_answers_as_the_real_library_and_an_abandoned_id_leaves_no_thread(real: Path) -> None:
     paths = [real / "nccl/lib/libnccl.so.2", fake_libraries() / "new/both.so"]
-    with multiprocessing.get_context("forkserver").Pool(1, maxtasksperchild=1) as pool:
-        of_real, of_fake = pool.map_async(_answers, paths, 1).get(120)
+    of_real, of_fake = (
+        pickle.loads(
+            forks.run(["python", __file__, path], stdout=subprocess.PIPE, check=True, timeout=120).stdout
+        )
+        for path in paths
+    )
     assert of_real == of_fake
 
 
 def test_the_real_runtime_has_every_function_and_its_errors_are_readable(real: Path) -> None:
     with pytest.raises(runtime.DeviceError, match=r"cudaSetDevice: \w.*\(error \d+\)"):
         runtime.Runtime(ctypes.CDLL(str(real / "cu13/lib/libcudart.so.13")), "cuda").enter_thread(99)
+
+
+if __name__ == "__main__":  # Each library needs a process of its own.
+    with os.fdopen(os.dup(1), "wb") as answer:
+        os.dup2(2, 1)  # NCCL prints its warnings to the standard output.
+        pickle.dump(_answers(Path(sys.argv[1])), answer)

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import os
+import pickle
 import signal
+import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
+import forks
 import torch
 from torch._C._distributed_c10d import PrefixStore, TCPStore
 
@@ -23,7 +25,13 @@ from torchft_plus.communicators.gloo import GlooBackend
 # torch's store looks up the names of addresses; a resolver that drops a query would cost 5 s each time.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
-_context = multiprocessing.get_context("forkserver")
+# A rank imports the test module of its scenario.
+_PRELOAD = (*forks.PLAIN, "torch.distributed.tensor", "hypothesis.strategies", "pytest")
+
+
+def _send(pipe: Connection, value: Any) -> None:
+    """``pipe.send`` would pass a tensor as shared memory, which only multiprocessing's own children can open."""
+    pipe.send_bytes(pickle.dumps(value))
 
 
 @dataclass
@@ -55,7 +63,7 @@ class Rank:
         return self.kept[-1]
 
     def say(self, message: Any) -> None:
-        self.pipe.send(("message", message))
+        _send(self.pipe, ("message", message))
 
     def hear(self, timeout_s: float = 30) -> Any:
         if not self.pipe.poll(timeout_s):
@@ -73,15 +81,24 @@ def wait_ended(operations: Any, timeout_s: float = 30) -> None:
         time.sleep(0.0005)
 
 
-def _main(scenario: Callable[..., Any], rank: Rank, arguments: tuple[Any, ...]) -> None:
+def _main() -> None:
+    """Run the scenario that the test sends to the standard input, which is a socket."""
+    pipe = Connection(os.dup(0))
+    with open(os.devnull) as nothing:
+        os.dup2(nothing.fileno(), 0)
+    sys.path[:], place = pipe.recv()
+    rank = Rank(*place, pipe)
     torch.set_num_threads(1)
     try:
-        rank.pipe.send(("result", scenario(rank, *arguments)))
+        scenario, arguments = pipe.recv()
+        _send(pipe, ("result", scenario(rank, *arguments)))
         if rank.kept:
             rank.pipe.poll(120)  # The test kills this process when it has all results.
     except BaseException:  # noqa: BLE001 - told to the test
-        rank.pipe.send(("error", traceback.format_exc()))
-    rank.pipe.close()
+        _send(pipe, ("error", traceback.format_exc()))
+    pipe.close()
+    sys.stdout.flush()
+    os._exit(0)
 
 
 class Ranks:
@@ -91,22 +108,22 @@ class Ranks:
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self.size = size
         self.pipes: list[Connection] = []
-        self.processes: list[Any] = []
+        self.processes: list[forks.Popen] = []
         for index in range(size):
-            ours, theirs = _context.Pipe()
-            rank = Rank(index, size, self._store.port, theirs)
-            process = _context.Process(target=_main, args=(scenario, rank, arguments), daemon=True)
-            process.start()
-            theirs.close()
+            ours, theirs = Pipe()
+            with theirs:
+                command = [sys.executable, __file__]
+                self.processes.append(forks.Popen(command, preload=_PRELOAD, stdin=theirs.fileno()))
             self.pipes.append(ours)
-            self.processes.append(process)
+            _send(ours, (sys.path, (index, size, self._store.port)))
+        self.tell((scenario, arguments))
 
     def signal(self, rank: int, number: signal.Signals) -> None:
         os.kill(self.processes[rank].pid, number)
 
     def tell(self, message: Any, *ranks: int) -> None:
         for rank in ranks or range(self.size):
-            self.pipes[rank].send(message)
+            _send(self.pipes[rank], message)
 
     def message(self, rank: int, timeout_s: float = 40) -> Any:
         return self._receive(rank, "message", timeout_s)
@@ -125,10 +142,9 @@ class Ranks:
 
     def close(self) -> None:
         for process in self.processes:
-            if process.is_alive():
-                process.kill()
+            process.kill()
         for process in self.processes:
-            process.join(10)
+            process.wait(60)
 
 
 @contextmanager
@@ -145,3 +161,9 @@ def run_ranks(scenario: Callable[..., Any], size: int, *arguments: Any, timeout_
     """Run the scenario in every process and return what each returned."""
     with start_ranks(scenario, size, *arguments) as ranks:
         return ranks.results(timeout_s)
+
+
+if __name__ == "__main__":
+    import rank_processes  # Scenarios use its classes, not those of ``__main__``.
+
+    rank_processes._main()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import logging
 import os
+import subprocess
 import time
 from datetime import timedelta
 from logging.handlers import BufferingHandler
@@ -113,8 +115,9 @@ def _time_out(rank: Rank, ours: bool) -> None:
 def test_our_timeout_does_not_trigger_torchs_watchdog(ours: bool) -> None:
     with start_ranks(_time_out, 2, ours) as ranks:
         ranks.message(0)
-        ranks.processes[0].join(3 + (WATCH_S if ours else 4 * WATCH_S))
-        assert ranks.processes[0].exitcode == (None if ours else -6)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            ranks.processes[0].wait(3 + (WATCH_S if ours else 4 * WATCH_S))
+        assert ranks.processes[0].returncode == (None if ours else -6)
 
 
 def _opposite_orders(rank: Rank, max_ctas: str) -> bool:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
-import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from multiprocessing.process import BaseProcess
-from multiprocessing.queues import Queue
-from multiprocessing.synchronize import Event
+from subprocess import Popen
 
 import torch
+from rank_processes import Rank, start_ranks
 
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.messages import Head
@@ -39,38 +36,22 @@ def big_registry(size_mb: int, filled: bool) -> tuple[StateRegistry, dict[str, t
     return registry, tensors
 
 
-# Children are forked from one process that has imported torch: a fresh interpreter each would take seconds.
-_CONTEXT = multiprocessing.get_context("forkserver")
-
-
 @contextlib.contextmanager
 def donor_processes(
     count: int, size_mb: int, head: Head, transport: str = "http"
-) -> Iterator[tuple[list[BaseProcess], list[str]]]:
+) -> Iterator[tuple[list[Popen], list[str]]]:
     """Processes that serve ``big_registry`` as ``head``, and their addresses."""
-    addresses, stop = _CONTEXT.Queue(), _CONTEXT.Event()
-    processes = [
-        _CONTEXT.Process(target=_donate, args=(size_mb, head, transport, addresses, stop))
-        for _ in range(count)
-    ]
-    for process in processes:
-        process.start()
-    try:
-        named = dict(addresses.get(timeout=60) for _ in processes)
-        yield list(processes), [named[process.pid] for process in processes]
-    finally:
-        for process in processes:
-            process.kill()
-            process.join()
+    with start_ranks(_donate, count, size_mb, head, transport) as donors:
+        yield donors.processes, [donors.message(index, 60) for index in range(count)]
 
 
-def _donate(size_mb: int, head: Head, transport: str, addresses: Queue[tuple[int, str]], stop: Event) -> None:
+def _donate(rank: Rank, size_mb: int, head: Head, transport: str) -> None:
     registry, _ = big_registry(size_mb, filled=True)
     server = StateServer(registry, transport=piece_transport(transport, Security()))
     server.pin(head, readers=100)
     server.publish(head)
-    addresses.put((os.getpid(), server.address))
-    stop.wait()
+    rank.say(server.address)
+    rank.hear(600)
 
 
 class Proxy:

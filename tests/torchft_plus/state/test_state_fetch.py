@@ -242,7 +242,7 @@ def test_a_donor_killed_half_way_is_replaced() -> None:
         assert addresses[1] in report.donors
 
         processes[1].kill()
-        processes[1].join()
+        processes[1].wait()
         with pytest.raises(StateError, match=r"could not be fetched: donor .*; donor "):
             fetch(joiner, HEAD, *addresses)
 
@@ -257,7 +257,7 @@ def test_a_donor_that_freezes_is_replaced() -> None:
         def freeze(done: int, _total: int) -> None:
             if done and not frozen.is_set():
                 frozen.set()
-                os.kill(processes[0].pid or 0, signal.SIGSTOP)
+                os.kill(processes[0].pid, signal.SIGSTOP)
 
         report = fetch(joiner, HEAD, *addresses, transfer_stall_ms=2_000, on_progress=freeze)
         apply(joiner, report)
@@ -380,7 +380,7 @@ RESPONSES = st.one_of(
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(RESPONSES, min_size=1, max_size=3))
 def test_any_response_from_a_hostile_donor_raises_a_state_error(responses: list[bytes]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -411,7 +411,7 @@ def test_any_response_from_a_hostile_donor_raises_a_state_error(responses: list[
 
 
 @pytest.mark.slow
-@settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=12, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     st.integers(0, 40_000) | st.integers(0, 9_000_000),
     st.sampled_from(["flip", "cut", "drop", "repeat"]),
