@@ -14,7 +14,6 @@ from fuzz.features import Loop, LoopOutcome
 from fuzz.loop_source import TIMEOUT_S
 from fuzz.minimise import minimised
 from fuzz.play import Play
-from fuzz.processes import ZygoteClient
 from lighthouse.common.events import EventLog
 from lighthouse.server.threaded import LighthouseServer
 
@@ -45,23 +44,23 @@ class Report:
 
 
 class Campaign:
-    """Owns the zygote.
+    """Owns the Lighthouses.
 
     Args:
         folder: keeps a subfolder for each deviating loop only.
         jobs: concurrent loops.
         minimise_s: time spent dropping each deviation's features, one by one.
-        environment: for all processes.
+        environment: for all ranks.
     """
 
     def __init__(
         self, folder: Path, jobs: int = 2, minimise_s: float = 0, environment: dict[str, str] | None = None
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self._folder = folder
+        self._folder = folder.resolve()
         self._jobs = jobs
         self._minimise_s = minimise_s
-        self._zygote = ZygoteClient(folder / "zygote.txt", environment)
+        self._environment = environment or {}
         # One per group count; each loop is a separate job on it.
         self._lighthouses: dict[int, LighthouseServer] = {}
         self._lock = threading.Lock()
@@ -70,7 +69,6 @@ class Campaign:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._zygote.close()
         for lighthouse in self._lighthouses.values():
             lighthouse.shutdown()
 
@@ -97,7 +95,7 @@ class Campaign:
     def _play(self, loop: Loop, name: str) -> LoopOutcome:
         folder = self._folder / name
         shutil.rmtree(folder, ignore_errors=True)
-        outcome = Play(loop, folder, self._zygote, self._lighthouse(loop.groups)).run()
+        outcome = Play(loop, folder, self._lighthouse(loop.groups), self._environment).run()
         if outcome.kind != "deviation":
             shutil.rmtree(folder)
         return outcome

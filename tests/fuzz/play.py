@@ -16,7 +16,7 @@ from fuzz.events import Follower, Line
 from fuzz.features import Fault, Loop, LoopOutcome
 from fuzz.known_sentences import explanation
 from fuzz.loop_source import source
-from fuzz.processes import Ranks, ZygoteClient
+from fuzz.processes import Ranks, start_module, start_rank, status_after
 
 POLL_S = 0.02
 TOGETHER = 5
@@ -49,16 +49,16 @@ class Play:
     Args:
         loop: what to run.
         folder: empty; everything is kept there.
-        zygote: starts processes.
         lighthouse: "host:port" of one that expects as many groups as the loop has.
+        variables: for all ranks.
     """
 
-    def __init__(self, loop: Loop, folder: Path, zygote: ZygoteClient, lighthouse: str) -> None:
+    def __init__(self, loop: Loop, folder: Path, lighthouse: str, variables: dict[str, str]) -> None:
         self._loop = loop
         self._address = lighthouse
         self._job = uuid.uuid4().hex
         self._folder = folder
-        self._zygote = zygote
+        self._variables = variables
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "loop.json").write_text(loop.to_json())
         self._script = folder / f"loop_{loop.seed}.py"
@@ -104,7 +104,7 @@ class Play:
     # --- the course --------------------------------------------------------------------------------------------------
 
     def _start(self, group: _PlayedGroup) -> None:
-        environment = {
+        environment = self._variables | {
             "FUZZ_FOLDER": str(self._folder),
             "FUZZ_GROUP": str(group.number),
             "FUZZ_LIFE": str(group.life),
@@ -127,7 +127,7 @@ class Play:
         group.contributed = 0
         group.child = Ranks(
             [
-                self._zygote.run(environment=environment | {"RANK": str(rank)}, log=log, script=self._script)
+                start_rank(self._script, environment | {"RANK": str(rank)}, log)
                 for rank in range(self._loop.ranks)
             ]
         )
@@ -299,10 +299,10 @@ class Play:
     def _compare(self, expelled: list[int]) -> dict[str, object]:
         log = self._folder / "judge.txt"
         environment = {"FUZZ_FOLDER": str(self._folder), "FUZZ_EXPELLED": json.dumps(expelled)}
-        child = self._zygote.run(environment=environment, log=log, module="fuzz.judge")
+        child = start_module(["fuzz.judge"], environment, log)
         path = self._folder / "verdict.json"
-        if not child.wait(PATIENCE_S) or child.status != 0 or not path.exists():
-            child.signal(signal.SIGKILL)
+        if status_after(child, PATIENCE_S) != 0 or not path.exists():
+            child.kill()
             said = log.read_text(errors="replace")[-600:] if log.exists() else "nothing"
             return {
                 "steps": 0,

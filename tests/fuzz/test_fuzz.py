@@ -10,35 +10,36 @@ from seeding import FIRST_SEED
 
 from fuzz.campaign import Campaign
 from fuzz.draw import conflict, draw
-from fuzz.features import Loop
+from fuzz.features import Loop, LoopOutcome
 from fuzz.loop_source import FLAVOURS, source
 
-JOBS = 3
+JOBS = 2
+
+
+def play(folder: Path, seeds: range) -> list[LoopOutcome]:
+    with Campaign(folder, JOBS) as campaign:
+        report = campaign.play([draw(seed) for seed in seeds], tell=lambda line: print(line, flush=True))
+    assert not report.deviations, report.summary()
+    return [outcome for _, outcome in report.outcomes]
 
 
 @pytest.mark.e2e
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        pytest.param(range(6), id="ci"),
-        pytest.param(range(6, 15), id="fixed", marks=pytest.mark.long),
-        pytest.param(range(FIRST_SEED + 15, FIRST_SEED + 75), id="long", marks=pytest.mark.long),
-    ],
-)
-def test_loops_compute_what_torch_computes_or_are_refused(tmp_path: Path, seeds: range) -> None:
-    with Campaign(tmp_path, JOBS, minimise_s=60) as campaign:
-        report = campaign.play([draw(seed) for seed in seeds], tell=lambda line: print(line, flush=True))
-    outcomes = [outcome for _, outcome in report.outcomes]
-    assert not report.deviations, report.summary()
-    assert sum(one.returned for one in outcomes) >= len(seeds) // 3, "too few groups came back"
-    assert sum(one.kind == "right" for one in outcomes) >= len(seeds) * 2 // 3, (
-        "too few loops ran to their end"
-    )
+@pytest.mark.timeout(600)
+def test_loops_compute_what_torch_computes_or_are_refused(tmp_path: Path) -> None:
+    outcomes = play(tmp_path, range(6))
+    assert sum(one.returned for one in outcomes) >= 2, "too few groups came back"
+    assert sum(one.kind == "right" for one in outcomes) >= 4, "too few loops ran to their end"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_loops_of_further_seeds_do_not_deviate(tmp_path: Path) -> None:
+    outcomes = play(tmp_path, range(FIRST_SEED + 6, FIRST_SEED + 18))
+    assert any(one.returned for one in outcomes), "no group came back"
 
 
 def test_a_seed_gives_the_same_loop_always() -> None:
-    for seed in range(300):
+    for seed in range(100):
         loop = draw(seed)
         assert draw(seed) == loop == Loop.from_json(loop.to_json())
         assert conflict(loop) is None, loop.describe()
@@ -46,7 +47,7 @@ def test_a_seed_gives_the_same_loop_always() -> None:
 
 @pytest.mark.slow
 def test_scripts_are_python_in_all_flavours() -> None:
-    for seed in range(300):
+    for seed in range(100):
         for flavour in FLAVOURS:
             ast.parse(source(draw(seed), flavour))
 

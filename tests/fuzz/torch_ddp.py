@@ -13,7 +13,7 @@ from fuzz.events import read
 from fuzz.features import Loop
 from fuzz.judge import beside
 from fuzz.loop_source import source
-from fuzz.processes import ZygoteClient
+from fuzz.processes import start_module, start_rank, status_after
 from fuzz.reference import Reference, Step
 from fuzz.tolerance import tolerance
 
@@ -41,7 +41,7 @@ def beyond(loop: Loop) -> str | None:
     return next((why for applies, why in _BEYOND if applies(loop)), None)
 
 
-def play_with_ddp(loop: Loop, folder: Path, zygote: ZygoteClient, timeout_s: float = 90) -> list[str]:
+def play_with_ddp(loop: Loop, folder: Path, timeout_s: float = 90) -> list[str]:
     """Run the loop on torch's DDP, and on ours in one process; return their differences."""
     loop = loop.having(faults=())
     folder.mkdir(parents=True)
@@ -54,16 +54,16 @@ def play_with_ddp(loop: Loop, folder: Path, zygote: ZygoteClient, timeout_s: flo
             "FUZZ_FOLDER": str(folder), "FUZZ_GROUP": str(group), "FUZZ_LIFE": "0", "FUZZ_STEPS": str(STEPS),
         }  # fmt: skip
         log = folder / f"log_{group}.txt"
-        children.append((zygote.run(environment=environment, log=log, script=script), log))
+        children.append((start_rank(script, environment, log), log))
     for child, log in children:
-        if not child.wait(timeout_s) or child.status != 0:
-            child.signal(signal.SIGUSR1)  # Dumps its threads' stacks.
-            child.wait(1)
-            return [f"torch's DDP ended with {child.status}: {log.read_text(errors='replace')[-2_000:]}"]
-    judge = zygote.run(
-        environment={"FUZZ_FOLDER": str(folder)}, log=folder / "judge.txt", module="fuzz.torch_ddp"
-    )
-    if not judge.wait(timeout_s) or judge.status != 0:
+        if status_after(child, timeout_s) != 0:
+            child.send_signal(signal.SIGUSR1)  # Dumps its threads' stacks.
+            status = status_after(child, 1)
+            for other, _ in children:
+                other.kill()
+            return [f"torch's DDP ended with {status}: {log.read_text(errors='replace')[-2_000:]}"]
+    judge = start_module(["fuzz.torch_ddp"], {"FUZZ_FOLDER": str(folder)}, folder / "judge.txt")
+    if status_after(judge, timeout_s) != 0:
         return [f"the comparison failed: {(folder / 'judge.txt').read_text()[-500:]}"]
     return json.loads((folder / "verdict.json").read_text())
 
