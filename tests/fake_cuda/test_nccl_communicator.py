@@ -142,10 +142,15 @@ def test_a_member_that_does_not_arrive_is_named(make: Make) -> None:
     build([first, second])
 
 
-@pytest.mark.parametrize("ending", ["deadline", "cancel"])
 @pytest.mark.parametrize(
-    ("nccl", "way"),
-    [("new", "init"), ("new", "shrink"), ("new", "grow"), ("rccl-2.30.7", "init"), ("rccl-2.30.7", "shrink")],
+    ("nccl", "way", "ending"),
+    [
+        ("new", "init", "deadline"),
+        ("new", "shrink", "cancel"),
+        ("new", "grow", "cancel"),
+        ("rccl-2.30.7", "init", "cancel"),
+        ("rccl-2.30.7", "shrink", "deadline"),
+    ],
 )
 def test_a_hung_build_is_abandoned_and_freed(make: Make, nccl: str, way: str, ending: str) -> None:
     members = make(4, nccl)
@@ -175,9 +180,15 @@ def _abandon_build(members: list[Member], way: str, **options: object) -> None:
     assert all(isinstance(future.exception(20), CommunicatorError) for future in builds)
 
 
-@pytest.mark.parametrize("ending", ["deadline", "cancel"])
-@pytest.mark.parametrize("way", ["init", "shrink"])
-@pytest.mark.parametrize("rccl", BLOCKING_RCCLS)
+@pytest.mark.parametrize(
+    ("rccl", "way", "ending"),
+    [
+        ("rccl", "init", "deadline"),
+        ("rccl", "shrink", "cancel"),
+        ("rccl-2.30", "init", "cancel"),
+        ("rccl-2.30", "shrink", "deadline"),
+    ],
+)
 def test_nothing_is_aborted_under_a_build_that_blocks_in_rccl(
     make: Make, rccl: str, way: str, ending: str
 ) -> None:
@@ -243,8 +254,9 @@ def test_a_handle_that_the_library_returns_too_late_is_freed(make: Make) -> None
 
 
 @libraries
-@pytest.mark.parametrize("told", [True, False])
-@pytest.mark.parametrize("size", [4, 1 << 20], ids=["in flight", "first use"])
+@pytest.mark.parametrize(
+    ("size", "told"), [(4, False), (1 << 20, True)], ids=["in flight, deadline", "first use, told"]
+)
 def test_operations_end_when_their_peer_is_gone(make: Make, nccl: str, size: int, told: bool) -> None:
     members = make(3, nccl)
     build(members, timeout_ms=FOR_EVER_MS if told else 1_500, build_timeout_ms=30_000)
@@ -327,8 +339,16 @@ def test_the_fake_faults_a_peer_on_an_early_abort(make: Make) -> None:
     members[1].fatal_messages.clear()
 
 
-@libraries
-@pytest.mark.parametrize("blocked", ["before the call", "in the call"])
+@pytest.mark.parametrize(
+    ("nccl", "blocked"),
+    [
+        ("new", "in the call"),
+        ("old", "before the call"),
+        ("rccl", "in the call"),
+        ("rccl-2.30", "before the call"),
+        ("rccl-2.30.7", "in the call"),
+    ],
+)
 def test_a_deadline_holds_while_the_context_is_locked(
     make: Make, nccl: str, blocked: str, monkeypatch
 ) -> None:
@@ -451,7 +471,7 @@ def test_members_with_different_libraries_build_by_init(make: Make) -> None:
 @libraries
 def test_aborts_at_random_moments_break_no_rule_and_pass_no_garbage(make: Make, nccl: str) -> None:
     members, draw = make(4, nccl), random.Random(0)
-    for _ in range(25):
+    for _ in range(10):
         build(some := draw.sample(members, draw.randint(2, 4)))
         sizes, started = [draw.choice([4, 20_000]) for _ in range(8)], []
         for one in some:

@@ -87,10 +87,8 @@ def main() -> None:
         backend, timeout=timedelta(seconds=200), device_id=device if backend == "nccl" else None
     )
     model = Model().to(device)
-    plain = environment.get("TRAINER_PLAIN") == "1"
-    if ranks > 1 and not plain:
+    if ranks > 1:
         fully_shard(model)
-    share = (2 * rank + 1) / ranks if plain else 1  # Its mean over the ranks is 1.
     manager = Manager(
         group, timeout=timedelta(milliseconds=int(environment["TRAINER_TIMEOUT_MS"])), digest_every=1
     )
@@ -109,7 +107,7 @@ def main() -> None:
         time.sleep(0.05)
         dist.all_reduce(torch.ones(1, device=device))
         pattern = torch.arange(1.0, 17.0) + manager.current_step() % 7
-        wrapped((2**index * share * pattern).to(device)).backward()
+        wrapped((2**index * pattern).to(device)).backward()
         if manager.should_commit():
             check_average(model, pattern, manager.last_outcome.contributors)
         optimizer.step()

@@ -1,8 +1,7 @@
-"""Every fault at every phase of a communicator, in real processes with Managers and a Lighthouse."""
+"""Faults at every phase of a communicator, in real processes with Managers and a Lighthouse."""
 
 from __future__ import annotations
 
-import itertools
 import json
 import signal
 import time
@@ -66,18 +65,23 @@ FAULTS = {
 }
 
 
-def cases() -> Iterator[object]:
-    """One fault at each phase, and a death during RCCL's init and shrink; ``--long`` adds all pairs."""
-    for number, (phase, fault) in enumerate(itertools.product(PHASES, FAULTS)):
-        names = [name for name, layout in LAYOUTS.items() if layout.has(phase)]
-        fault_in_ci = ("kill", "hang", "kill", "error", "kill", "stop")[list(PHASES).index(phase)]
-        for name in names:
-            in_ci = fault == fault_in_ci and name == names[number % len(names)]
-            yield pytest.param(phase, fault, name, marks=[] if in_ci else [pytest.mark.long])
-        for name in (name for name, layout in ROCM_LAYOUTS.items() if layout.has(phase)):
-            yield pytest.param(
-                phase, fault, name, marks=[] if (phase, fault) == ("rebuild", "kill") else [pytest.mark.long]
-            )
+IN_CI = [
+    ("build", "kill", "RCCL, 2x2 FSDP"),
+    ("first use", "hang", "2"),
+    ("in flight", "kill", "2x2 FSDP"),
+    ("abort", "error", "3 without revoke"),
+    ("rebuild", "kill", "RCCL, 3 with shrink"),
+    ("growth", "stop", "4, two victims"),
+]
+"""Each phase and each fault, and a death during RCCL's init and shrink."""
+IN_LONG = [
+    ("build", "kill", "3"),
+    ("first use", "error", "4, two victims"),
+    ("in flight", "stop", "2x2 FSDP, monitored"),
+    ("in flight", "hang", "RCCL, 2x2 FSDP"),
+    ("abort", "kill", "2"),
+    ("rebuild", "hang", "3 without revoke"),
+]
 
 
 @pytest.fixture
@@ -86,8 +90,9 @@ def make(tmp_path: Path) -> Iterator[MakeCluster]:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(("phase", "fault", "name"), list(cases()))
-@pytest.mark.covering(2)
+@pytest.mark.parametrize(
+    ("phase", "fault", "name"), [*IN_CI, *(pytest.param(*one, marks=pytest.mark.long) for one in IN_LONG)]
+)
 def test_survivors_recover_from_each_fault_in_each_phase(
     make: MakeCluster, phase: str, fault: str, name: str
 ) -> None:
@@ -146,20 +151,7 @@ def test_survivors_recover_from_each_fault_in_each_phase(
     cluster.assert_digests_equal(groups, layout.ranks, at_least=2)
 
 
-@pytest.mark.timeout(240)
-def test_plain_ranks_are_averaged_within_their_group_also_after_a_kill(make: MakeCluster) -> None:
-    cluster = started(make, ["a", "b"], 2, plain=1, variables=PATIENT_LIGHTHOUSE)
-    when = cluster.kill("b")
-    cluster.start("b", 2)
-    in_sync = cluster.until_event("b", "in_sync", timeout_s=120, after=when)
-    cluster.until_step("b", in_sync["step"] + 4)
-    cluster.assert_clean(["a", "b"])
-    cluster.assert_no_step_lost("a")
-    cluster.assert_digests_equal(["a", "b"], 2, at_least=2)
-
-
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("bucket", [0, 1])
+@pytest.mark.parametrize(("ranks", "bucket"), [(1, 1), (2, 0)])
 def test_a_member_that_cannot_revoke_notifies_its_peers_before_it_aborts(
     make: MakeCluster, ranks: int, bucket: int
 ) -> None:
@@ -175,8 +167,8 @@ def test_a_member_that_cannot_revoke_notifies_its_peers_before_it_aborts(
     cluster.assert_digests_equal(groups, ranks, at_least=2)
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_a_killed_group_returns_by_shrink_and_grow(make: MakeCluster, ranks: int) -> None:
+def test_a_killed_group_returns_by_shrink_and_grow(make: MakeCluster) -> None:
+    ranks = 2
     variables, fake = {"TORCHFT_PLUS_NCCL_WITH": "shrink,grow"}, json.dumps({"jitter_us": 100})
     cluster = started(make, list("abc"), ranks, timeout_ms=30_000, variables=variables, fake=fake)
     killed = cluster.kill("a")

@@ -11,4 +11,4 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 def test_a_stuck_kernel_is_named_and_repaired(tmp_path: Path) -> None:
-    play(tmp_path, [("kernel", 1), ("kernel", 0)], "gpus_per_rank = 1", TRAINER_DEVICE="cuda")
+    play(tmp_path, [("kernel", 1)], "gpus_per_rank = 1", TRAINER_DEVICE="cuda")

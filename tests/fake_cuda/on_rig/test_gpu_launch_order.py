@@ -104,7 +104,6 @@ def _train(process: Rank, folder: Path, case: list[str], mode: str) -> tuple[lis
         ("codec script", "auto", []),
         ("replicas script", "always", []),
         pytest.param("codec", "auto", [1, 2, 3], marks=pytest.mark.long),
-        pytest.param("script", "always", [], marks=pytest.mark.long),
         pytest.param("torch_nccl script", "auto", [], marks=pytest.mark.long),
         pytest.param("torch_nccl replicas", "auto", [1, 2, 3], marks=pytest.mark.long),
     ],

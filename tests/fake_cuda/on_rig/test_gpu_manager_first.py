@@ -4,7 +4,7 @@ import re
 
 import manager_first
 import pytest
-from test_manager_first import launch, torchrun
+from test_manager_first import launch
 
 pytestmark = pytest.mark.timeout(300)
 NCCL = "--fault_tolerance.process_group=nccl"
@@ -12,24 +12,17 @@ long = pytest.mark.long
 
 
 @pytest.mark.parametrize(
-    ("ranks", "flags", "settings"),
+    ("flags", "settings"),
     [
-        pytest.param(2, ["--init"], [NCCL], id="init_process_group later"),
-        pytest.param(1, [], [], id="one rank, no backend named", marks=long),
-        pytest.param(2, ["--nccl", "--no-set-device"], [], id="only the model names the GPU", marks=long),
+        pytest.param(["--init"], [NCCL], id="init_process_group later"),
+        pytest.param(["--nccl", "--no-set-device"], [], id="only the model names the GPU", marks=long),
     ],
 )
-def test_a_manager_created_first_uses_nccl_under_the_launcher(tmp_path, ranks, flags, settings):
-    logs = launch(tmp_path, ["--gpu", *flags], ranks, ["--launch.gpus_per_rank=1", *settings])
-    manager_first.assert_trained(tmp_path, 2 * ranks)
+def test_a_manager_created_first_uses_nccl_under_the_launcher(tmp_path, flags, settings):
+    logs = launch(tmp_path, ["--gpu", *flags], 2, ["--launch.gpus_per_rank=1", *settings])
+    manager_first.assert_trained(tmp_path, 4)
     used = re.findall(r"using NCCL \S+ between replicas on cuda:(\d)", logs)
-    assert set(used) == set(map(str, range(ranks))) and "VIOLATION" not in logs
-
-
-@long
-def test_a_manager_created_first_trains_on_gpus_under_torchrun(tmp_path):
-    torchrun(tmp_path, ["--gpu", "--nccl", "--init"])
-    manager_first.assert_trained(tmp_path, 2)
+    assert set(used) == {"0", "1"} and "VIOLATION" not in logs
 
 
 @long

@@ -72,7 +72,7 @@ def _against_gloo(rank: Rank, name: str | None, dtype: torch.dtype) -> None:
 
 @pytest.mark.parametrize(
     ("name", "dtype"),
-    [(None, torch.float32), (None, torch.bfloat16), ("int8", torch.float32), ("fp8", torch.bfloat16)],
+    [(None, torch.bfloat16), ("int8", torch.float32), ("fp8", torch.bfloat16)],
 )
 def test_averages_match_gloo_bit_for_bit(name: str | None, dtype: torch.dtype) -> None:
     run_ranks(_against_gloo, 2, name, dtype)

@@ -10,8 +10,8 @@ from pathlib import Path
 import forks
 import pytest
 import torch
-from fake_cuda.build import environment
-from fake_cuda.control import PRIMUS, Fake
+from fake_cuda.control import Fake
+from gpu_titan import SHARES_IMPORTS, run_python
 from ports import free_port
 from rank_processes import Rank, run_ranks
 from torch import nn
@@ -91,6 +91,7 @@ def test_a_close_check_finds_each_changed_tensor_with_few_launches() -> None:
 
 
 @pytest.mark.long
+@SHARES_IMPORTS
 def test_the_shipped_amd_job_costs_little_more_than_stock_hsdp(tmp_path: Path) -> None:
     """Two groups of two ranks compute two micro-batches each, with about three buckets a layer as at full size."""
     from torchft_plus.titan import assets
@@ -99,8 +100,6 @@ def test_the_shipped_amd_job_costs_little_more_than_stock_hsdp(tmp_path: Path) -
     script = str(Path(__file__).with_name("gpu_counted_titan.py"))
     shipped = forks.ROOT / "configs/llama3_8b_mi300.toml"
     (stock_file := tmp_path / "stock.toml").write_text(shipped.read_text().partition("[fault_tolerance]")[0])
-    variables = environment(tmp_path, rocm=True, rccl="rccl-2.30") | PRIMUS
-    variables["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     small = [
         "--model.flavor=debugmodel",
         f"--model.hf_assets_path={tmp_path}/tokenizer",
@@ -120,14 +119,7 @@ def test_the_shipped_amd_job_costs_little_more_than_stock_hsdp(tmp_path: Path) -
         name: str, command: list[str], places: list[dict[str, str]]
     ) -> list[list[dict[str, int]]]:
         def run(place: dict[str, str]) -> None:
-            forks.run(
-                ["python", *command],
-                preload=("fake_cuda.titan_imports",),
-                interpreter=forks.Interpreter(variables=tuple(variables.items())),
-                env=variables | place | {"COUNTS_FOLDER": str(folder)},
-                timeout=550,
-                check=True,
-            )
+            run_python(command, tmp_path, rocm=True, COUNTS_FOLDER=str(folder), **place)
 
         (folder := tmp_path / name).mkdir()
         with ThreadPoolExecutor(len(places)) as pool:
