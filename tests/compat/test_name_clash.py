@@ -35,7 +35,6 @@ def test_the_remains_of_an_uninstalled_package_are_explained(tmp_path):
     assert "missing or incomplete" in ended.stderr and "--force-reinstall" in ended.stderr
 
 
-@pytest.mark.slow
 def test_the_launcher_does_not_run_the_users_module_as_its_lighthouse(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("lighthouse.py").write_text("raise SystemExit('a script of the user')")

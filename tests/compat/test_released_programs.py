@@ -8,7 +8,7 @@ from releases import ALL_COMMITS, long_except, stored_since
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 GROUPS = 3
 STEPS = 12

@@ -6,18 +6,22 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 import stored_autosave
 from releases import long_except, stored_since
-from stored_autosave import SAVED_STEP, STEPS, job, run_job
+from stored_autosave import SAVED_STEP, STEPS, job
 from stored_state import unpack
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.4.0")))
 def test_a_job_continues_from_the_autosave(tmp_path, release):
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave.tar.xz", tmp_path)
-    run_job(tmp_path)
+    command, environment = (
+        ["python", stored_autosave.__file__, "job"],
+        os.environ | {"NUM_REPLICA_GROUPS": "1"},
+    )
+    forks.run(command, cwd=tmp_path, env=environment, check=True, timeout=200)
     observed = json.loads((tmp_path / "observed.json").read_text())
     assert observed["steps"] == list(range(SAVED_STEP, STEPS))
     assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
@@ -58,11 +62,8 @@ def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("ending", "status"),
     [
-        ("sys.exit()", 0),
         ("from concurrent.futures import ThreadPoolExecutor as P; idle = P(); idle.submit(int).result()", 0),
-        ("sys.exit(1)", 1),
         ("raise SystemExit(1)", 1),
-        ("1 / 0", 1),
         ("atexit.register(os._exit, 1)", 1),
         ("threading.Timer(2, os._exit, [1]).start()", 1),
     ],

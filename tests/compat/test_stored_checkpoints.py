@@ -11,7 +11,6 @@ from stored_state import unpack
 FIXTURES = Path(__file__).with_name("fixtures")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("release", ["0.2.0", *long_except("0.4.0", stored_since("0.3.0"))])
 def test_a_job_continues_as_in_the_release(tmp_path, release, ranks):

@@ -99,7 +99,6 @@ def assert_titan_continues(archive, folder):
 if has_titan("0.2"):
 
     @pytest.mark.titan
-    @pytest.mark.slow
     @pytest.mark.timeout(300)
     @pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.3.0")))
     @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
@@ -108,11 +107,12 @@ if has_titan("0.2"):
 
 
 if has_titan("0.4") or has_titan("0.5"):
+    # One release shows that torchtitan 0.5 continues from the checkpoints of 0.4.
+    RELEASES_ON_0_4 = stored_since("0.3.0") if has_titan("0.4") else ["0.4.0"]
 
     @pytest.mark.titan
-    @pytest.mark.slow
     @pytest.mark.timeout(300)
-    @pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.3.0")))
+    @pytest.mark.parametrize("release", long_except("0.4.0", RELEASES_ON_0_4))
     @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
     def test_titan_0_4_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan04_{mode}.tar.xz", tmp_path)
@@ -134,7 +134,6 @@ TITAN_IN_CI = {("5e2441e", "diloco"), ("bf1a26e", "plain"), ("0.2.0", "diloco")}
 if has_titan("0.3"):  # It wrote the fixtures, and torchtitan's own entries differ between its versions.
 
     @pytest.mark.titan
-    @pytest.mark.slow
     @pytest.mark.timeout(300)
     @pytest.mark.parametrize(
         ("release", "mode"),
@@ -148,7 +147,6 @@ if has_titan("0.3"):  # It wrote the fixtures, and torchtitan's own entries diff
         assert_titan_continues(FIXTURES / release / f"titan_{mode}.tar.xz", tmp_path)
 
     @pytest.mark.titan
-    @pytest.mark.slow
     @pytest.mark.timeout(300)
     def test_titan_refuses_a_newer_checkpoint_with_status_2(tmp_path):
         unpack(FIXTURES / "bf1a26e" / "titan_plain.tar.xz", tmp_path)

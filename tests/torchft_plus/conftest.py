@@ -2,14 +2,34 @@
 
 from __future__ import annotations
 
+import functools
+import random
+import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from covering import cover
+from seeding import FIRST_SEED
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo
+from torchft_plus.process import loaded_program
+
+_note_modules = loaded_program.note_modules
+
+
+@functools.lru_cache(maxsize=1)
+def _note_modules_once(count: int) -> None:
+    _note_modules()
+
+
+@pytest.fixture(autouse=True)
+def _only_new_modules_are_noted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each Manager would look through thousands of modules three times, which is a tenth of a small test."""
+    monkeypatch.setattr(loaded_program, "note_modules", lambda: _note_modules_once(len(sys.modules)))
 
 
 @pytest.fixture
@@ -27,3 +47,34 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager
         )
         yield alone
         alone.shutdown()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "each_row_once: cover the rows of each parametrize, not their cross product"
+    )
+
+
+def _rows_of(item: pytest.Function) -> set[tuple[object, ...]]:
+    rows = set()
+    for mark in item.iter_markers("parametrize"):
+        names = [mark.args[0]] if isinstance(mark.args[0], str) else mark.args[0]
+        rows.add(tuple((name, id(item.callspec.params[name])) for name in names))
+    return rows
+
+
+@pytest.hookimpl(tryfirst=True)  # Before -m and -k remove variants.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    """Apply ``each_row_once``. The run's seed chooses the combinations, and ``--all-variants`` runs them all."""
+    if config.getoption("all_variants"):
+        return
+    tests = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("each_row_once"):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    dropped = set()
+    for name, variants in tests.items():
+        random.Random(f"{FIRST_SEED} {name}").shuffle(variants)
+        dropped |= set(variants).difference(cover({one: _rows_of(one) for one in variants}))
+    config.hook.pytest_deselected(items=[one for one in items if one in dropped])
+    items[:] = [one for one in items if one not in dropped]

@@ -58,6 +58,7 @@ def closed_port() -> Iterator[int]:
         yield held.getsockname()[1]
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize(
     ("text", "words", "sentence"),
     [
@@ -92,6 +93,7 @@ def test_a_missing_run_file_is_refused(command: str, refusal: Refusal) -> None:
     assert "required: FILE" in refusal(command)
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize(
     ("text", "words", "sentence"),
     [

@@ -145,6 +145,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("command", ["check", "run"])
 @pytest.mark.parametrize(("text", "part"), REFUSED.values(), ids=REFUSED)
 def test_invalid_files_get_one_short_error_and_create_nothing(check, command, text, part):

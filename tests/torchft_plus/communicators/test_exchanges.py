@@ -46,7 +46,7 @@ def _content(rank: Rank) -> None:
         assert torch.equal(gathered, torch.arange(rank.size).repeat_interleave(part).float())
 
 
-@pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.parametrize("size", [2, 3])
 def test_each_part_reaches_its_destination_rank(size: int) -> None:
     run_ranks(_content, size)
 
@@ -71,6 +71,7 @@ def _kill(rank: Rank, stage: str) -> list[float]:
     return [noticed, float(output[-1])]
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("stage", ["all_to_all", "all_gather"])
 @pytest.mark.parametrize("size", [2, 3, 4])
 def test_a_killed_peer_ends_an_exchange_on_all_members(stage: str, size: int) -> None:

@@ -62,6 +62,7 @@ def training(manager, data):
     return loader, train
 
 
+@pytest.mark.each_row_once
 @either_kind
 @pytest.mark.parametrize("kind", ["split", "function", "stream"])
 def test_each_virtual_rank_has_workers_until_it_is_handed_back(manager, workers, kind, options):

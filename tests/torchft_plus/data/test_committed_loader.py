@@ -36,7 +36,7 @@ def committed(world: World) -> Counter[int]:
     return Counter(torch.cat(flat).tolist())
 
 
-@settings(deadline=None)
+@settings(max_examples=30)
 @given(
     st.integers(4, 60),
     st.integers(1, 4),
@@ -61,6 +61,7 @@ def test_every_sample_of_every_epoch_is_committed_once(
     assert committed(world) == Counter({index: epochs for index in range(samples)})
 
 
+@settings(max_examples=30)
 @given(st.integers(1, 200), st.integers(1, 7), st.integers(0, 5), st.integers(0, 5), st.booleans())
 def test_shares_are_deterministic_and_partition_the_data(
     samples: int, groups: int, seed: int, epoch: int, shuffle: bool
@@ -76,6 +77,7 @@ def test_shares_are_deterministic_and_partition_the_data(
     assert [len(part) for part in indices] == [shares[0].size(group) for group in range(groups)]
 
 
+@settings(max_examples=30)
 @given(st.integers(1, 80), st.integers(1, 4), st.integers(1, 9), st.integers(1, 3))
 def test_the_ranks_of_a_group_split_each_batch_and_none_is_empty(
     samples: int, ranks: int, batch_size: int, epochs: int

@@ -81,7 +81,7 @@ plans = st.lists(
 )
 
 
-@settings(deadline=None)
+@settings(max_examples=30)
 @given(
     st.lists(st.integers(1, 12), min_size=1, max_size=3),
     st.integers(1, 3),

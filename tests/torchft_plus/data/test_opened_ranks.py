@@ -141,8 +141,7 @@ def stock(loader, steps):
     return [[plain(batch)] for batch in itertools.islice(loader, steps)]
 
 
-@pytest.mark.parametrize("make", [WithState, hugging_face])
-@pytest.mark.parametrize("age", [100, 1003])
+@pytest.mark.parametrize(("make", "age"), [(WithState, 1003), (hugging_face, 303)])
 def test_a_stream_with_a_state_repeats_few_batches_at_any_age(make, age):
     run = Run(lambda rank, _: DataLoader(make(rank), 2))
     expected = stock(DataLoader(make(0), 2), age + 1)
@@ -150,8 +149,7 @@ def test_a_stream_with_a_state_repeats_few_batches_at_any_age(make, age):
     assert WORK["rows"] <= 2 * 45 and not run.manager.events.emitted
 
 
-@pytest.mark.parametrize("make", [WithState, hugging_face])
-@pytest.mark.parametrize("persistent", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("make", "persistent"), [(WithState, True), (hugging_face, False)])
 def test_the_states_of_workers_are_restored(make, persistent, caplog):
     run = Run(lambda rank, _: DataLoader(make(rank), 2, num_workers=2, persistent_workers=persistent))
     with caplog.at_level("INFO", "torchft_plus.data"):

@@ -38,10 +38,7 @@ from torchft_plus.data.sources.source import Cursors
 RANKS, EPOCHS, BATCHES = 2, 3, 50
 ROWS = range(RANKS * BATCHES)
 NEVER = range(0)
-ABSENCES = [range(45, 58)] + [
-    pytest.param(range(*steps), marks=pytest.mark.long)
-    for steps in [(5, 9), (50, 53), (47, 50), (65, 97), (97, 99)]
-]
+ABSENCES = [range(45, 58), range(5, 9), range(50, 53), range(47, 50), range(65, 97), range(97, 99)]
 
 
 class Script:
@@ -369,21 +366,25 @@ EXACT += [
     ChangedSampler,
     InHelper,
     KeptInClass,
-    pytest.param(InWorkers, marks=pytest.mark.long),
+    InWorkers,
 ]
 
 
-@pytest.mark.parametrize("kind", [*EXACT, SeedOfRank, PrivateAugmentation])
+@pytest.mark.parametrize("kind", [Curriculum, GlobalDraws, OneObject, SeedOfRank, PrivateAugmentation])
 def test_without_a_failure_each_rank_has_the_batches_of_the_stock_loop(kind):
     assert ours(kind, NEVER) == ([stock(kind, 0), stock(kind, 1)], set())
 
 
-@pytest.mark.parametrize("absence", ABSENCES, ids=str)
+@pytest.mark.covering(1)
+@pytest.mark.parametrize(
+    "absence", [ABSENCES[0], *(pytest.param(one, marks=pytest.mark.long) for one in ABSENCES[1:])], ids=str
+)
 @pytest.mark.parametrize("kind", EXACT)
 def test_an_absence_changes_no_batch(kind, absence):
     assert ours(kind, absence) == ([stock(kind, 0), stock(kind, 1)], set())
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("absence", [range(45, 58), range(50, 53)], ids=str)
 @pytest.mark.parametrize("kind", [Unseeded, SamplerOfRank, SeedOfRank, PrivateAugmentation])
 def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence):

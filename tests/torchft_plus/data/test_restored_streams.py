@@ -107,6 +107,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("lives", [(3, 52, 62, 60), (60, 1, 57, 60)])
 @pytest.mark.parametrize("kind", LOADERS)
 def test_restarts_do_not_change_the_batches(kind, lives):
@@ -151,6 +152,7 @@ def test_an_unseeded_shuffle_is_restored_from_the_state():
     assert events == []
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("kind", [StatefulDataLoader, DataLoader])
 @pytest.mark.parametrize("dataset", [hugging_face, shuffled])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.uint8])

@@ -9,6 +9,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+import forks
 import pytest
 import returning_group
 import torch
@@ -71,6 +72,7 @@ def assert_as_torch_alone(group):
     torch.testing.assert_close(list(group.net.parameters()), list(expected.parameters()))
 
 
+@pytest.mark.each_row_once
 @LOOPS
 @pytest.mark.parametrize(
     ("lost", "text"),
@@ -167,14 +169,14 @@ def test_a_group_that_changes_the_weights_by_scores_that_it_has_lost_leaves_befo
     ("precision", "returns"),
     [
         ("bf16", 5),
-        *(pytest.param(one, 100, marks=pytest.mark.long) for one in ("bf16", "autocast", "float32")),
+        *(pytest.param(one, 10, marks=pytest.mark.long) for one in ("autocast", "float32")),
     ],
 )
 def test_dropout_and_nondeterministic_kernels_keep_no_group_out(precision, returns, tmp_path):
     """The returning group has its own process, because threads share the generators that dropout uses."""
     with running(noisy(precision)) as (address, _):
         command = [sys.executable, returning_group.__file__, address, str(returns), precision]
-        subprocess.run(command, check=True, timeout=850)
+        forks.run(command, check=True, timeout=850)
     outcomes = [one["outcome"] for one in events(tmp_path, "proof")]
     print({outcome: outcomes.count(outcome) for outcome in set(outcomes)})
     assert outcomes.count("passed") == returns

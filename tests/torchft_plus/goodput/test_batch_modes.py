@@ -70,6 +70,7 @@ def test_a_death_at_123_seconds_costs_what_a_worked_example_gives(changes, victi
     )
 
 
+@settings(max_examples=30)
 @given(st.integers(1, 9), st.integers(1, 40), st.integers(0, 2), st.integers(0, 4))
 def test_the_load_is_that_of_the_real_assignment(present, shards, spares, most) -> None:
     sharing = Sharing(groups=9, batch="constant", shards=shards, spares=spares, max_micro_batches=most)
@@ -78,7 +79,7 @@ def test_the_load_is_that_of_the_real_assignment(present, shards, spares, most) 
     assert (sharing.load(present), sharing.batch_kept(present)) == (max(now), sum(now) / sum(normal))
 
 
-@settings(deadline=None)
+@settings(max_examples=30)
 @given(st.integers(0, 999), st.integers(0, 3), st.integers(1, 4), st.booleans(), st.integers(0, 2))
 def test_a_run_recovers_from_any_burst_of_failures(seed, spares, least, recomputes, most) -> None:
     stormy = replace(CONSTANT, mtbf_s=40.0, lighthouse_mtbf_s=300.0, state_gb=20.0, spares=spares)

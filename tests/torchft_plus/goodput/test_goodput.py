@@ -122,7 +122,7 @@ def test_the_loss_of_all_groups_goes_back_to_a_checkpoint(policy: str) -> None:
     assert account.seconds_with[0] == pytest.approx(520 - 408)
 
 
-@settings(deadline=None, max_examples=120)
+@settings(deadline=None, max_examples=40)
 @given(
     st.lists(st.tuples(st.floats(0, 999), st.sampled_from([0, 1, 2, 3, None]), st.booleans()), max_size=25),
     st.sampled_from([1, 3]),

@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import forks
+
 ROOT = Path(__file__).parents[3]
 TRAINER = Path(__file__).with_name("fake_trainer.py")
 DEADLINE_S = 60.0
@@ -102,9 +104,13 @@ def launch(
     known_steps: bool = True,
     lighthouse: bool = False,
     address: str = NO_LIGHTHOUSE,
+    forked: bool = False,
     **env: str,
 ) -> Launched:
-    """Start ``python -m torchft_plus run`` on a run file made of the parts."""
+    """Start ``python -m torchft_plus run`` on a run file made of the parts.
+
+    With ``forked``, torch is imported already, but ``left_behind`` finds nothing.
+    """
     mark = f"mark-{uuid.uuid4().hex}"
     folder = tmp_path / "run"
     external = "" if lighthouse else f'lighthouse = "{address}"'
@@ -136,8 +142,11 @@ digest_every = 1
         "MARK": mark,
         **env,
     }
-    process = subprocess.Popen(
-        [sys.executable, "-m", "torchft_plus", "run", str(path)],
+    start, launcher = (
+        (forks.Popen, [forks.LAUNCHER]) if forked else (subprocess.Popen, ["-m", "torchft_plus"])
+    )
+    process = start(
+        [sys.executable, *launcher, "run", str(path)],
         env=environment,
         cwd=tmp_path,
         stdout=subprocess.PIPE,

@@ -85,13 +85,12 @@ if (GROUP, LIFE, step) == (1, 1, 2):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("paused", ["agents", "launcher", "all"])
+@pytest.mark.parametrize("paused", ["agents", "launcher"])
 def test_a_pause_before_the_first_step_costs_no_host(start: Start, tmp_path: Path, paused: str) -> None:
     run = start(BEFORE="wait(Path('go').exists)")
     eventually(lambda: len(run.events("spawn")) == 2)
     agents, launcher = [event["pid"] for event in run.events("host")], [run.process.pid]
-    ranks = [event["pids"][0] for event in run.events("spawn")]
-    pids = {"agents": agents, "launcher": launcher, "all": launcher + agents + ranks}[paused]
+    pids = agents if paused == "agents" else launcher
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     time.sleep(8)

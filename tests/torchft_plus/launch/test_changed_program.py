@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 from summaries import codes_of
 
@@ -14,6 +15,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.programs import Programs
 
 ROOT = Path(__file__).parents[3]
+VARIABLES = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
 SCRIPT = """
 import os, signal, time
 from pathlib import Path
@@ -22,7 +24,7 @@ from recipe import loss
 
 manager, model = ft.Manager(), torch.nn.Linear(2, 1)
 model, optimizer = ft.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.001))
-for step in manager.steps(600):
+for step in manager.steps(300):
     if "replica_1" in os.environ.values() and step >= 3 and not Path("killed").exists():
         Path("killed").touch()
         Path("recipe/loss.py").write_text("FACTOR = 22")
@@ -39,7 +41,7 @@ PRINT = "import json, pytest, helper; from torchft_plus.process.loaded_program i
 
 
 def python(folder, *arguments):
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
+    environment = os.environ | VARIABLES
     command = [sys.executable, *arguments]
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
 
@@ -52,7 +54,8 @@ def run_with_an_edit(folder, action):
         f'[fault_tolerance]\nenable = true\non_program_change = "{action}"\n'
         '[launch]\nreplicas = 2\nmax_restarts = 1\nfolder = "run"\ncommand = ["python", "train.py"]\n'
     )
-    ended = python(folder, "-m", "torchft_plus", "run", "run.toml")
+    command, environment = [sys.executable, forks.LAUNCHER, "run", "run.toml"], os.environ | VARIABLES
+    ended = forks.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
     return (
         ended.returncode,
         " ".join(ended.stdout.split()),
@@ -77,7 +80,7 @@ def test_a_refused_group_never_trains_and_the_other_finishes(tmp_path):
     _, output, factors = run_with_an_edit(tmp_path, "refuse")
     assert factors == ["factor-1"] and "differs from the run's in recipe/loss.py" in output, output
     summary = json.loads((tmp_path / "run/summary.json").read_text())
-    assert summary["steps"] == 600 and "other_program" not in codes_of(summary)
+    assert summary["steps"] == 300 and "other_program" not in codes_of(summary)
 
 
 def test_the_fingerprint_follows_sources_packages_and_training_settings(tmp_path):

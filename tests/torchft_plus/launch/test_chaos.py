@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -140,8 +140,7 @@ def test_each_fault_kind_is_scheduled_by_its_key_and_appears_in_the_summary(name
 def test_a_failed_gloo_communicator_costs_a_quorum_but_no_restart_and_no_step(tmp_path: Path) -> None:
     command = [
         sys.executable,
-        "-m",
-        "torchft_plus",
+        forks.LAUNCHER,
         "chaos",
         "configs/experiment.toml",
         "--launch.replicas=2",
@@ -154,7 +153,7 @@ def test_a_failed_gloo_communicator_costs_a_quorum_but_no_restart_and_no_step(tm
     ]
     command += ["--fault_tolerance.timeout_ms=240000", f"--json={tmp_path / 'trials.json'}"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=280)
+    done = forks.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     assert [one["wrong"] for one in json.loads((tmp_path / "trials.json").read_text())["trials"]] == [[]] * 3
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import forks
 import pytest
 
 from lighthouse.history.event import Event
@@ -44,8 +44,7 @@ def test_a_hang_passes_only_if_its_rank_is_named(kind: str, names_the_target: bo
 def test_real_hangs_have_the_expected_outcome(tmp_path: Path) -> None:
     command = [
         sys.executable,
-        "-m",
-        "torchft_plus",
+        forks.LAUNCHER,
         "chaos",
         "configs/experiment.toml",
         "--launch.replicas=2",
@@ -58,6 +57,6 @@ def test_real_hangs_have_the_expected_outcome(tmp_path: Path) -> None:
     command += ["--fault_tolerance.early_eviction=always", f"--launch.folder={tmp_path / 'run'}"]
     command += [f"--json={tmp_path / 'trials.json'}"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=580)
+    done = forks.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=580)
     assert done.returncode == 0, done.stdout + done.stderr
     assert [one["wrong"] for one in json.loads((tmp_path / "trials.json").read_text())["trials"]] == [[]] * 4

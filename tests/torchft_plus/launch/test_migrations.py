@@ -171,6 +171,7 @@ def test_every_step_has_all_groups_and_the_result_is_unchanged(tmp_path: Path, d
         trainer=Path(migrating_trainer.__file__),
         known_steps=False,
         lighthouse=True,
+        forked=True,
         fault_tolerance="timeout_ms = 240000",
         DATA=data,
         CUDA_VISIBLE_DEVICES="0,1,2,3,4,5,6,7",

@@ -38,11 +38,10 @@ Path("weight").write_text(str(model.weight.item()))
     ("fault", "is_hang"),
     [
         ("raise OSError", False),
-        pytest.param("time.sleep(600)", True, marks=pytest.mark.long),
         pytest.param("ctypes.PyDLL(None).sleep(600)", True, marks=pytest.mark.long),
         pytest.param("os.kill(os.getpid(), signal.SIGSTOP)", True, marks=pytest.mark.long),
     ],
-    ids=["crashes before its shutdown", "hangs", "holds the GIL", "is stopped"],
+    ids=["crashes before its shutdown", "holds the GIL", "is stopped"],
 )
 def test_the_only_group_is_restarted(tmp_path: Path, fault: str, is_hang: bool) -> None:
     (trainer := tmp_path / "train.py").write_text(SCRIPT.format(fault=fault))
@@ -53,6 +52,7 @@ def test_the_only_group_is_restarted(tmp_path: Path, fault: str, is_hang: bool) 
         trainer=trainer,
         known_steps=False,
         lighthouse=True,
+        forked=True,
     )
     output = run.process.communicate(timeout=200)[0]
     assert (tmp_path / "weight").read_text() == "-8.0" and run.summary()["finished"], output

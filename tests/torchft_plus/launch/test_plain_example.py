@@ -4,30 +4,29 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 
 ROOT = Path(__file__).parents[3]
 SCRIPT = "docs/examples/plain_pytorch.py"
+STEPS = 300
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "steps", [pytest.param(500, marks=pytest.mark.smoke), pytest.param(2500, marks=pytest.mark.long)]
-)
-def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path, steps: int) -> None:
+@pytest.mark.smoke
+def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path) -> None:
     """The killed group is back by about step 100."""
     script = tmp_path / SCRIPT
     script.parent.mkdir(parents=True)
-    script.write_text((ROOT / SCRIPT).read_text().replace("STEPS = 2500", f"STEPS = {steps}"))
+    script.write_text((ROOT / SCRIPT).read_text().replace("STEPS = 2500", f"STEPS = {STEPS}"))
     folder = tmp_path / "run"
-    command = [sys.executable, "-m", "torchft_plus", "run", str(ROOT / "configs/plain_pytorch.toml")]
+    command = [sys.executable, forks.LAUNCHER, "run", str(ROOT / "configs/plain_pytorch.toml")]
     overrides = ["--launch.folder", str(folder), "--launch.deadline_s", "800"]
-    done = subprocess.run(
+    done = forks.run(
         [*command, *overrides],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
@@ -40,4 +39,4 @@ def test_the_plain_example_survives_a_kill_with_equal_replicas(tmp_path: Path, s
     (failure,) = summary["failures"]
     assert failure["healed"], done.stdout
     assert summary["lost_steps"] == [] and summary["digests"]["unequal"] == 0
-    assert summary["digests"]["compared"] == summary["steps"] == steps
+    assert summary["digests"]["compared"] == summary["steps"] == STEPS

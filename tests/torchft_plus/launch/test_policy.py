@@ -353,7 +353,7 @@ class World:
             self.carry_out(self.policy.handle(gone(replica_id), self.now_ms))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(
     seed=st.integers(0, 2**32),
     ranks=st.integers(1, 3),

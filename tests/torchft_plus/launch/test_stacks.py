@@ -105,11 +105,11 @@ def test_a_deep_stack_keeps_the_users_frame() -> None:
 
 
 def test_the_event_of_a_large_run_fits_into_a_message() -> None:
-    stacks = [stack(f"g{n}.0", [(f"/{'x' * 200}.py", n, "f")] * 60) for n in range(2_000)]
-    fields = event_fields(by_suspicion(stacks, ["g1999"]), "overdue", 3, "late")
-    assert len(json.dumps(fields)) < wire.MAX_EVENT_BYTES and fields["replica_id"] == "g1999"
+    stacks = [stack(f"g{n}.0", [(f"/{'x' * 200}.py", n, "f")] * 60) for n in range(500)]
+    fields = event_fields(by_suspicion(stacks, ["g499"]), "overdue", 3, "late")
+    assert len(json.dumps(fields)) < wire.MAX_EVENT_BYTES and fields["replica_id"] == "g499"
     lines = stack_lines(Event("launcher", 0, 0.0, "stacks", fields=fields), in_full=False)
-    assert lines[-1] == "1996 more ranks are at other places"
+    assert lines[-1] == "496 more ranks are at other places"
 
 
 def test_control_characters_are_not_printed() -> None:

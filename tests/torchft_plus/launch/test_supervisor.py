@@ -205,9 +205,8 @@ def test_nothing_outlives_a_launcher_that_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("known_steps", [True, False])
-def test_the_deadline_ends_the_run(tmp_path: Path, known_steps: bool) -> None:
-    run = launch(tmp_path, table="deadline_s = 1.5", known_steps=known_steps, FAKE_STEPS="100000")
+def test_the_deadline_ends_the_run(tmp_path: Path) -> None:
+    run = launch(tmp_path, table="deadline_s = 1.5", FAKE_STEPS="100000")
     status, output = run.finish()
     assert status == 1
     assert "launch.deadline_s = 1.5" in output

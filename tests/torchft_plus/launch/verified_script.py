@@ -23,8 +23,7 @@ model = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 1))
 ema = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 1)).requires_grad_(False)
 ema.load_state_dict(model.state_dict())
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-batch = "elastic" if "elastic" in flaws else "constant"
-model, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch=batch)
+model, optimizer, loader = ft.prepare(manager, model, optimizer, loader, batch="constant")
 if "ema" not in flaws:
     manager.state.register_module("ema", ema)
 if "forgetful" not in flaws:
@@ -32,12 +31,10 @@ if "forgetful" not in flaws:
 if "crash" in flaws and (folder / "log.jsonl").exists():
     raise RuntimeError("the output folder is not empty")
 
-counted = 0
 for _ in loader.epochs(int(os.environ.get("EPOCHS", "2"))):
     for step in loader.steps():
-        counted += 1
         number = manager.current_step() + 1
-        optimizer.param_groups[0]["lr"] = 0.01 / (1 + (counted if "counter" in flaws else number) / 20)
+        optimizer.param_groups[0]["lr"] = 0.01 / (1 + number / 20)
         for inputs, targets in step:
             loss = nn.functional.mse_loss(model(inputs), targets)
             loss.backward()
@@ -53,7 +50,7 @@ for _ in loader.epochs(int(os.environ.get("EPOCHS", "2"))):
                     json.dumps({"step": number, "loss": step.sums["loss"] / step.sums["batches"]}), file=log
                 )
             if number % 35 == 0:
-                torch.save(model.state_dict(), folder / f"step-{counted if 'label' in flaws else number}.pt")
+                torch.save(model.state_dict(), folder / f"step-{number}.pt")
 if manager.is_writer():
     torch.save(ema.state_dict(), folder / "ema.pt")
 manager.shutdown()

@@ -51,6 +51,7 @@ def start(number: int, resumes: bool = False, layout: str = "", shards: int = 3,
     fixed_settings.check(settings, state, pb.RankReady(layout_digest=layout, batch={"shards": shards}))
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("resumes", [False, True])
 @pytest.mark.parametrize(
     ("change", "named"),

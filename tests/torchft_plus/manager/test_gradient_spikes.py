@@ -88,6 +88,7 @@ def test_an_elastic_batch_loses_the_spike_only_with_skip(run, on_spike):
     assert [(one["step"], one["action"]) for one in spikes] == [(BAD + 1, action) for action in actions]
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("exact_sums", [False, True])
 @pytest.mark.parametrize("cause", ["host", "data"])
 def test_a_constant_batch_tells_a_faulty_host_from_bad_data(run, cause, exact_sums):

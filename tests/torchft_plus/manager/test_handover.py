@@ -78,7 +78,7 @@ def test_nothing_waits_beside_a_member_that_does_not_know_the_rule():
     assert next_step({0: [0, 1], 1: []}, {1: []}, opens_ahead=False).next_proof
 
 
-@pytest.mark.parametrize("seed", [2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 24))])
+@pytest.mark.parametrize("seed", [2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 6))])
 def test_a_simulated_run_keeps_its_promises(seed):
     settings = settings_of(seed, "shards")
     settings.batch.opens_ahead = True

@@ -14,6 +14,7 @@ from torchft_plus.manager.training.outcome import RegistrationError
 from torchft_plus.state.errors import StateError
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("sam", [False, True])
 @pytest.mark.parametrize("way", ["module", "callables", "callables that copy"])
 def test_a_version_captured_after_the_forward_has_the_state_at_the_boundary(

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 import torch
 from ports import free_port
@@ -93,9 +94,7 @@ def test_a_single_torch_job_may_run_alone(environment):
 
 def run(folder, *words, **variables):
     command = [sys.executable, *map(str, words)]
-    return subprocess.Popen(
-        command, cwd=folder, env=ENVIRONMENT | variables, stderr=subprocess.PIPE, text=True
-    )
+    return forks.Popen(command, cwd=folder, env=ENVIRONMENT | variables, stderr=subprocess.PIPE, text=True)
 
 
 def check(folder, *processes):
@@ -114,20 +113,18 @@ def test_a_script_runs_under_python(tmp_path):
 
 @pytest.mark.long
 def test_a_script_runs_under_torchrun(tmp_path):
-    check(
-        tmp_path, run(tmp_path, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT)
-    )
+    check(tmp_path, run(tmp_path, forks.TORCHRUN, "--standalone", "--nproc-per-node=2", SCRIPT))
 
 
 @pytest.mark.long
 def test_no_rank_runs_alone_unless_all_do(tmp_path):
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
-    impatient = (
+    (tmp_path / "impatient.py").write_text(
         "import dataclasses, runpy; from lighthouse.common.deadlines import ranks;"
         f"ranks.RANKS_MEET = dataclasses.replace(ranks.RANKS_MEET, s=2); runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
     )
     ranks = (
-        run(tmp_path, "-c", impatient, RANK="0", **group),
+        run(tmp_path, "impatient.py", RANK="0", **group),
         run(tmp_path, SCRIPT, RANK="1", REPLICA_ID="a_0", **group),
     )
     first, second = (one.communicate(timeout=200)[1] for one in ranks)

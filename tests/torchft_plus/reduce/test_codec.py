@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.reduce import codec as codecs
@@ -28,6 +28,7 @@ def _bound(name: str, values: torch.Tensor) -> torch.Tensor:
     return torch.maximum(values.abs() * 2.0**-4, absmax / 448 * 2.0**-10) * (1 + 1e-5)
 
 
+@settings(max_examples=40)
 @given(
     st.sampled_from(NAMES),
     st.integers(0, 3 * BLOCK),

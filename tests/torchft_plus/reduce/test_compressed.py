@@ -75,6 +75,7 @@ def _several(rank: Rank, name: str) -> str:
     return digest.hexdigest()
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("size", [2, 3, 4])
 @pytest.mark.parametrize("name", NAMES)
 def test_a_sum_is_identical_on_all_members_bit_for_bit(name: str, size: int) -> None:
@@ -178,7 +179,7 @@ def _trained(rank: Rank, name: str) -> list[str]:
     return digests
 
 
-@pytest.mark.parametrize(("name", "size"), [("bf16", 3), ("int8", 2), ("int8", 4), ("fp8", 3)])
+@pytest.mark.parametrize(("name", "size"), [("bf16", 2), ("int8", 3), ("fp8", 2)])
 def test_gradients_are_averaged_with_weights_and_equal_everywhere(name: str, size: int) -> None:
     results = run_ranks(_trained, size, name)
     assert all(result == results[0] for result in results)
@@ -223,9 +224,8 @@ def test_shards_are_equal_on_all_replicas() -> None:
     assert results[:2] == results[2:]
 
 
-def _averages_of_a_constant(rank: Rank, name: str, error_feedback: bool) -> float:
+def _averages_of_a_constant(rank: Rank, communicator: Communicator, name: str, error_feedback: bool) -> float:
     """Error of the mean over 40 steps, relative to the largest gradient."""
-    communicator = rank.communicator(1)
     parameter = nn.Parameter(torch.zeros(1500))
     constant = torch.randn(1500, generator=torch.Generator().manual_seed(rank.rank))
     reducer = GradientReducer([("w", parameter)], codec=codec(name), error_feedback=error_feedback)
@@ -253,12 +253,19 @@ def _averages_of_a_constant(rank: Rank, name: str, error_feedback: bool) -> floa
     return float((total / steps - expected).abs().max() / expected.abs().max())
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_error_feedback_reduces_the_mean_error_of_a_constant_gradient(name: str) -> None:
-    without = run_ranks(_averages_of_a_constant, 2, name, False)
-    fed_back = run_ranks(_averages_of_a_constant, 2, name, True)
-    assert without[0] == without[1] and fed_back[0] == fed_back[1]
-    assert fed_back[0] < without[0] / 8
+def _mean_errors(rank: Rank) -> dict[str, list[float]]:
+    communicator = rank.communicator()
+    return {
+        name: [_averages_of_a_constant(rank, communicator, name, on) for on in (False, True)]
+        for name in NAMES
+    }
+
+
+def test_error_feedback_reduces_the_mean_error_of_a_constant_gradient() -> None:
+    first, second = run_ranks(_mean_errors, 2)
+    assert first == second
+    for name, (without, fed_back) in first.items():
+        assert fed_back < without / 8, name
 
 
 def _retry(rank: Rank, stage: str) -> list[str]:

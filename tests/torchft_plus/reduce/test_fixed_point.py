@@ -6,7 +6,7 @@ from fractions import Fraction
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.reduce import fixed_point
@@ -36,6 +36,7 @@ def addends(draw, finite=True):
     return dtype, draw(st.lists(st.tuples(factor, values), min_size=1, max_size=8))
 
 
+@settings(max_examples=40)
 @given(addends(finite=False), st.data())
 def test_no_bit_depends_on_the_order_or_the_grouping(case, data):
     dtype, pairs = case
@@ -45,6 +46,7 @@ def test_no_bit_depends_on_the_order_or_the_grouping(case, data):
     assert torch.equal(summed(dtype, members).view(torch.int64), summed(dtype, [pairs]).view(torch.int64))
 
 
+@settings(max_examples=40)
 @given(addends())
 def test_the_error_is_within_the_kept_bits_of_the_largest_addend(case):
     dtype, pairs = case
@@ -56,6 +58,7 @@ def test_the_error_is_within_the_kept_bits_of_the_largest_addend(case):
         assert abs(Fraction(found) - sum(column)) <= len(pairs) * dropped + rounding
 
 
+@settings(max_examples=40)
 @given(
     st.lists(st.tuples(st.integers(-(2**24), 2**24), st.integers(0, 11)), min_size=1), st.integers(-120, 80)
 )
@@ -89,6 +92,7 @@ def joined(members, divisor=1):
     return fixed_point.join_sum(bins, divisor)
 
 
+@settings(max_examples=40)
 @given(st.lists(st.lists(st.floats(-1e300, 1e300), max_size=5), max_size=5), st.integers(1, 9))
 def test_numbers_are_summed_exactly_and_rounded_once(members, divisor):
     total = sum(Fraction(one) for member in members for one in member)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.reduce.layout import TensorSpec, plan
@@ -21,6 +21,7 @@ _entries = st.lists(
 )
 
 
+@settings(max_examples=30)
 @given(_entries, st.integers(1, 4000), st.integers(1, 4000), st.booleans())
 def test_each_tensor_has_one_slot_and_slots_do_not_overlap(
     entries: list[TensorSpec], cap: int, first: int, flags: bool
@@ -40,6 +41,7 @@ def test_each_tensor_has_one_slot_and_slots_do_not_overlap(
         assert bucket.elements == end + (len(bucket.slots) if flags else 0)
 
 
+@settings(max_examples=30)
 @given(_entries, st.integers(1, 4000))
 def test_buckets_follow_reversed_registration_and_are_closed_when_full(
     entries: list[TensorSpec], cap: int
@@ -56,6 +58,7 @@ def test_buckets_follow_reversed_registration_and_are_closed_when_full(
         assert all(bucket.flags_offset * bucket.dtype.itemsize >= cap for bucket in own[:-1])
 
 
+@settings(max_examples=30)
 @given(_entries, st.integers(1, 4000))
 def test_the_digest_distinguishes_layouts(entries: list[TensorSpec], cap: int) -> None:
     layout = plan(entries, cap)

@@ -72,7 +72,7 @@ def _assert_equal(model: nn.Module, expected: dict[str, torch.Tensor | None], ex
 
 def _case(rank: Rank, name: str) -> tuple[int, list[int]]:
     case = CASES[name]
-    communicator, votes = rank.communicator(1), rank.communicator(2)
+    communicator, votes = rank.communicator(1, prefix=name), rank.communicator(2, prefix=name)
     torch.manual_seed(0)
     model = case.model()
     reference = copy.deepcopy(model)
@@ -90,16 +90,23 @@ def _case(rank: Rank, name: str) -> tuple[int, list[int]]:
     return repeats, left
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.long) if name == "compiled" else name for name in CASES]
-)
-def test_every_gradient_equals_plain_autograd_and_one_allreduce_each(name: str) -> None:
-    for repeats, left in run_ranks(_case, 2, name):
+def _cases(rank: Rank, names: list[str]) -> None:
+    for name in names:
+        repeats, left = _case(rank, name)
         if CASES[name].repeats >= 0:
-            assert repeats == CASES[name].repeats
+            assert repeats == CASES[name].repeats, name
         if CASES[name].overlaps:
-            assert left[0] > 0  # The first step learns the order of the hooks.
-            assert left[1:] == [0, 0, 0]
+            assert left[0] > 0, name  # The first step learns the order of the hooks.
+            assert left[1:] == [0, 0, 0], name
+
+
+@pytest.mark.parametrize(
+    "names",
+    [[name for name in CASES if name != "compiled"], pytest.param(["compiled"], marks=pytest.mark.long)],
+    ids=["eager", "compiled"],
+)
+def test_every_gradient_equals_plain_autograd_and_one_allreduce_each(names: list[str]) -> None:
+    run_ranks(_cases, 2, names, timeout_s=110)
 
 
 def test_gradients_are_averaged_over_four_replicas() -> None:

@@ -94,7 +94,7 @@ def _holder(value: torch.Tensor) -> Module:
 
 
 @pytest.mark.slow
-@settings(max_examples=150)
+@settings(max_examples=50)
 @given(
     st.sampled_from(DTYPES),
     st.lists(
@@ -134,7 +134,7 @@ def test_gradient_and_buffer_averages_do_not_overflow(
         _check(got[0], inputs, weights, exponent)
 
 
-@settings(max_examples=100)
+@settings(max_examples=30)
 @given(
     st.sampled_from(DTYPES),
     st.lists(

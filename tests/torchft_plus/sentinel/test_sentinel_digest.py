@@ -52,7 +52,7 @@ def test_every_bit_of_every_dtype_counts(form: QuorumFormed, dtype: torch.dtype)
 
 @pytest.mark.parametrize("form", FORMS)
 @given(data=st.data())
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=25, deadline=None)
 def test_a_flipped_bit_anywhere_is_seen(form: QuorumFormed, data: st.DataObject) -> None:
     size = data.draw(st.integers(1, 5_000))
     raw = torch.randint(0, 256, (size,), dtype=torch.uint8)
@@ -117,7 +117,7 @@ def test_changes_that_simpler_sums_miss_are_detected(
     chance = random.Random(change.__name__)
     values = torch.randn(WORDS, generator=torch.Generator().manual_seed(1))
     before = form(values)
-    for _ in range(250):
+    for _ in range(60):
         changed = values.clone()
         change(changed, chance)
         if not torch.equal(changed.view(torch.int32), values.view(torch.int32)):

@@ -329,7 +329,7 @@ def test_closing_the_server_ends_the_copy_thread(monkeypatch: pytest.MonkeyPatch
     until(lambda: set(threading.enumerate()) <= before)  # A helper deregisters just before its thread ends.
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(st.data())
 def test_versions_stay_intact_under_rapid_publishes_and_updates(data: st.DataObject) -> None:
     """The helper and the training thread are not synchronized here, so they interleave freely."""

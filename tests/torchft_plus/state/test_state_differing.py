@@ -42,6 +42,7 @@ def bits(tensor: torch.Tensor) -> bytes:
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("place", [0, -1])
 @pytest.mark.parametrize("changed", ["", "a", "b", "ac", "abcd", "d"])
 def test_only_differing_and_unshared_tensors_are_fetched(changed: str, place: int) -> None:
@@ -110,6 +111,7 @@ def test_small_tensors_arrive_bit_for_bit_in_a_few_batches(monkeypatch: pytest.M
     assert transfer(donor, joiner) == 65 * 30
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("elements", [1024, 1000])
 @pytest.mark.parametrize("changed", [None, 0, 15, 16, 17, 39])
 def test_a_batch_larger_than_its_probe_is_skipped_only_if_equal(changed: int | None, elements: int) -> None:

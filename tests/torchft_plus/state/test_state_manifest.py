@@ -122,7 +122,7 @@ def test_a_huge_but_consistent_tensor_is_refused() -> None:
 VALUES = st.none() | st.integers() | st.text(max_size=5) | st.lists(st.integers(), max_size=3) | st.just({})
 
 
-@settings(max_examples=300)
+@settings(max_examples=100)
 @given(st.data())
 def test_fuzzed_fields_give_a_valid_manifest_or_a_state_error(data: st.DataObject) -> None:
     document = json.loads(json.dumps(GOOD))

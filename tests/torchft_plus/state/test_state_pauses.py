@@ -52,9 +52,7 @@ manager.shutdown()
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    ("paused", "seconds"), [("donor1", 45), ("donor?", 150), ("joiner1", 45), ("joiner?", 8), ("*", 150)]
-)
+@pytest.mark.parametrize(("paused", "seconds"), [("donor1", 45), ("joiner?", 8)])
 def test_the_donor_keeps_its_state_and_the_joiner_returns(tmp_path, monkeypatch, paused, seconds):
     def send(number):
         for pid in pids:

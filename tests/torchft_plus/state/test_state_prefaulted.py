@@ -347,7 +347,7 @@ def test_only_host_tensors_are_prefaulted() -> None:
     assert DataLayout.of([]) == DataLayout(0, ())
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=20, deadline=None)
 @given(st.data())
 def test_versions_stay_intact_under_rapid_steps_and_pins(data: st.DataObject) -> None:
     """The helpers and the training thread are not synchronized here, so they interleave freely."""

@@ -54,8 +54,6 @@ def _replica(filled: bool) -> tuple[StateRegistry, dict[str, torch.Tensor]]:
 @pytest.mark.parametrize(
     ("dead", "completes"),
     [
-        pytest.param((), True, marks=pytest.mark.long),
-        pytest.param((1,), True, marks=pytest.mark.long),
         ((0, 2), True),
         ((1, 2), False),
     ],

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 import torch
-from forks import Forked
+from forks import LAUNCHER, Forked
 
 from lighthouse.common.messages import Head, Process
 from torchft_plus.manager.core.group_info import GroupInfo
@@ -214,8 +214,10 @@ manager.shutdown()
 def test_a_restarted_group_of_two_ranks_downloads_its_state_once(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(SCRIPT)
-    command = "-m torchft_plus run --replicas 2 --ranks-per-replica 2 --launch.folder run -- python train.py"
-    launcher = Forked(command.split(), os.environ | {"GLOO_SOCKET_IFNAME": "lo"}, tmp_path / "output")
+    command = "run --replicas 2 --ranks-per-replica 2 --launch.folder run -- python train.py"
+    launcher = Forked(
+        [LAUNCHER, *command.split()], os.environ | {"GLOO_SOCKET_IFNAME": "lo"}, tmp_path / "output"
+    )
     try:
         assert launcher.wait(280) == 0, (tmp_path / "output").read_text()
     finally:

@@ -28,6 +28,7 @@ def _accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[Accelerator]:
     accelerator.close()
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("where", ["donor", "joiner", "both"])
 @pytest.mark.parametrize("fault", ["none", "flip", "break"])
 def test_state_is_transferred_intact_from_and_to_an_accelerator(

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.state import StateError
@@ -61,6 +61,7 @@ def _same(a: Any, b: Any) -> bool:
     return a == b and (not isinstance(a, float) or math.copysign(1, a) == math.copysign(1, b))
 
 
+@settings(max_examples=50)
 @given(PLAIN)
 def test_round_trip_is_exact(value: Any) -> None:
     text = json.dumps(encode(value, "x"), allow_nan=False)
@@ -292,6 +293,7 @@ JSON = st.recursive(
 )
 
 
+@settings(max_examples=50)
 @given(JSON)
 def test_decoding_arbitrary_input_gives_a_value_or_a_state_error(value: Any) -> None:
     try:

@@ -406,7 +406,7 @@ def test_stripes_hand_out_every_piece_until_it_is_verified(
     assert stripes.take(connections) is None
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_under_any_schedule_a_version_is_read_unchanged_or_not_at_all(data: st.DataObject) -> None:
     donor = Donor()

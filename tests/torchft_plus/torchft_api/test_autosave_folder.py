@@ -364,6 +364,7 @@ def train_levels(steps, as_function, change):
     return seen, "".join(call.kwargs["text"] for call in emit.mock_calls if call.kwargs.get("reservation"))
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("as_function", [False, True])
 @pytest.mark.parametrize(
     ("values", "level", "report"),

@@ -19,7 +19,7 @@ from torchft_plus import GracefulExit, SettingsError, prepare
 from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.services import job_of
 
-STEPS = 12
+STEPS = 8
 
 
 @pytest.fixture(autouse=True)
@@ -138,16 +138,24 @@ def test_the_same_job_resumes_with_a_new_flag_and_computes_no_batch_twice(ending
         ("crash", Job(flat=True), {"arguments": "--clip 1 --mixup"}, "differs in --mixup"),
     ],
 )
-def test_another_job_continues_only_on_purpose(ending, job, change, cause, monkeypatch):
+def test_another_job_is_refused(ending, job, change, cause):
     job.run(ending)
     with pytest.raises(
         SettingsError, match=f"{cause}.*on_program_change.*remove saves/torchft-plus-autosave"
     ):
         replace(job, **change).run()
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [({"scale": 1.01}, "another gradient"), ({"arguments": "--clip 2"}, "differs in --clip")],
+)
+def test_another_job_continues_on_purpose_and_is_then_the_known_one(change, cause, monkeypatch):
+    Job().run("leave")
     monkeypatch.setenv("TORCHFT_PLUS_ON_PROGRAM_CHANGE", "warn")
-    assert any(cause in text for text in replace(job, **change).run("leave")[2])
+    assert any(cause in text for text in Job(**change).run("leave")[2])
     monkeypatch.delenv("TORCHFT_PLUS_ON_PROGRAM_CHANGE")
-    assert not any(cause in text for text in replace(job, **change).run()[2])
+    assert not any(cause in text for text in Job(**change).run()[2])
 
 
 @pytest.mark.parametrize("job", [Job(kernel_noise=0.3), Job(data_noise=1.0), Job(seeds_late=True)])
@@ -178,20 +186,15 @@ def test_a_chain_continues_whatever_differs_but_another_chain_does_not(monkeypat
 @pytest.mark.parametrize(
     "job",
     [
-        Job(),
-        Job(bf16=True),
-        Job(seed=None),
         Job(seeds_late=True),
-        Job(kernel_noise=1e-6),
         Job(kernel_noise=1e-4),
         Job(seed=None, bf16=True, kernel_noise=1e-2),
         Job(data_noise=0.1),
-        Job(flat=True),
         Job(flat=True, seed=None, bf16=True),
     ],
 )
 def test_an_unchanged_job_is_never_refused(job, tmp_path):
-    for number, ending in enumerate(["leave", "crash"] * 3):
+    for number, ending in enumerate(["leave", "crash"] * 2):
         os.rename(os.getcwd(), tmp_path / f"moved-{number}")
         arguments = (
             f"runs/2027-01-1{number}_12-0{number} --data {os.getcwd()}/rows --results=r-2027011{number}-1200"

@@ -20,6 +20,8 @@ from save_sweep import NEW, OLD, TIMEOUT, Sweep, WrongCheckpoint, put_stamp, sta
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.manager.job.services import job_of
 
+pytestmark = pytest.mark.slow
+
 LATER = NEW + 1
 
 
@@ -185,6 +187,7 @@ def known_gap(*values, reason):
     return pytest.param(*values, marks=pytest.mark.xfail(reason=reason, raises=WrongCheckpoint, strict=True))
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("previous", [None, OLD], ids=["first", "pruning"])
 @pytest.mark.parametrize(
     ("ranks", "first_rank"), [(1, 0), (2, 0), (2, 1)], ids=["alone", "rank_0_first", "rank_1_first"]

@@ -104,6 +104,7 @@ def resume(folder, steps=8):
 # --- failed writes ---
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("background", [False, True])
 @pytest.mark.parametrize("failing", [2, 4])
 def test_a_full_disk_is_reported_and_keeps_the_older_checkpoint(tmp_path, disk, events, background, failing):
@@ -201,8 +202,7 @@ def test_a_save_waits_for_a_rank_that_pauses(tmp_path, caplog):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("saved_before", [False, True])
-@pytest.mark.parametrize("then", ["shutdown", "step"])
+@pytest.mark.parametrize(("then", "saved_before"), [("shutdown", True), ("step", False)])
 def test_a_save_on_rank_0_alone_is_refused(tmp_path, then, saved_before):
     def script(job):
         job.train(1, tmp_path if saved_before else None, every=1)

@@ -195,6 +195,7 @@ def test_a_save_at_the_end_of_an_epoch_replaces_the_one_after_its_last_step(tmp_
     assert (resumed.log, resumed.result()) == (whole.log[3:], whole.result())
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("own_format", [False, True])
 @pytest.mark.parametrize("saved_at", [3, 6])
 def test_a_job_that_was_saved_after_an_epochs_last_batch_runs_that_epochs_closing_code(
@@ -248,6 +249,7 @@ def test_a_save_before_the_update_is_postponed_and_progress_is_json(manager, tmp
         assert resumed.last_commit() == manager.last_commit()
 
 
+@pytest.mark.each_row_once
 @pytest.mark.slow
 @pytest.mark.parametrize("loop", ["epochs", "range"])
 @pytest.mark.parametrize("restart_after", [6, 7])

@@ -81,6 +81,7 @@ def test_a_restarted_group_has_run_each_hook_once(last_step):
     assert restarted and restarted == undisturbed(min(restarted))
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("last_step", [3, 4])
 @pytest.mark.parametrize("medium", ["save_checkpoint", "progress"])
 def test_a_resumed_job_has_run_each_hook_once(medium, last_step, tmp_path):

@@ -166,7 +166,7 @@ def work(queue):
     queue.put(Answer())
 
 if __name__ == "__main__":
-    for method in ("fork", "spawn", "forkserver"):
+    for method in sys.argv[1:]:
         context = multiprocessing.get_context(method)
         queue = context.SimpleQueue()
         child = context.Process(target=work, args=(queue,))
@@ -181,13 +181,19 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "words", [["script.py"], pytest.param(["-m", "folder.script"], marks=pytest.mark.long)]
+    ("words", "methods"),
+    [
+        (["script.py"], ["fork", "spawn"]),
+        pytest.param(["-m", "folder.script"], ["forkserver"], marks=pytest.mark.long),
+    ],
 )
-def test_processes_that_a_script_starts_have_the_alias(tmp_path: Path, words: list[str]) -> None:
+def test_processes_that_a_script_starts_have_the_alias(
+    tmp_path: Path, words: list[str], methods: list[str]
+) -> None:
     for name in ("script.py", "folder/script.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(SPAWNING)
-    command = [sys.executable, "-m", "torchft_plus.compat", *words]
+    command = [sys.executable, "-m", "torchft_plus.compat", *words, *methods]
     done = subprocess.run(
         command,
         capture_output=True,
@@ -197,5 +203,5 @@ def test_processes_that_a_script_starts_have_the_alias(tmp_path: Path, words: li
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
     said = done.stdout.splitlines()
-    assert said == [f"{method} torchft_plus 0" for method in ("fork", "spawn", "forkserver")], done.stderr
+    assert said == [f"{method} torchft_plus 0" for method in methods], done.stderr
     assert done.returncode == 7, "the script's own status"

@@ -187,6 +187,7 @@ def reset(net, step):
         net.normalizer = 5.0
 
 
+@pytest.mark.each_row_once
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [normalize, once(EFFECTS["gradient hook"])], ids=["value", "flag"])
 @pytest.mark.parametrize(

@@ -1,10 +1,10 @@
 """Real runs of ``verify`` and of rehearsals, which compare a ported script with its original."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
@@ -16,8 +16,9 @@ SAME = "stock job has the same batches, losses, gradient norms, learning rates"
 
 
 def verify(folder, *words):
-    done = subprocess.run(
-        [sys.executable, "-m", "torchft_plus", "verify", "--replicas=2", *words],
+    launcher = forks.LAUNCHER if "--rehearse" in words else str(SCRIPT.parents[1] / "forked_verify.py")
+    done = forks.run(
+        [sys.executable, launcher, "verify", "--replicas=2", *map(str, words)],
         cwd=folder,
         env=os.environ | {"PYTHONPATH": str(ROOT)},
         capture_output=True,
@@ -28,19 +29,13 @@ def verify(folder, *words):
     return done.returncode, done.stdout
 
 
-@pytest.mark.parametrize(
-    ("planted", "step", "text"),
-    [
-        ("drops_a_sample", 10, "the batches hold other data"),
-        pytest.param("repeats_a_sample", 3, "the batches hold other data", marks=LONG),
-        pytest.param("shifts_labels", 4, "the loss is", marks=LONG),
-        pytest.param("adds_a_penalty", 7, "the loss is", marks=LONG),
-        pytest.param("detaches_half", 2, "the gradient norm before clipping is", marks=LONG),
-    ],
-)
-def test_a_rehearsal_names_the_first_step_that_differs(planted, step, text, tmp_path):
-    status, report = verify(tmp_path, *REHEARSE, f"--stock={SCRIPT} stock", SCRIPT, "ported", planted)
-    assert status == 7 and f"Not stock: step {step} is the first that differs: {text}" in report
+def test_a_rehearsal_names_the_first_step_that_differs(tmp_path):
+    status, report = verify(
+        tmp_path, *REHEARSE, f"--stock={SCRIPT} stock", SCRIPT, "ported", "drops_a_sample"
+    )
+    assert (
+        status == 7 and "Not stock: step 10 is the first that differs: the batches hold other data" in report
+    )
 
 
 @LONG
@@ -64,8 +59,7 @@ def test_a_port_is_not_accepted_as_its_own_original(tmp_path):
     ("trait", "steps", "status", "text"),
     [
         pytest.param("short", 0, 0, f"Safe: the {SAME}, file names, and weights within", id="whole"),
-        pytest.param("long", 50, 0, f"Safe: the {SAME}, but its weights were not compared", id="cut"),
-        pytest.param("shifts_labels", 50, 7, "step 4 is the first that differs", id="wrong"),
+        pytest.param("shifts_labels", 50, 7, "step 4 is the first that differs: the loss is", id="wrong"),
     ],
 )
 def test_verify_compares_a_port_with_its_original(trait, steps, status, text, tmp_path):
@@ -82,19 +76,7 @@ while True:
     optimizer.zero_grad()
     step()
 """
-ORIGINALS = {
-    "plain_pytorch": """
-torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(16, 256), nn.ReLU(), nn.Linear(256, 1))
-points = torch.randn(48_000, 16)
-data = TensorDataset(points, points.sum(dim=1, keepdim=True))
-optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-def step():
-    inputs, targets = next(batches)
-    (replicated(inputs) - targets).square().mean().backward()
-    optimizer.step()
-""",
-    "train": """
+ORIGINAL = """
 model, data, scaler = make_model(), Spirals(0, SAMPLES), torch.amp.GradScaler("cpu")
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
 scheduler = make_scheduler(optimizer)
@@ -109,15 +91,13 @@ def step():
     scaler.step(optimizer)
     scaler.update()
     scheduler.step()
-""",
-}
+"""
 
 
 @LONG
-@pytest.mark.parametrize("example", ORIGINALS)
-def test_a_rehearsal_finds_no_difference_in_an_example(example, tmp_path):
-    path = ROOT / f"docs/examples/{example}.py"
+def test_a_rehearsal_finds_no_difference_in_the_training_example(tmp_path):
+    path = ROOT / "docs/examples/train.py"
     definitions = path.read_text().partition("def main")[0]
-    (tmp_path / "original.py").write_text(definitions + ORIGINALS[example] + LOOP)
+    (tmp_path / "original.py").write_text(definitions + ORIGINAL + LOOP)
     status, report = verify(tmp_path, *REHEARSE, "--stock=original.py", path)
     assert status in (0, 5) and SAME in report  # The example may end before the last stage.

@@ -2,11 +2,11 @@
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import forks
 import pytest
 
 from lighthouse.common.reservations import warning_fields
@@ -272,8 +272,8 @@ for step in manager.steps(100_000):
 )
 def test_a_real_job_passes_only_if_it_resumes(options, status, text, tmp_path):
     (tmp_path / "train.py").write_text(LOOP)
-    done = subprocess.run(
-        [sys.executable, "-m", "torchft_plus", "verify", "--rehearse", "--replicas=2", *options, "train.py"],
+    done = forks.run(
+        [sys.executable, forks.LAUNCHER, "verify", "--rehearse", "--replicas=2", *options, "train.py"],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])},
         capture_output=True,

@@ -175,6 +175,7 @@ def write_log(folder, kind, points):
         (folder / "log.jsonl").write_text("\n".join(lines))
 
 
+@pytest.mark.each_row_once
 @pytest.mark.parametrize("kind", ["tensorboard", "csv", "jsonl"])
 @pytest.mark.parametrize(
     ("points", "kinds"),

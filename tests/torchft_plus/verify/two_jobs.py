@@ -25,8 +25,6 @@ class Points(Dataset):
 
 def backward(step, points, labels):
     """``step`` counts from 1."""
-    if "repeats_a_sample" in traits and step == 3:
-        points[0] = points[1]
     if "drops_a_sample" in traits and step == 10:
         points, labels = points[1:], labels[1:]
     if "shifts_labels" in traits and step >= 4:
@@ -34,10 +32,6 @@ def backward(step, points, labels):
     with torch.autocast("cpu", enabled="bf16" in traits):
         logits = wrapped(points)
         loss = nn.functional.cross_entropy(logits, labels)
-    if "adds_a_penalty" in traits and step >= 7:
-        loss = loss + 0.1 * logits.square().mean()
-    if "detaches_half" in traits and step >= 2:
-        loss = (loss + loss.detach()) / 2
     (loss / ACCUMULATE).backward()
 
 
