@@ -112,9 +112,9 @@ def test_the_number_and_the_speed_of_the_groups_change_no_bit(front_end, player,
     torch.testing.assert_close({name: found[name] for name in expected}, expected, rtol=0, atol=0)
 
 
-def test_dropout_and_augmentation_depend_neither_on_a_kill_nor_on_a_faulty_host(player, tmp_path):
+@pytest.mark.parametrize("front_end", [("plain", *FRAMEWORKS)[FIRST_SEED % 4]])
+def test_dropout_and_augmentation_depend_neither_on_a_kill_nor_on_a_faulty_host(front_end, player, tmp_path):
     """Our random numbers differ from the stock job's, so an undisturbed run takes its place."""
-    front_end = ("plain", *FRAMEWORKS)[FIRST_SEED % 4]
     case = Case(front_end=front_end, variant="dropout", workers=1, accumulate=2, fault="kill")
     # Balancing could leave the faulty group without a batch.
     keys = {"fault_tolerance.on_spike": "skip", "fault_tolerance.balance": False}
@@ -126,7 +126,7 @@ def test_dropout_and_augmentation_depend_neither_on_a_kill_nor_on_a_faulty_host(
 
 def kill_and_lose_all_after_an_epoch(launch, case):
     disturbances.kill(launch, case)
-    launch.catch(lambda one: one.step >= 22)
+    launch.catch(lambda one: one.step >= 12)
     for pid in {one.group: one.pid for one in launch.reports}.values():
         os.kill(pid, signal.SIGKILL)
 
