@@ -22,7 +22,6 @@ collect_ignore = ["test_update_front_ends.py"] if ENVIRONMENT == "frameworks" el
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "front_ends(*names, ranks=(1, 2)): the promise applies only to these")
-    config.addinivalue_line("markers", "policy: CI tests the promise in one front end of each environment")
 
 
 def pytest_generate_tests(metafunc):

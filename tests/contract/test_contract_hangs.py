@@ -20,10 +20,11 @@ SLOW_START = [Fault("sleep", "step", step, rank=None, always=True, seconds=0.7) 
 
 def check_hang(job, place, rank):
     do = "hang_in_collective" if place == "collective" else "hang"
-    if place == "save":  # Any group may be the writer. It needs the remaining steps to return.
-        fault = Fault(do, "write", SAVE_EVERY, rank=rank)
-    else:
-        fault = Fault(do, "forward" if place == "collective" else place, 7, group=1, rank=rank)
+    # Any group may be the writer. It needs the remaining steps to return.
+    point = (
+        {"at": "write", "step": SAVE_EVERY} if place == "save" else {"at": "forward", "step": 7, "group": 1}
+    )
+    fault = Fault(do, rank=rank, **point)
     run = job.launch(*SLOW_START, fault, keys=KEYS, hangs=place)
     assert run.status == 0 and run.killed_groups_returned(), run
     job.assert_right_output()

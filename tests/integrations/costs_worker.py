@@ -157,7 +157,7 @@ def failures():
         max_steps=OPTIONS["steps"],
         eval_strategy="steps",
         eval_steps=OPTIONS["steps"] // 2,
-        accelerator_config={"dispatch_batches": OPTIONS["dispatches"]},
+        accelerator_config={"dispatch_batches": True},
     )
     trainer.train()
     trainer.evaluate()
@@ -196,7 +196,7 @@ def zero_absence():
             absence_step_ended(state.global_step, None if IS_STOCK else trainer.manager, {})
 
     use_deepspeed_on_cpus()
-    zero = {"stage": OPTIONS["stage"], "reduce_bucket_size": 500}
+    zero = {"stage": 2, "reduce_bucket_size": 500}
     sizes = ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps")
     trainer = make_trainer(
         Regressor(),

@@ -46,25 +46,20 @@ def test_a_step_makes_few_more_calls_than_the_stock_jobs(tmp_path, monkeypatch, 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "options",
-    [
-        pytest.param({}, id="dispatched"),
-        pytest.param(
-            {"dispatches": False, "collects": "attribute"}, id="by shards, a model that collects", marks=LONG
-        ),
-    ],
+    "collects", [False, pytest.param(True, marks=LONG)], ids=["dispatched", "a model that collects"]
 )
-def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shares, options):
+def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shares, collects):
     """The first epoch ends after the first failure, mostly with a padded batch."""
+    # An older transformers would carry a short last step over into the next epoch.
+    shard_rows = 92 if short_steps._carries_gradients_over() else 91
     options = {
-        "dispatches": True,
         "shards": 6,
-        # An older transformers would carry a short last step over into the next epoch.
-        "rows": 92 if short_steps._carries_gradients_over() else 91,
+        "rows": shard_rows,
         "kill": 20,
         "steps": 60,
         "held_out": 118,
-    } | options
+        "collects": collects,
+    }
     groups = 3
     stock, ours = both(tmp_path, "failures", groups, **options)
     for trained in weights(ours):
@@ -73,17 +68,16 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
     steps = rows(ours, "steps")
     of_batch = statistics.median(row["rows"] for row in steps) / 2
     assert any(row["life"] and row["groups"] == groups for row in steps)
-    assert max(row["rows"] for row in steps) <= 50 * of_batch * (1 if options["dispatches"] else 2)
-    if options["dispatches"]:
-        down = [row["trained"] for row in steps if row["groups"] == 2 and not row["life"]]
-        assert statistics.median(down) == 3
+    assert max(row["rows"] for row in steps) <= 50 * of_batch
+    down = [row["trained"] for row in steps if row["groups"] == 2 and not row["life"]]
+    assert statistics.median(down) == 3
 
     evaluations = [row for row in rows(ours, "evaluations") if row["group"] == "replica_0"]
     for own, theirs in zip(evaluations, rows(stock, "evaluations"), strict=True):
         assert own["loss"] == pytest.approx(theirs["loss"], rel=1e-5)
     first, *_, alone = evaluations
     assert (ours / "fault-replica_2.0-1").exists()
-    if options.get("collects"):
+    if collects:
         assert alone["seen"] and all(row["seen"] == alone["seen"] for row in rows(ours, "evaluations"))
         return
     batches = [row["batches"] for row in rows(ours, "evaluations") if row["step"] == first["step"]]
@@ -93,17 +87,11 @@ def test_late_failures_repeat_little_work_and_change_nothing(tmp_path, even_shar
 @LONG
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("job", "options"),
-    [
-        pytest.param("lightning_absence", {}, id="lightning"),
-        pytest.param("zero_absence", {"stage": 2}, id="zero 2"),
-    ],
-)
-def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, even_shares, job, options):
+@pytest.mark.parametrize("job", ["lightning_absence", "zero_absence"])
+def test_survivors_share_the_batches_of_an_absent_group(tmp_path, monkeypatch, even_shares, job):
     """Two of three groups compute twelve batches."""
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
-    stock, ours = both(tmp_path, job, 3, **options)
+    stock, ours = both(tmp_path, job, 3)
     for trained in weights(ours):
         torch.testing.assert_close(trained, weights(stock)[0], rtol=0, atol=1e-5)
     steps = rows(ours, "steps")

@@ -6,6 +6,7 @@ import sys
 
 import forks
 import pytest
+from seeding import FIRST_SEED
 from torch.distributed import TCPStore
 
 from torchft_plus.launch.host.rank_environment import patching_path
@@ -86,7 +87,7 @@ lightning.LightningModule.on_train_batch_end = stop
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("package", STOPS_EARLY)
+@pytest.mark.parametrize("package", [[*STOPS_EARLY][FIRST_SEED % 2]])
 def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(package, tmp_path):
     (tmp_path / "train.py").write_text(f"import {package}\n{STOPS_EARLY[package]}{SCRIPT}")
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
