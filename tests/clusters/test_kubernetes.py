@@ -239,6 +239,7 @@ def test_a_real_api_server_accepts_the_objects_and_their_roles_allow_our_calls(
     with server.network.inside():
         check_backend(server)
         check_worker_pods(server, jobs["workers-w0-hosts-0"], monkeypatch)
+        check_scaling(server, monkeypatch)
 
     def is_admitted(template: dict[str, Any]) -> bool:
         pod = {"metadata": {"name": "trial"}, "spec": template["spec"]}
@@ -290,3 +291,22 @@ def check_worker_pods(
     eventually(lambda: losses.extend(backend.poll()) or losses)
     backend.close(keep_agents=True)
     assert losses == [Loss("host-roll_out-1", "its pod worker was deleted", certain=False)]
+
+
+def check_scaling(server: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None:
+    def await_groups(count: int) -> None:
+        budget = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/restricted-hosts"
+        eventually(lambda: server.call("GET", budget)["spec"]["minAvailable"] == count - 1)
+        job_sets = [server.call("GET", f"{JOB_SETS}/restricted-g{index}") for index in range(4)]
+        assert [not one["spec"].get("suspend") for one in job_sets] == [index < count for index in range(4)]
+
+    for name, value in server.pod_variables("restricted-launcher").items():
+        monkeypatch.setenv(name, value)
+    hosts = [f"host-{index}-0" for index in range(4)]
+    backend = KubernetesBackend(hosts, "restricted", is_scalable=True)
+    assert backend.reserve == hosts[2:]
+    backend.acquire(2)
+    await_groups(4)
+    assert backend.release(hosts[2:], 1) == hosts[3:]
+    await_groups(3)
+    backend.close(keep_agents=True)

@@ -15,7 +15,6 @@ from cluster_run import ROOT
 from forked_run import ForkedRun
 from kube.cluster import Cluster
 from kube.control_plane import PODS
-from kube.job_sets import JOB_SETS
 from reference_experiment import KUBERNETES, Experiment
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
@@ -26,12 +25,12 @@ LOOP = str(Path(__file__).with_name("constant_loop.py"))
 class PodRun(ForkedRun):
     """A run of ``constant_loop.py``, whose directory is the data claim."""
 
-    def __init__(self, kubernetes: Cluster, groups: int = 2, keys: str = "") -> None:
-        super().__init__(kubernetes.data, groups, keys)
+    def __init__(self, kubernetes: Cluster) -> None:
+        super().__init__(kubernetes.data, 2)
         self._cluster = kubernetes
 
-    def submit(self, how: Callable[..., None], *options: str) -> None:
-        how(
+    def install(self, *options: str) -> None:
+        self._cluster.install(
             self.directory / "run.toml",
             f"--launch.command={json.dumps(['python', LOOP, '/data'])}",
             f"--pod-patch={PATCHES}/outputs.yaml",
@@ -74,50 +73,6 @@ class PodRun(ForkedRun):
         return summary
 
 
-@pytest.mark.long
-def test_the_weights_are_the_stock_jobs_after_scaling_an_eviction_and_the_loss_of_all_pods(
-    cluster: Cluster,
-) -> None:
-    def scale(count: int) -> None:
-        cluster.tool("scale", str(count))
-        run.until(lambda: len(cluster.running("g")) == count, f"{count} hosts")
-        run.names = [f"replica_{index}" for index in range(count)]
-        run.await_all(time.time())
-        job_sets = cluster.server.call("GET", JOB_SETS)["items"]
-        assert sum(not one["spec"]["suspend"] for one in job_sets) == count
-        budget = cluster.server.call(
-            "GET", "/apis/policy/v1/namespaces/default/poddisruptionbudgets/demo-hosts"
-        )
-        assert budget["spec"]["minAvailable"] == count - 1
-
-    run = PodRun(cluster, 1, "max_replicas = 2")
-    run.submit(cluster.apply)
-    run.await_all()
-    scale(2)
-
-    since = time.time()
-    first, second = map(cluster.ready, ("g0", "g1"))
-    run.until(lambda: cluster.evict(first), "the eviction")
-    assert not cluster.evict(second), "the disruption budget keeps one group"
-    run.await_life("replica_0", since)
-    assert first.process.returncode == 143, "it has left within its grace period"
-    assert len(cluster.pods("g0")) == 2, "the replacement was left alone"
-
-    since = time.time()
-    cluster.kill(cluster.ready("launcher"))
-    run.await_launcher(since)
-    assert not run.events("launcher", "spawn", since), "no group was restarted"
-    scale(1)
-
-    run.await_unsaved_steps()
-    since = time.time()
-    cluster.kill(*cluster.running())
-    run.await_launcher(since)
-    summary = run.finish_as_stock()
-    assert (summary["exit_code"], len(summary["total_losses"]), summary["lost_steps"]) == (4, 1, [])
-    assert 5 < summary["rolled_back_step_count"] < 50
-
-
 def create_tls_secret(cluster: Cluster) -> None:
     authority = trustme.CA()
     certificate = authority.issue_cert("torchft-plus")
@@ -133,7 +88,9 @@ def create_tls_secret(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_a_restricted_helm_release_loses_no_step_when_all_its_pods_are_deleted(cluster: Cluster) -> None:
+def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_deleted(
+    cluster: Cluster,
+) -> None:
     def epoch() -> int:
         (job,) = cluster.until(lambda: json.loads(cluster.tool("status", "--json"))["jobs"], "the job")
         return int(job["epoch"])
@@ -142,13 +99,25 @@ def test_a_restricted_helm_release_loses_no_step_when_all_its_pods_are_deleted(c
     cluster.server.patch("/api/v1/namespaces/default", {"metadata": {"labels": level}})
     create_tls_secret(cluster)
     run = PodRun(cluster)
-    run.submit(
-        cluster.install,
+    run.install(
         f"--pod-patch={PATCHES}/restricted.yaml",
         "--tls-secret=tls",
         "--lighthouse-replicas=2",
     )
     run.await_all()
+
+    since = time.time()
+    first, second = map(cluster.ready, ("g0", "g1"))
+    run.until(lambda: cluster.evict(first), "the eviction")
+    assert not cluster.evict(second), "the disruption budget keeps one group"
+    run.await_life("replica_0", since)
+    assert first.process.returncode == 143, "it has left within its grace period"
+    assert len(cluster.pods("g0")) == 2, "the replacement was left alone"
+
+    since = time.time()
+    cluster.kill(cluster.ready("launcher"))
+    run.await_launcher(since)
+    assert not run.events("launcher", "spawn", since), "no group was restarted"
 
     active = cluster.ready("lighthouse")
     (standby,) = (pod for pod in cluster.running("lighthouse") if not pod.is_ready)
@@ -164,6 +133,7 @@ def test_a_restricted_helm_release_loses_no_step_when_all_its_pods_are_deleted(c
         return any("the launcher ended the stream" in log for log in logs)
 
     hosts = cluster.running("g")
+    launcher = cluster.ready("launcher")
     # When a release is removed, the Lighthouse may end first.
     deployment = "/apis/apps/v1/namespaces/default/deployments/demo-lighthouse"
     cluster.server.patch(deployment, {"spec": {"replicas": 0}})
@@ -176,7 +146,7 @@ def test_a_restricted_helm_release_loses_no_step_when_all_its_pods_are_deleted(c
     (run.directory / "slow storage").unlink()
     run.until(lambda: run.events("replica_0.0", "saved", since), "the save")
     assert not (run.folder / "summary.json").exists(), "the run has not ended with its first launcher"
-    assert "Traceback" not in cluster.pods("launcher")[0].log.read_text()
+    assert "Traceback" not in launcher.log.read_text()
     cluster.server.patch(deployment, {"spec": {"replicas": 1}})
     run.await_launcher(since)
     summary = run.finish_as_stock()

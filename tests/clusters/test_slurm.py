@@ -65,7 +65,10 @@ def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
     pool = '[[launch.workers]]\nname = "a"\ncommand = ["sleep", "600"]\nhosts = 1'
-    run = make_run(2, f"spare_hosts = 1\nsrun_options = ['--job-name=named']\n{ENVIRONMENT}\n{pool}")
+    run = make_run(
+        2,
+        f"spare_hosts = 1\nevicted_timeout_s = 20\nsrun_options = ['--job-name=named']\n{ENVIRONMENT}\n{pool}",
+    )
     submit(slurm, run)
     run.await_all()
     run.until(lambda: len(run.events("launcher", "host", state="up")) == 4, "all hosts")
@@ -100,34 +103,6 @@ def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("slurm", [10], indirect=True)
-def test_the_batch_node_dies_and_the_requeued_launcher_adopts_groups_of_two_nodes(
-    slurm: SlurmCluster, make_run: MakeRun
-) -> None:
-    run = make_run(2, f"ranks_per_replica = 2\nhosts_per_replica = 2\n{ENVIRONMENT}")
-    run.environment["TORCHFT_PLUS_BIND"] = "eth0"
-    job = submit(slurm, run)
-    run.await_all()
-    lives, since = (
-        [run.life(name) for name in run.names],
-        slurm.kill_node(slurm.ask("squeue", "-ho%B", "-j", job)),
-    )
-    on_host = run.folder / "hosts" / lives[0]["hosts"][0] / "events" / "replica_0.0.jsonl"
-    run.until(lambda: read_events(on_host, "commit", since + 5), "steps without a launcher")
-    assert json.loads(run.tool("report", str(run.folder), "--json"))["time"] > since + 5
-    run.until(lambda: slurm.ask("squeue", "-ho%t", "-j", job) == "PD", "SLURM to requeue the job")
-    slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")  # Otherwise it waits for two minutes.
-    run.until(lambda: run.events("launcher", "run", adopted=True), "the next launcher", 200)
-    run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 4, "all agents to reconnect")
-    run.await_all(time.time())
-    assert [run.life(name) for name in run.names] == lives
-
-    since = kill([run.events("replica_1.1", "start")[-1]["pid"]])
-    run.await_life("replica_1", since)
-    assert [failure["what"] for failure in run.finish()["failures"]] == ["replica_1.1 died (SIGKILL)"]
-
-
-@pytest.mark.long
 def test_torchtitan_outlives_a_time_limit_with_the_stock_jobs_weights(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
@@ -148,12 +123,11 @@ def test_torchtitan_outlives_a_time_limit_with_the_stock_jobs_weights(
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_the_rehearsal_of_torchtitan_passes(slurm: SlurmCluster, make_run: MakeRun) -> None:
-    run = make_run(2)
-    constant_titan.prepare(run, ENVIRONMENT)
-    constant_titan.hurry(run)
-    run.edit("[fault_tolerance]", "training.steps = 100_000\n[fault_tolerance]")
-    submit(slurm, run, "--no-check", "--rehearse", starts=False)
+def test_the_rehearsal_passes(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    run = make_run(2, ENVIRONMENT)
+    run.edit('stand_in.py"', 'constant_loop.py", "."')
+    (run.directory / "outputs").mkdir()
+    submit(slurm, run, "--rehearse", starts=False)
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 1000)
     (report,) = (path.read_text() for path in run.directory.glob("run/*/rehearsal.txt"))
     assert "Passed:" in report and report.count("  passed") == 4
@@ -199,7 +173,8 @@ def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_
 
 
 @pytest.mark.long
-def test_scale_gets_and_returns_nodes_and_the_next_launcher_keeps_them(
+@pytest.mark.parametrize("slurm", [10], indirect=True)
+def test_scale_gets_and_returns_nodes_and_the_launcher_keeps_them_after_the_batch_node_has_died(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
     def nodes() -> int:
@@ -213,17 +188,20 @@ def test_scale_gets_and_returns_nodes_and_the_next_launcher_keeps_them(
         run.until(lambda: nodes() == count, f"{count} nodes")
 
     run = make_run(1, f"max_replicas = 3\n{ENVIRONMENT}")
+    run.environment["TORCHFT_PLUS_BIND"] = "eth0"
     job = submit(slurm, run)
     run.await_all()
     assert nodes() == 1
     scale(3)
     scale(2)
     lives = [run.life(f"replica_{index}") for index in range(3)]
-    lighthouse = run.events("launcher", "spawn", replica_id="lighthouse")[0]["pids"][0]
-    since = kill([int(Path(f"/proc/{lighthouse}/stat").read_text().rpartition(")")[2].split()[1])])
+
+    since = slurm.kill_node(slurm.ask("squeue", "-ho%B", "-j", job))
+    on_host = run.folder / "hosts" / run.host_of("replica_0") / "events" / "replica_0.0.jsonl"
+    run.until(lambda: read_events(on_host, "commit", since + 5), "steps without a launcher")
+    assert json.loads(run.tool("report", str(run.folder), "--json"))["time"] > since + 5
     run.until(lambda: slurm.ask("squeue", "-ho%t", "-j", job) == "PD", "SLURM to requeue the job")
-    # The node may still refuse the job's credentials in the second in which it has revoked the old ones.
-    slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now+5")
+    slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")  # Otherwise it waits for two minutes.
     run.until(lambda: len(run.events("launcher", "host", since, state="up")) == 2, "the next launcher", 200)
     run.await_all(time.time())
     assert [run.life(f"replica_{index}") for index in range(3)] == lives and nodes() == 2
@@ -231,12 +209,15 @@ def test_scale_gets_and_returns_nodes_and_the_next_launcher_keeps_them(
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
 
 
-def test_a_failed_query_is_not_taken_for_a_missing_allocation(make_run: MakeRun, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("status", "last_call"), [(4, "scancel"), (137, "scontrol")])
+def test_the_script_repeats_a_failed_query_and_keeps_the_nodes_only_for_a_killed_launcher(
+    make_run: MakeRun, tmp_path: Path, status: int, last_call: str
+) -> None:
     run = make_run(2)
     programs = {
         "squeue": "[ -e asked ] || { touch asked; exit 1; }; [[ $* = *%A ]] && echo 7",
-        "python": "exit 4",
-        **dict.fromkeys(("salloc", "scancel", "sleep"), ""),
+        "python": f"exit {status}",
+        **dict.fromkeys(("salloc", "scancel", "scontrol", "sleep"), ""),
     }
     for name, body in programs.items():
         (tmp_path / name).write_text(f"#!/bin/bash\necho {name} >> calls\n{body}\nexit 0\n")
@@ -244,14 +225,14 @@ def test_a_failed_query_is_not_taken_for_a_missing_allocation(make_run: MakeRun,
     options = SlurmOptions(10, 60, 1, [], [])
     script = batch_script(RunFile.load(tmp_path / "run.toml"), "run", "python", tmp_path, options)
     job = run.start("job", ["bash", "-c", script], SLURM_JOB_ID="6", PATH=f"{tmp_path}:{os.environ['PATH']}")
-    assert job.wait(60) == 4
+    assert job.wait(60) == status
     assert (tmp_path / "calls").read_text().split() == [
         "squeue",
         "sleep",
         "squeue",
         "squeue",
         "python",
-        "scancel",
+        last_call,
     ]
 
 
