@@ -10,11 +10,10 @@ _TITAN_IN_CI = {
     "titan-fsdp2-rccl-kill": "ranks=2 parallel=fsdp2 precision=bf16 accumulate=2 device=cuda rocm=True fault=kill",
     "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True fault=kill",
     "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute fault=kill",
-    "titan-expert-kill": "ranks=2 parallel=expert fault=kill",
     "titan-context-kill": "ranks=2 parallel=context fault=kill",
     "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
     "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
-    "titan-stream-time-limit": "data=stream lora=True condition=slow_close fault=time_limit",
+    "titan-elastic-total-loss": "data=stream lora=True batch=unset other_files=True fault=total_loss",
 }
 _OTHERS_IN_CI = {
     "plain-two-survivors": (
@@ -48,9 +47,9 @@ _TITAN_IN_LONG = {
     "titan-own-attention-nccl-kill": (
         "ranks=2 parallel=fsdp2 device=cuda rounds_attention=True clears_output=True fault=kill"
     ),
-    "titan-interleaved-rccl-sigterm": "ranks=2 parallel=interleaved accumulate=2 device=cuda rocm=True fault=sigterm",
-    "titan-expert-total-loss": "ranks=2 parallel=expert fault=total_loss",
-    "titan-streaming-diloco-rccl": "ranks=2 device=cuda rocm=True windows=streaming",
+    "titan-interleaved-sigterm": "ranks=2 parallel=interleaved fault=sigterm",
+    "titan-expert-kill": "ranks=2 parallel=expert fault=kill",
+    "titan-streaming-diloco": "windows=streaming",
     "titan-elastic-kill": "batch=unset fault=kill",
 }
 _OTHERS_IN_LONG = {

@@ -124,6 +124,8 @@ class Player:
         home = folder.parent
         (home / "output").mkdir(parents=True, exist_ok=True)
         folder.mkdir()
+        if case.rocm:
+            preload = ("differential.jobs.amdsmi", *preload)
         interpreter = self._interpreter(case.needs_frameworks(), case.device, case.rocm)
         environment = os.environ | dict(interpreter.variables) | {"SLOW_FOLDER": str(home)}
         environment["PLAN"] = str(folder / "plan.json")  # The command is the same in every launch.

@@ -3,7 +3,7 @@
 import itertools
 
 from differential.known import known_for
-from differential.traits import DRAWN, draw
+from differential.traits import DRAWN, SPLITS_MODEL, draw
 
 _BEAR_ON_PAUSES = ("front_end", "ranks", "device", "batch", "condition", "paused")
 _PARTNERS = {
@@ -25,12 +25,12 @@ def waits_for_minutes(case):
 
 
 def short_cases(first, is_titan):
-    """Yield cases that have a fault, no known defect, and about the same cost."""
+    """Yield cases that have a fault, no known defect, and about the same cost. A split model would double that."""
     fixed = _SHORT | ({"front_end": "titan"} if is_titan else {})
     for seed in itertools.count(first):
         case = draw(seed, **fixed)
         is_wanted = case.has(front_end="titan") == is_titan and not case.has(fault=("none", "hang"))
-        if is_wanted and not known_for(case):
+        if is_wanted and not case.has(parallel=SPLITS_MODEL) and not known_for(case):
             yield case
 
 

@@ -57,10 +57,10 @@ def test_a_third_of_the_cases_are_torchtitans_in_ci_and_with_the_long_ones():
     assert 3 * sum(is_titan for is_titan, _ in played) >= len(played) > len(FIXED)
 
 
-def test_ci_takes_torchtitan_through_a_failure_with_each_parallelism_and_with_rccl():
+def test_ci_takes_torchtitan_through_a_failure_with_a_split_model_rccl_and_diloco():
     titan = [case for case in cases.IN_CI.values() if case.front_end == "titan"]
     killed = [case for case in titan if case.fault == "kill"]
-    assert {case.parallel for case in killed} == {"ddp", "fsdp2", "tensor", "pipeline", "expert", "context"}
+    assert {case.parallel for case in killed} == {"ddp", "fsdp2", "tensor", "pipeline", "context"}
     assert any(case.rocm for case in killed)
     assert any(case.windows == "diloco" for case in titan)
 

@@ -203,6 +203,8 @@ _NEEDS = [
     # On a single CPU, ZeRO-3's gathered weights share one storage, of which Accelerate saves only the first.
     ({"parallel": "zero3"}, {"ranks": 2}),
     ({"offload": True}, {"parallel": ZERO[1:]}),
+    # The adapters name a Llama's layers.
+    ({"lora": True}, {"parallel": tuple(one for one in VALUES["parallel"] if one != "expert")}),
     ({"workers": 1}, {"front_end": ("plain", *FRAMEWORKS)}),
     ({"data": "stream"}, {"front_end": ("plain", "titan", *TRAINERS, "accelerate", *LIGHTNINGS)}),
     ({"best_model": True}, {"front_end": (*TRAINERS, *LIGHTNINGS)}),
