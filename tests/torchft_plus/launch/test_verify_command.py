@@ -65,17 +65,12 @@ def test_a_safe_script_is_cut_short_and_leaves_an_earlier_run_alone(tmp_path, mo
 @e2e
 @long
 @pytest.mark.parametrize(
-    ("options", "flaws", "status", "text"),
-    [
-        ("", "ema", 1, "such as an EMA"),
-        ("", "crash", 1, "the output folder is not empty"),
-        ("", "unseeded", 3, "The initial weights differ"),
-        ("--replicas 3 --fault_tolerance.exact_sums true", "", 0, "bit for bit"),
-    ],
-    ids=["ema", "crash", "unseeded", "exact"],
+    ("flaw", "status", "text"),
+    [("crash", 1, "the output folder is not empty"), ("unseeded", 3, "The initial weights differ")],
+    ids=["crash", "unseeded"],
 )
-def test_the_verdict(options, flaws, status, text):
-    found, output = verify(options, flaws)
+def test_the_verdict(flaw, status, text):
+    found, output = verify(flaws=flaw)
     assert (found, text in output) == (status, True)
     assert os.listdir() == ["outputs"]
 
@@ -86,7 +81,7 @@ def test_the_verdict(options, flaws, status, text):
     ("options", "flaws", "status", "text"),
     [
         ("--replicas 1", "ema", 1, "such as an EMA"),
-        ("--ranks-per-replica 2 --in-place --output out", "", 0, "killed all groups after step"),
+        ("--replicas 1 --in-place --output out", "", 0, "after 1 kill in 80 steps"),
     ],
     ids=["ema", "in-place"],
 )

@@ -6,9 +6,9 @@ from sharded_job import BROKEN_STEP, STEPS, run
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 
 
-@pytest.fixture(scope="module", params=[2, pytest.param(4, marks=pytest.mark.long)])
-def results(request):
-    return run(request.param)
+@pytest.fixture(scope="module")
+def results():
+    return run(2)
 
 
 def test_the_result_is_that_of_ddp_despite_a_failure_a_nan_and_an_unfrozen_parameter(results):

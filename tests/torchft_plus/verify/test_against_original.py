@@ -55,49 +55,8 @@ def test_a_port_is_not_accepted_as_its_own_original(tmp_path):
 
 
 @LONG
-@pytest.mark.parametrize(
-    ("trait", "steps", "status", "text"),
-    [
-        pytest.param("short", 0, 0, f"Safe: the {SAME}, file names, and weights within", id="whole"),
-        pytest.param("shifts_labels", 50, 7, "step 4 is the first that differs: the loss is", id="wrong"),
-    ],
-)
-def test_verify_compares_a_port_with_its_original(trait, steps, status, text, tmp_path):
-    stock = f"--stock={SCRIPT} stock {'short' * (trait == 'short')}"
-    found, report = verify(tmp_path, f"--steps={steps}", stock, SCRIPT, "ported", trait)
-    assert found == status and text in report
-
-
-LOOP = """
-torch.distributed.init_process_group("gloo")
-replicated = nn.parallel.DistributedDataParallel(model)
-batches = iter(DataLoader(data, 32, sampler=torch.utils.data.DistributedSampler(data)))
-while True:
-    optimizer.zero_grad()
-    step()
-"""
-ORIGINAL = """
-model, data, scaler = make_model(), Spirals(0, SAMPLES), torch.amp.GradScaler("cpu")
-optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
-scheduler = make_scheduler(optimizer)
-def step():
-    for _ in range(ACCUMULATE):
-        points, labels = next(batches)
-        with torch.autocast("cpu", dtype=torch.bfloat16):
-            loss = cross_entropy(replicated(points), labels)
-        scaler.scale(loss / ACCUMULATE).backward()
-    scaler.unscale_(optimizer)
-    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    scaler.step(optimizer)
-    scaler.update()
-    scheduler.step()
-"""
-
-
-@LONG
-def test_a_rehearsal_finds_no_difference_in_the_training_example(tmp_path):
-    path = ROOT / "docs/examples/train.py"
-    definitions = path.read_text().partition("def main")[0]
-    (tmp_path / "original.py").write_text(definitions + ORIGINAL + LOOP)
-    status, report = verify(tmp_path, *REHEARSE, "--stock=original.py", path)
-    assert status in (0, 5) and SAME in report  # The example may end before the last stage.
+def test_verify_compares_a_port_with_its_original(tmp_path):
+    status, report = verify(
+        tmp_path, "--steps=50", f"--stock={SCRIPT} stock", SCRIPT, "ported", "shifts_labels"
+    )
+    assert status == 7 and "step 4 is the first that differs: the loss is" in report

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 job, *traits = sys.argv[1:]
-STEPS = 60 if "short" in traits else 100_000
+STEPS = 100_000
 ACCUMULATE = 2
 
 
