@@ -14,10 +14,11 @@ import importlib
 import json
 import os
 import signal
+import sys
 import threading
 import time
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from matrix_rows import REPLAYED_STEPS
@@ -31,27 +32,16 @@ from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.training.session import Session
 
-VERSION = versions.check_installed()
-load_adapter(VERSION)
-Stock = importlib.import_module("torchtitan.train").Trainer
-v04: Any = importlib.import_module("matrix_v04") if VERSION >= (0, 4) else None
+load_adapter(versions.check_installed())
+v04: Any = importlib.import_module("matrix_v04")  # Importing torchtitan needs the adapter's patches.
 COUNTS = ("required_bias_histogram", "_cumulative_expert_counts", "tokens_per_expert")
 """Prefixes of the buffers that count routed tokens. The first that a model has is the one that balances it."""
 
 
-def die() -> NoReturn:
-    """Kill this rank and the workers of its data loader."""
-    os.killpg(0, signal.SIGKILL)
-    raise AssertionError
-
-
 def shrink(model: str, layers: int) -> None:
-    module = importlib.import_module(f"torchtitan.models.{model}{'.flavors' if v04 else ''}")
+    module = importlib.import_module(f"torchtitan.models.{model}.flavors")
     small = {"n_layers": layers, "hidden_dim": 64, "moe_hidden_dim": 32, "num_experts": 8, "top_k": 2}
     small |= {"dense_hidden_dim": 64, "kv_lora_rank": 32, "qk_nope_head_dim": 8, "v_head_dim": 8}
-    if VERSION == (0, 2):
-        arguments = module.get_train_spec().model_args["debugmodel"]
-        arguments.n_layers, arguments.dim, arguments.n_heads = layers, 64, 4
 
     def build_small(build: Any, **named: Any) -> Any:
         return build(**{key: small.get(key, value) for key, value in named.items()})
@@ -79,14 +69,12 @@ class Plot:
         self.outcome: Any = None
         self.sent: list[tuple[torch.Tensor, torch.Tensor]] = []
 
-    def backward(self, stock: Any, trainer: Any, **named: Any) -> torch.Tensor:
-        """``trainer`` is the engine in torchtitan 0.4."""
-        loss = stock(trainer, **named)
+    def after_backward(self, engine: Any, loss: torch.Tensor) -> torch.Tensor:
         if self.victim and not self.returned and self.contributions >= 3:
             (self.folder / "died").touch()
-            die()
-        if os.environ["MATRIX_NAN"] and trainer.ft_session.step in ((1, 3) if self.victim else (1,)):
-            next(trainer.model_parts[0].parameters()).grad.mul_(torch.nan)
+            os.kill(os.getpid(), signal.SIGKILL)
+        if os.environ["MATRIX_NAN"] and engine.ft_session.step in ((1, 3) if self.victim else (1,)):
+            next(engine.model_parts[0].parameters()).grad.mul_(torch.nan)
             return loss * torch.nan
         return loss
 
@@ -178,11 +166,7 @@ def train(arguments: list[str]) -> int:
         inner = getattr(owner, name)
         setattr(owner, name, lambda *given, **named: wrapper(inner, *given, **named))
 
-    torch.seed()  # As in a new process.
     shrink(os.environ["MATRIX_MODEL"], int(os.environ["MATRIX_LAYERS"]))
-    if "MATRIX_FOLDER" not in os.environ:  # A run without a failure.
-        v04.print_losses(wrap)
-        return main(arguments) if "REPLICA_ID" in os.environ else v04.train_stock(arguments, wrap)
     plot = Plot()
     wrap(Session, "compute_and_vote", plot.vote)
     wrap(Session, "train_step", plot.step)
@@ -190,11 +174,12 @@ def train(arguments: list[str]) -> int:
     wrap(GradientReducer, "post", plot.post)
     wrap(CatchUp, "record", plot.record)
     wrap(SYSTEM, "fetch_state", plot.fetch)
-    if v04:
-        v04.watch(plot, wrap)
-    else:
-        wrap(Stock, "forward_backward_step", plot.backward)
+    v04.watch(plot, wrap)
     try:
         return main(arguments)
     finally:
         plot.end_at(1)  # If the end is not set, the row has failed, and the other group need not continue.
+
+
+if __name__ == "__main__":
+    sys.exit(train(sys.argv[1:]))

@@ -1,4 +1,4 @@
-"""The matrix on torchtitan 0.4 and 0.5: a record that does not use the plugin's digests, and recipes for the new features."""
+"""A record of each step that does not use the plugin's digests, and the recipes of the rows."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import time
 from types import SimpleNamespace
 
 import torch
-import torchtitan.train
 import torchtitan.trainer
 from torch.distributed.tensor import DTensor
 from torchtitan.components.data import (
@@ -19,20 +18,16 @@ from torchtitan.components.data import (
 )
 from torchtitan.components.data.text_datasets import TextProcessor
 from torchtitan.components.optim import DistMuon
-from torchtitan.config import ConfigLoader
 from torchtitan.distributed.flex_shard import BucketConfig, ComputeLayout, Owned
 from torchtitan.models.common import moe
 from torchtitan.models.common.activation import Sigmoid
 from torchtitan.models.deepseek_v3.model import DeepSeekV3Model
-from torchtitan.observability.metrics import MetricsProcessor
 from torchtitan.observability.sdc_replayer import SDCReplayer
 from torchtitan.training_engine import TrainingEngine
 from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from torchft_plus.titan.training.session import Session
-from torchft_plus.titan.v04.config import fit_to_machine
-from torchft_plus.titan.v04.new_names import SINCE_0_5, set_value
 
 # Neither the two seconds for which rank 0 sleeps at the end nor inductor's C++ compiler is under test.
 torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda seconds: None)
@@ -87,7 +82,7 @@ def watch(plot, wrap):
     def backward(stock, engine, **named):
         result = stock(engine, **named)
         computed.extend(sha([one.input]) for group in named["microbatch_groups"] for one in group)
-        engine.loss = plot.backward(lambda _: result.loss, engine)
+        engine.loss = plot.after_backward(engine, result.loss)
         return result._replace(loss=engine.loss)
 
     def step(ours, session):
@@ -115,45 +110,14 @@ def watch(plot, wrap):
     wrap(torch, "compile", compile_without_inductor)
 
 
-def print_losses(wrap):
-    """torchtitan's log has only five decimals."""
-
-    def log(stock, processor, step, loss, largest, norm, **named):
-        print(f"exact {json.dumps([step, float(loss), float(norm)])}")
-        stock(processor, step, loss, largest, norm, **named)
-
-    wrap(MetricsProcessor, "log_async" if SINCE_0_5 else "log", log)
-
-
-def train_stock(arguments, wrap):
-    """Run torchtitan's own entry point with plain data parallelism over two ranks."""
-
-    def load(stock, loader):
-        config = stock(loader, arguments)
-        fit_to_machine(config)
-        set_value(config, "training.mixed_precision_param", "float32")
-        config.parallelism.data_parallel_replicate_degree, config.debug.seed = 2, 1
-        config.training.num_tokens_per_train_step, config.comm.trace_buf_size = 256, 0
-        return config
-
-    wrap(ConfigLoader, "load", load)
-    torchtitan.train.main()
-    return 0
-
-
 # --- recipes -----------------------------------------------------------------------------------------------------------
 
 
-def streamed(seq_len):
+def muon_on_a_stream(seq_len):
     config = llama3_debugmodel(seq_len)
     source = HuggingFaceStreamingSource.Config(path="set by the run file", split="train")
     dataset = SingleDatasetConfig(source=source, processor=TextProcessor.Config())
     config.dataloader.dataset = ConcatThenSplitPackingConfig(dataset=dataset)
-    return config
-
-
-def muon(seq_len):
-    config = llama3_debugmodel(seq_len)
     names = [f"layers.{index}.attention.wo.weight" for index in range(len(config.model.layers))]
     layout = ComputeLayout(shardings_by_mesh_axis={"dp_shard": Owned()}, compute_dtype=torch.bfloat16)
     first = DistMuon.Config(

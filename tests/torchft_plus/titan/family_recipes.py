@@ -3,6 +3,7 @@
 import functools
 import importlib
 import os
+from unittest import mock
 
 from torchtitan.components import data
 from torchtitan.components.data.text_datasets import TextProcessor
@@ -20,20 +21,25 @@ SMALL = {
 }
 
 
-def build_small(build, **named):
-    return build(**{key: SMALL.get(key, value) for key, value in named.items()})
+def build_small(build, sizes, **named):
+    return build(**{key: sizes.get(key, value) for key, value in named.items()})
 
 
 def recipe():
     family, function = os.environ["FAMILY"].split(":")
     folder = os.environ["FAMILY_FOLDER"]
     flavors = importlib.import_module(f"torchtitan.models.{family}.flavors")
+    stock = getattr(importlib.import_module(f"torchtitan_recipes.tests.models.{family}"), function)
+    sizes = dict(SMALL)
     if family == "deepseek_v4":
-        del SMALL["n_layers"]  # Each of its layers has another attention.
-    for name, build in list(vars(flavors).items()):
-        if name.startswith("_build_") and name.endswith("_layers") and "mtp" not in name:
-            setattr(flavors, name, functools.partial(build_small, build))
-    config = getattr(importlib.import_module(f"torchtitan_recipes.tests.models.{family}"), function)(TOKENS)
+        del sizes["n_layers"]  # Each of its layers has another attention.
+    builders = {
+        name: functools.partial(build_small, build, sizes)
+        for name, build in vars(flavors).items()
+        if name.startswith("_build_") and name.endswith("_layers") and "mtp" not in name
+    }
+    with mock.patch.dict(vars(flavors), builders):
+        config = stock(TOKENS)
     source = data.IndexedJsonlSource.Config(patterns=(f"{folder}/text/data.json",))
     dataset = data.SingleDatasetConfig(source=source, processor=TextProcessor.Config())
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=dataset)

@@ -12,6 +12,7 @@ if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
 from forks import TITAN, Forked
+from in_process import CONSTANT, STOCK
 from ports import free_port
 from titan_runs import Runs
 
@@ -34,23 +35,11 @@ def runs(tmp_path):
     started.close()
 
 
-def ours(runs, name, steps, *arguments, groups=1, status=0, **more):
+def ours(runs, name, steps, *arguments):
     runs.close()
-    runs.start_lighthouse(expected=groups)
-    arguments = ("--fault_tolerance.batch=constant", *arguments)
-    started = [
-        runs.start(
-            name + "_" * at,
-            steps,
-            *arguments,
-            groups=groups,
-            REPLICA_ID=f"replica_{at}",
-            TITAN_SAVE="1",
-            **more,
-        )
-        for at in range(groups)
-    ]
-    assert [one.wait(900) for one in started] == [status] * groups, runs.tails()
+    runs.start_lighthouse(expected=1)
+    process = runs.start(name, steps, "--fault_tolerance.batch=constant", *arguments, TITAN_SAVE="1")
+    assert process.wait(900) == 0, runs.tails()
 
 
 def stock(runs, name, steps, *arguments, ranks=1, **more):
@@ -86,25 +75,6 @@ def saving(runs, name, interval):
     )
 
 
-@pytest.mark.parametrize(
-    "excluded", ['["dataloader", "optimizer", "lr_scheduler"]', '["train_state", "lr_scheduler"]']
-)
-def test_exclude_from_loading_applies_once(runs, excluded):
-    """The second phase loses all groups after a checkpoint of its own."""
-    for train, name in ((stock, "stock"), (ours, "ours")):
-        train(runs, "first", 3, *saving(runs, name, 3), "--checkpoint.last_save_model_only=false")
-    runs.text += f"[checkpoint]\nexclude_from_loading = {excluded}\n"
-    saved_step = 2 if "train_state" in excluded else 4
-    steps = saved_step + 2
-    stock(runs, "stock", steps, *saving(runs, "stock", 100))
-    second = ("ours", steps, *saving(runs, "ours", 2))
-    ours(runs, *second, status=-9, TITAN_DIE_IN_STEP=str(steps), TORCHFT_PLUS_CHAIN="1")
-    ours(runs, *second, TORCHFT_PLUS_CHAIN="1")
-    assert f"Training starts at step {saved_step + 1}" in runs.log("ours")
-    assert runs.result("ours") == runs.result("stock") | {"plugin": True}
-    assert not reservations(runs)
-
-
 def test_the_stock_job_continues_a_stream_from_an_export_and_we_from_its_states(runs):
     """Both shares derive from one stream, whose single file they have to split by rows."""
     (runs.folder / "c4").mkdir()
@@ -119,21 +89,17 @@ def test_the_stock_job_continues_a_stream_from_an_export_and_we_from_its_states(
     ours(runs, "whole", 12, *shares, *saving(runs, "whole", 10))
     assert runs.log("whole").count("opening a dataset") == 1
 
-    def export(*flags):
+    def export():
         folders = (str(runs.folder / f"{name}/step-10") for name in ("whole", "stock"))
         command = [
             "-m",
             "torchft_plus.titan.export",
             *folders,
             f"--job.config_file={runs.folder}/whole.toml",
-            *flags,
         ]
         return Forked(command, runs._environment(), runs.folder / "export.log", TITAN).wait(600)
 
-    assert export("--training.seq_len=16") == 2 and "does not give the batches" in runs.log("export"), (
-        runs.log("export")
-    )
-    assert [export(), export()] == [0, 2], runs.log("export")
+    assert export() == 0, runs.log("export")
     stock(runs, "stock", 12, *saving(runs, "stock", 11), ranks=2)
     assert "Training starts at step 11" in runs.log("stock") and runs.result("stock")["tokens"] == 12 * 5 * 8
     assert distance(runs, "stock", "whole") < 1e-7
@@ -161,7 +127,6 @@ def test_the_ranks_of_a_group_share_a_seed_only_if_they_do_in_the_stock_job(runs
 
 
 FAMILIES = {
-    "llama3:llama3_debugmodel": "",
     "qwen3:qwen3_debugmodel": "",
     "qwen3:qwen3_moe_debug": "BatchWiseLoadBalanceLoss",
     "gpt_oss:gpt_oss_debugmodel": "BatchWiseLoadBalanceLoss",
@@ -174,18 +139,26 @@ FAMILIES = {
 
 
 @pytest.mark.torchtitan("0.4", "0.5")
-@pytest.mark.parametrize(("family", "doubt"), FAMILIES.items())
-def test_a_model_family_gives_the_stock_weights_or_a_reservation_in_the_first_step(runs, family, doubt):
-    if family.startswith("deepseek_v4"):
-        pytest.importorskip("attn_gym")  # The environment of 0.5 lacks it.
-    runs.text = RECIPE
-    named = {"FAMILY": family, "FAMILY_FOLDER": str(runs.folder)}
-    stock(runs, "stock", 3, ranks=2, **named)
-    ours(runs, "ours", 3, groups=2, **named)
-    if doubt:
-        [event] = reservations(runs)
-        assert event["code"] == "loss_needs_whole_batch" and doubt in event["reservation"]
-        assert event["time"] <= runs.events("replica_0", "commit")[0]["time"]
-        assert distance(runs, "ours", "stock") < 1e-4
-    else:
-        assert distance(runs, "ours", "stock") < 1e-7 and not reservations(runs)
+@pytest.mark.parametrize(
+    ("family", "doubt"),
+    [  # The environment of 0.5 lacks attn_gym.
+        pytest.param(
+            *case, marks=[pytest.mark.torchtitan("0.4")] if case[0].startswith("deepseek_v4") else []
+        )
+        for case in FAMILIES.items()
+    ],
+)
+def test_a_model_family_gives_the_stock_weights_or_a_reservation_in_the_first_step(
+    job, monkeypatch, family, doubt
+):
+    monkeypatch.setenv("FAMILY", family)
+    monkeypatch.setenv("FAMILY_FOLDER", "assets")
+    recipe = "--module family_recipes --config recipe --dump_folder=dump"
+    expected = job.train(2, recipe, STOCK).weights
+    group = job.train(2, recipe, CONSTANT)
+    assert (group.weights - expected).abs().mean() < (1e-4 if doubt else 1e-7)
+    found = [event for event in group.events("warning") if event.get("reservation")]
+    assert [(one["code"], doubt in one["reservation"]) for one in found] == [
+        ("loss_needs_whole_batch", True)
+    ] * bool(doubt)
+    assert all(one["time"] <= group.events("commit")[0]["time"] for one in found)

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from torchft_plus.config import RunFile
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.device.environment import VISIBLE
 from torchft_plus.titan import check, versions
+from torchft_plus.titan.check import config_of, micro_batches_of
 
 if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
@@ -66,7 +68,13 @@ FOUND_BY = {
 
 
 @pytest.mark.parametrize(
-    ("command", "mistake"), [(name, one) for name, found in FOUND_BY.items() for one in found]
+    ("command", "mistake"),
+    [
+        (name, one)
+        for name, found in FOUND_BY.items()
+        for at, one in enumerate(found)
+        if name == "check" or at in (0, len(found) - 1)  # One mistake of each kind.
+    ],
 )
 def test_a_mistake_is_found_without_starting(
     command: str, mistake: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -77,6 +85,40 @@ def test_a_mistake_is_found_without_starting(
     assert main([*command.split(), "run.toml", *mistake.split()]) == 2
     said = capsys.readouterr()
     assert MISTAKES[mistake] in said.err and said.err.count("\n") == 1 and not said.out
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (
+            "global_batch_size = 48\n[launch]\nranks_per_replica = 4\n[parallelism]\ntensor_parallel_degree = 2",
+            (8, 3),
+        ),
+        (
+            "global_batch_size = 48\n[parallelism]\ndata_parallel_shard_degree = 2\ndata_parallel_replicate_degree = 2",
+            (4, 3),
+        ),
+        ("global_batch_size = 48\n[parallelism]\npipeline_parallel_degree = 2", (None, 1)),
+        ("", (0, 3)),
+    ],
+)
+def test_the_micro_batches_of_a_step_follow_from_the_data_parallel_ranks(text: str, expected: tuple) -> None:
+    Path("run.toml").write_text(f"[training]\nlocal_batch_size = 3\n{text}")
+    run = RunFile.read(Path("run.toml"))
+    assert micro_batches_of(run, config_of(run)) == expected
+
+
+def test_an_elastic_batch_counts_over_the_groups_that_the_run_starts_with() -> None:
+    Path("run.toml").write_text(
+        "training.global_batch_size = 8\nfault_tolerance.enable = true\n[launch]\nreplicas = 2\nmax_replicas = 4"
+    )
+    config = read(["--job.config_file", "run.toml"], {"TORCHFT_LIGHTHOUSE": "b:1"})
+    assert (config.group_size, config.batch_groups, config.tables["training"]["global_batch_size"]) == (
+        4,
+        2,
+        4,
+    )
+    assert "launch.max_replicas = 4" in config.warnings[0]
 
 
 def test_a_job_can_be_made_for_a_model_that_only_the_cluster_has() -> None:

@@ -1,4 +1,4 @@
-"""torchtitan with a constant batch, or a budget of tokens, compared with a run without faults."""
+"""torchtitan with a constant batch, compared with a run without faults."""
 
 from __future__ import annotations
 
@@ -14,10 +14,6 @@ if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
 from titan_runs import Runs
-
-from torchft_plus.config.batch import BatchOptions
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.titan.training.constant_batch import virtual_groups_of_new_run
 
 pytestmark = [pytest.mark.titan, pytest.mark.timeout(900)]
 
@@ -65,36 +61,19 @@ def assert_same_training(runs: Runs, one: str, other: str) -> None:
     assert runs.result(one) | {"parameters": ""} == runs.result(other) | {"parameters": ""}
 
 
-@pytest.mark.parametrize(
-    ("options", "groups", "shares"),
-    [
-        ({}, 3, 3),
-        ({}, 5, 12),
-        ({"active_groups": 2}, 3, 2),
-        ({"virtual_groups": 6}, 3, 6),
-        ({"max_micro_batches": 2}, 3, 12),
-    ],
-)
-def test_the_data_of_a_new_run_is_split_as_in_the_stock_job_if_there_is_one(options, groups, shares) -> None:
-    assert virtual_groups_of_new_run(BatchOptions(**options), 12, groups) == shares
-
-
-def test_virtual_groups_must_divide_the_batch() -> None:
-    with pytest.raises(ConfigError, match="virtual_groups is 5, but the global batch has 12"):
-        virtual_groups_of_new_run(BatchOptions(virtual_groups=5), 12, 3)
-
-
 @pytest.mark.feature("Failures do not change the result", "titan")
+@pytest.mark.feature("Bit for bit (`exact_sums`)", "titan")
 @pytest.mark.e2e
-def test_neither_a_death_nor_audits_change_the_result(runs: Runs) -> None:
-    train(runs, "calm", 6, *CONSTANT, TITAN_DROPOUT="1")
+def test_with_exact_sums_neither_a_death_nor_audits_change_a_bit(runs: Runs) -> None:
+    """The three micro-batches come from one dataloader."""
+    exact = (*CONSTANT[:2], "--fault_tolerance.virtual_groups=1", "--fault_tolerance.exact_sums=true")
+    train(runs, "calm", 6, *exact, TITAN_DROPOUT="1")
     more = ("--fault_tolerance.audit_every=2", "--fault_tolerance.reader_state_every=2")
-    train(runs, "struck", 6, *CONSTANT, *more, groups=2, dies_in_step=4, TITAN_DROPOUT="1")
+    train(runs, "struck", 6, *exact, *more, groups=2, dies_in_step=4, TITAN_DROPOUT="1")
     assert {one["step"] for one in runs.events("replica_0", "top_up")} == {4}
     assert runs.events("replica_0", "audit")[0]["distrusted"] == []
-    assert runs.result("struck")["tokens"] == 6 * 3 * 32
     assert runs.log("struck").count("opening a dataset") == 1
-    assert_same_training(runs, "struck", "calm")
+    assert runs.result("struck") == runs.result("calm") and runs.result("calm")["tokens"] == 6 * 3 * 32
 
 
 @pytest.mark.feature("Work moves away from a slow group", "titan")
@@ -127,36 +106,10 @@ def test_a_checkpoint_resumes_with_any_number_of_groups_and_spares(runs: Runs) -
 
 
 @pytest.mark.long
-def test_one_shard_matches_the_stock_trainer_and_one_per_group_matches_the_elastic_run(runs: Runs) -> None:
+def test_one_group_matches_the_stock_trainer_bit_for_bit(runs: Runs) -> None:
+    """This runs on every version of torchtitan."""
     train(runs, "stock", 3, "--fault_tolerance.enable=false")
-    train(runs, "alone", 3, CONSTANT[0])
-    assert runs.result("alone")["parameters"] == runs.result("stock")["parameters"]
-    train(runs, "elastic", 4, groups=2)
-    train(runs, "constant", 4, CONSTANT[0], groups=2, dies_in_step=2)
-    assert_same_training(runs, "constant", "elastic")
-
-
-@pytest.mark.long
-def test_half_batches_take_twice_the_steps_at_half_the_rate(runs: Runs) -> None:
-    half = (CONSTANT[0], "--training.global_batch_size=2", "--fault_tolerance.max_micro_batches=1")
-    budget = ("--fault_tolerance.budget=tokens", "--lr_scheduler.min_lr_factor=0.25")
-    train(runs, "scaled", 4, *half, *budget, "--optimizer.lr=2e-3", "--fault_tolerance.lr_scale=linear")
-    train(runs, "by_hand", 4, *half, *budget, "--optimizer.lr=1e-3")
-    train(runs, "elastic", 4, *budget, "--optimizer.lr=1e-3", groups=2, dies_in_step=3)
-    scaled, by_hand, elastic = map(runs.result, ("scaled", "by_hand", "elastic"))
-    assert scaled["parameters"] == by_hand["parameters"]
-    assert [(one["step"], one["tokens"]) for one in (by_hand, elastic)] == [(8, 256), (6, 256)]
-    assert by_hand["rates"] == elastic["rates"] == [0.25e-3]
-
-
-@pytest.mark.feature("Bit for bit (`exact_sums`)", "titan")
-@pytest.mark.long
-def test_with_exact_sums_a_death_changes_no_bit(runs: Runs) -> None:
-    """The three micro-batches come from one dataloader."""
-    accumulated = (*CONSTANT[:2], "--fault_tolerance.virtual_groups=1")
-    exact = (*accumulated, "--fault_tolerance.exact_sums=true")
-    train(runs, "rounded", 6, *accumulated)
-    train(runs, "calm", 6, *exact)
-    train(runs, "struck", 6, *exact, groups=2, dies_in_step=4)
-    assert runs.events("replica_0", "top_up") and runs.result("struck") == runs.result("calm")
-    assert_same_training(runs, "calm", "rounded")
+    for batch in ("elastic", "constant"):
+        train(runs, batch, 3, f"--fault_tolerance.batch={batch}")
+        assert runs.result(batch) == runs.result("stock") | {"plugin": True}
+    assert not runs.result("stock")["plugin"]

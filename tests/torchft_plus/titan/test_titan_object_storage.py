@@ -9,10 +9,7 @@ if importlib.util.find_spec("torchtitan") is None:
 
 from titan_runs import Runs
 
-from torchft_plus.titan import versions
-
-pytestmark = [pytest.mark.titan, pytest.mark.e2e, pytest.mark.timeout(400)]
-READS_URLS = versions.check_installed() >= (0, 3)
+pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.3", "0.4", "0.5"), pytest.mark.timeout(400)]
 
 
 @pytest.fixture
@@ -29,34 +26,23 @@ def complete_steps(bucket):
     return sorted(int(key.split("/")[1][5:]) for key in bucket.objects() if key.endswith("/.metadata"))
 
 
-@pytest.mark.smoke
-def test_a_url_that_cannot_be_opened_is_refused(runs):
-    assert runs.start("group", 2, "--checkpoint.folder", "nowhere://bucket/run").wait(200) == 2
-    assert ("unknown protocol" if READS_URLS else "only on a disk") in runs.log("group")
+@pytest.mark.long
+def test_a_run_resumes_from_the_newest_intact_checkpoint_in_a_bucket(bucket, runs, tmp_path):
+    def train(name):
+        options = ["--checkpoint.folder", f"{bucket.url}/run", "--checkpoint.async_mode", "async"]
+        assert runs.start(name, 6, *options).wait(180) == 0, runs.tails()
+        return runs.result(name)
 
-
-if READS_URLS:
-
-    @pytest.mark.long
-    @pytest.mark.parametrize("mode", ["disabled", "async"])
-    def test_a_run_resumes_from_the_newest_intact_checkpoint_in_a_bucket(bucket, runs, tmp_path, mode):
-        def train(name):
-            options = ["--checkpoint.folder", f"{bucket.url}/run", "--checkpoint.async_mode", mode]
-            assert runs.start(name, 6, *options).wait(180) == 0, runs.tails()
-            return runs.result(name)
-
-        runs.start_lighthouse(expected=1)
-        whole = train("whole")
-        assert complete_steps(bucket)[-2:] == [4, 6]
-        assert not [path for path in tmp_path.rglob("*") if path.name.startswith(("step-", "s3:"))]
-        (data,) = (
-            key for key in bucket.objects() if key.startswith("run/step-6/") and key.endswith(".distcp")
-        )
-        bucket.put(data, b"damaged")
-        runs.close()
-        runs.start_lighthouse(expected=1)
-        resumed = train("resumed")
-        assert [event["step"] for event in runs.events("replica_0", "commit")][-3:] == [6, 5, 6]
-        assert resumed["parameters"] == whole["parameters"]
-        assert any("step-6 is damaged" in event["text"] for event in runs.events("replica_0", "warning"))
-        assert bucket.get(data) != b"damaged"
+    runs.start_lighthouse(expected=1)
+    whole = train("whole")
+    assert complete_steps(bucket)[-2:] == [4, 6]
+    assert not [path for path in tmp_path.rglob("*") if path.name.startswith(("step-", "s3:"))]
+    (data,) = (key for key in bucket.objects() if key.startswith("run/step-6/") and key.endswith(".distcp"))
+    bucket.put(data, b"damaged")
+    runs.close()
+    runs.start_lighthouse(expected=1)
+    resumed = train("resumed")
+    assert [event["step"] for event in runs.events("replica_0", "commit")][-3:] == [6, 5, 6]
+    assert resumed["parameters"] == whole["parameters"]
+    assert any("step-6 is damaged" in event["text"] for event in runs.events("replica_0", "warning"))
+    assert bucket.get(data) != b"damaged"

@@ -102,6 +102,44 @@ def test_tables_keep_their_meaning():
     assert (plain.checkpointer, plain.validator, regions(plain.model)) == (None, None, [])
 
 
+def test_the_other_tables_keep_their_meaning():
+    made = by_tables(
+        "--training.seq_len 32 --training.local_batch_size 6 --training.gc_freq 7 --optimizer.implementation foreach"
+        " --optimizer.beta1 0.5 --optimizer.eps 0.25 --activation_checkpoint.mode full --comm.mode fake_backend"
+        " --compile.enable --compile.components model --validation.enable --validation.dataset_path /held_out"
+    )
+    (optimizer,) = made.optim.optimizer.optimizers
+    assert (optimizer._owner.__name__, optimizer.betas, optimizer.eps) == ("AdamW", (0.5, 0.95), 0.25)
+    assert (optimizer.foreach, optimizer.fused, made.optim.max_norm) == (True, False, 1)
+    assert (made.training.num_tokens_per_microbatch_per_dp_rank, made.parallelism.num_pp_microbatches) == (
+        192,
+        1,
+    )
+    assert (made.training.num_tokens_per_train_step, made.garbage_collector.gc_freq) == (-1, 7)
+    assert (type(made.activation_remat).__name__, made.comm.backend) == ("FullActivationRematConfig", "fake")
+    assert regions(made.model) and "loss" not in regions(made.model)
+    assert made.validator.dataloader.dataset.dataset.source.path == "/held_out"
+
+
+def test_the_keys_of_0_3_keep_their_meaning_in_a_recipe():
+    config = configured(
+        f"{RECIPE} {GROUPS} --training.local_batch_size 6 --training.global_batch_size 24 --training.max_norm 0.5"
+        " --parallelism.pipeline_parallel_degree 2 --parallelism.pipeline_parallel_microbatch_size 2"
+        " --lr_scheduler.warmup_steps 9 --checkpoint.interval 3 --comm.init_timeout_seconds 301"
+    )
+    made = config.made
+    assert (made.training.num_tokens_per_microbatch_per_dp_rank, made.parallelism.num_pp_microbatches) == (
+        128,
+        3,
+    )
+    assert (made.training.num_tokens_per_train_step, config.tables["training"]["local_batch_size"]) == (
+        12 * 64,
+        6 * 64,
+    )
+    assert (made.optim.max_norm, made.optim.lr_scheduler.warmup_steps, made.checkpointer) == (0.5, 9, None)
+    assert (made.comm.init_timeout_seconds, made.comm.train_timeout_seconds) == (301, 1860)
+
+
 CONTEXT = {
     "checkpoint": "--checkpoint.enable",
     "validation": "--validation.enable",

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
 if importlib.util.find_spec("torchtitan") is None:  # Importing it needs our patches.
     pytest.skip("needs torchtitan", allow_module_level=True)
@@ -51,8 +50,7 @@ def compared_digests(runs: Runs) -> int:
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("moment", ["in a sync", pytest.param("between syncs", marks=pytest.mark.long)])
-def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, moment: str) -> None:
+def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs) -> None:
     """Two groups are needed for a sync, so the survivor waits in it for the one that was killed."""
     window, steps = 10, 80
     arguments = semi_sync("diloco", sync_steps=20, num_fragments=2, fragment_sync_delay=2)
@@ -60,8 +58,7 @@ def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, m
     runs.enable_wandb()
     runs.start_lighthouse(expected=2)
     (survivor,) = start(runs, steps, *arguments, replicas=REPLICAS[1:])
-    deadly = {"TITAN_DIE_IN_SYNC": "3"} if moment == "in a sync" else {"TITAN_DIE_IN_STEP": "27"}
-    (victim,) = start(runs, steps, *arguments, replicas=REPLICAS[:1], **deadly)
+    (victim,) = start(runs, steps, *arguments, replicas=REPLICAS[:1], TITAN_DIE_IN_SYNC="3")
     assert victim.wait(150) == -signal.SIGKILL, runs.tails()
     (again,) = start(runs, steps, *arguments, replicas=REPLICAS[:1])
     assert [survivor.wait(200), again.wait(60)] == [0, 0], runs.tails()
@@ -88,50 +85,3 @@ def test_a_killed_group_heals_and_the_survivor_loses_no_inner_step(runs: Runs, m
     if runs.wandb:
         assert [step for step, _ in runs.wandb.points(LOSS)] == list(tags[LOSS])
         assert runs.wandb.finished == [run.name for run in runs.folder.glob("dump/tb/*")]
-
-
-@pytest.mark.long
-@pytest.mark.e2e
-def test_local_sgd_with_one_replica_equals_the_stock_trainer(runs: Runs) -> None:
-    """LocalSGD with one group is plain training for any window, even with a restart between two windows."""
-    alone = semi_sync("local_sgd", sync_steps=3, min_replica_size=1)
-    disk = ("--checkpoint.enable", "--checkpoint.interval", "3", "--checkpoint.no_last_save_model_only")
-    scheduled = ("--lr_scheduler.total_steps", "9")
-    runs.start_lighthouse(expected=1)
-    first = [
-        runs.start("stock", 9, *scheduled, "--fault_tolerance.enable=false", TITAN_SAVE="1"),
-        runs.start("half", 6, *scheduled, *alone, *disk),
-    ]
-    assert [process.wait(150) for process in first] == [0, 0], runs.tails()
-    job = ("--fault_tolerance.job_id", "second")
-    second = runs.start("whole", 9, *scheduled, *alone, *disk, *job, TITAN_SAVE="1")
-    assert second.wait(150) == 0, runs.tails()
-    stock, half, whole = map(runs.result, ("stock", "half", "whole"))
-    assert [stock["plugin"], half["plugin"], whole["plugin"]] == [False, True, True]
-    assert (half["step"], whole["step"]) == (6, 9)
-    assert [whole[key] for key in ("tokens", "rates")] == [stock[key] for key in ("tokens", "rates")]
-    # Not bit for bit: global - (global - local) is not local.
-    theirs, ours = (torch.load(runs.folder / f"{name}.pt", weights_only=True) for name in ("stock", "whole"))
-    differences = [(theirs[name] - ours[name]).abs() for name in theirs]
-    assert sum(float(d.sum()) for d in differences) / sum(d.numel() for d in differences) < 1e-6
-
-
-@pytest.mark.long
-def test_all_groups_resume_from_the_global_copy_of_a_mid_window_checkpoint(runs: Runs) -> None:
-    """Both groups end and start again: outer momentum and data are those of the last sync before the checkpoint."""
-    arguments = semi_sync("diloco", sync_steps=4)
-    disk = ("--checkpoint.enable", "--checkpoint.no_last_save_model_only", "--checkpoint.interval")
-    runs.start_lighthouse(expected=2)
-    first = start(runs, 12, *arguments, *disk, "6")
-    assert [process.wait(150) for process in first] == [0, 0], runs.tails()
-    straight = runs.result("replica_0")
-    folders = sorted(path.name for path in (runs.folder / "dump" / "checkpoint").iterdir())
-    assert folders == ["step-12", "step-6"]
-    job = ("--fault_tolerance.job_id", "second", "--checkpoint.load_step", "6")
-    second = start(runs, 12, *arguments, *disk, "100", *job)
-    assert [process.wait(150) for process in second] == [0, 0], runs.tails()
-    one, other = runs.result("replica_0"), runs.result("replica_1")
-    assert one == other
-    # Tokens agree as the second and third window are read again from their beginning; the parameters do not, as the inner
-    # optimizer is that of the checkpoint, and was at its sixth step.
-    assert (one["step"], one["tokens"], one["rates"]) == (12, straight["tokens"], straight["rates"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
-import sys
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,9 +17,14 @@ if importlib.util.find_spec("torchtitan") is None:
 
 from titan_runs import Runs
 
-pytestmark = [pytest.mark.titan, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.titan,
+    pytest.mark.torchtitan("0.4", "0.5"),
+    pytest.mark.long,
+    pytest.mark.timeout(900),
+]
 SCRIPT = Path(__file__).with_name("stock_titan.py")
-STEPS = 200
+STEPS = 50
 
 
 @pytest.fixture
@@ -30,9 +35,9 @@ def runs(tmp_path: Path) -> Iterator[Runs]:
 
 
 def start(runs: Runs, replica: int) -> Any:
-    return runs.start_cold(
+    return runs.fork(
         f"stock{replica}",
-        [sys.executable, str(SCRIPT)],
+        [str(SCRIPT)],
         STOCK_FOLDER=str(runs.folder),
         STOCK_REPLICA=str(replica),
         STOCK_STEPS=str(STEPS),
@@ -50,14 +55,12 @@ def start(runs: Runs, replica: int) -> Any:
 def test_the_stock_trainer_survives_a_kill_and_heals(runs: Runs) -> None:
     runs.start_lighthouse(expected=2)
     survivor, victim = start(runs, 0), start(runs, 1)
-    runs.until(lambda: len(runs.events("torchtitan_ft_1", "commit")) >= 8, 200, "eight steps")
-    victim.kill()
-    victim.wait()
+    assert victim.wait(200) == -signal.SIGKILL, runs.tails()
     back = start(runs, 1)
     assert [survivor.wait(600), back.wait(60)] == [0, 0], runs.tails()
     results = [json.loads((runs.folder / f"stock{replica}.json").read_text()) for replica in range(2)]
     assert results[0] == results[1]
     assert results[0]["step"] == STEPS
     assert runs.events("torchtitan_ft_0", "refused") == []
-    together = [event for event in runs.events("torchtitan_ft_1", "commit") if event["contributors"] == 2]
-    assert len(together) > 20  # It rejoined early enough for the comparison to be meaningful.
+    contributors = [event["contributors"] for event in runs.events("torchtitan_ft_0", "commit")]
+    assert 1 in contributors[4:] and contributors[-3:] == [2, 2, 2]

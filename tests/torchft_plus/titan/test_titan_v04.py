@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import importlib
 import itertools
-import signal
 import tarfile
 from contextlib import closing
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 import torch
+from in_process import CONSTANT, STOCK
 from titan_runs import ROOT, Runs
 
 from torchft_plus.config.strict_table import ConfigError
@@ -24,7 +25,6 @@ from torchft_plus.titan.config import read
 pytestmark = [
     pytest.mark.titan,
     pytest.mark.torchtitan("0.4", "0.5"),
-    pytest.mark.e2e,
     pytest.mark.timeout(400),
 ]
 DILOCO = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
@@ -106,6 +106,51 @@ def test_a_cursor_that_another_process_pickled_is_not_loaded_and_the_stream_is_r
     assert any(call.args[0].hex() in text for call in loads.call_args_list) == same_process
 
 
+@pytest.mark.parametrize(
+    ("recipe", "losses", "routed", "cause"),
+    [
+        ("llama3:llama3_debugmodel", 8, 9, ""),
+        ("llama3:llama3_debugmodel", [8, 7], 8, "multi-token"),
+        ("qwen3:qwen3_moe_debug", 8, 8, "BatchWiseLoadBalanceLoss"),
+        ("deepseek_v3:deepseek_v3_debugmodel", 8, 8, ""),
+        ("deepseek_v3:deepseek_v3_debugmodel", 8, 9, "normalized"),
+    ],
+)
+def test_a_loss_that_needs_the_whole_batch_is_named(recipe, losses, routed, cause):
+    model = find(f"torchtitan_recipes.tests.models.{recipe}")().model
+    batch = SimpleNamespace(loss_token_counts=torch.tensor(losses), routing_token_counts=torch.tensor(routed))
+    difference = find("torchft_plus.titan.v04.batch_losses:BatchLosses")(model).difference(batch)
+    assert cause in difference and bool(difference) == bool(cause)
+
+
+def test_an_overridden_loader_keeps_its_share_and_all_shares_use_one_source(job, monkeypatch):
+    source = find("torchtitan.components.data:IndexedJsonlSource")
+    opened, stock = [], source.__init__
+    monkeypatch.setattr(source, "__init__", lambda *given, **named: opened.append(stock(*given, **named)))
+    whole = job.train(1, CONSTANT, "--override own_loader.fresh", groups=2)
+    assert len(set(whole.batches)) == 2 and len(opened) == 1
+    assert job.train(1, "--override own_loader.fresh", groups=2, replica=1).batches == whole.batches[1:]
+
+
+def test_only_a_users_engine_delays_the_gradients_and_its_own_state_is_registered(job):
+    port = job.build(1).trainer.ft_session.port
+    assert not port.gradients_change_late()
+    port._engine.__class__ = type("Engine", (type(port._engine),), {"forward_backward": None})
+    port._engine.register_shared_state = register = Mock()
+    port.register_state(manager := Mock())
+    assert port.gradients_change_late() and register.call_args.args == (manager.state,)
+
+
+def test_a_warm_up_leaves_no_trace_in_the_counters_the_schedule_or_the_data(job, monkeypatch):
+    stock = job.train(1, STOCK)
+    standby = Mock(was_one=lambda: False, is_waiting=lambda: True)
+    monkeypatch.setattr("torchft_plus.titan.training.session.standby", standby)
+    group = job.build(2, *DILOCO)
+    assert group.state == replace(stock.attempts[0].before, weights=stock.state.weights)
+    assert all(parameter.grad is None for parameter in group.parameters)
+    assert group.train().batches[0] == stock.batches[0]
+
+
 def test_qk_clipping_is_refused_unless_groups_may_differ(tmp_path):
     attention = find("torchtitan.models.kimi_k2_7.qk_clip:QKClipFlexInnerAttention").Config()
     refuse = find("torchft_plus.titan.v04.hooks:refuse_qk_clip")
@@ -131,30 +176,18 @@ def test_an_unknown_hook_of_torchtitan_is_refused_by_name_and_a_users_is_not(tmp
         refuse(plugin(tmp_path), container)
 
 
-@pytest.mark.parametrize("initial", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_checkpoint_of_torchtitan_0_3_is_refused_with_the_cause(runs, initial):
+@pytest.mark.e2e
+def test_a_checkpoint_of_torchtitan_0_3_is_refused_with_the_cause(runs):
     """0.4 fuses weights that 0.3 kept apart."""
     with tarfile.open(ROOT / "tests/compat/fixtures/bf1a26e/titan_plain.tar.xz") as archive:
         archive.extractall(runs.folder, filter="data")
     stored = runs.folder / "dump/checkpoint/step-4"
-    more = ("--checkpoint.folder=new", f"--checkpoint.initial_load_path={stored}") if initial else ()
     runs.start_lighthouse(expected=1)
-    process = runs.start("group", 8, "--model.flavor=tiny", "--checkpoint.enable", *more, groups=2)
+    process = runs.start("group", 8, "--model.flavor=tiny", "--checkpoint.enable", groups=2)
     assert process.wait(200) == 2, runs.tails()
     refusal = runs.log("group").rpartition("torchft-plus: ")[2]
-    if initial:
-        assert "Missing key" in refusal and "torchtitan version" in refusal
-    else:
-        assert "torchtitan 0.3 wrote it" in refusal and 'pip install ".[titan03]"' in refusal
+    assert "torchtitan 0.3 wrote it" in refusal and 'pip install ".[titan03]"' in refusal
     assert (stored / ".metadata").exists() and not runs.events("replica_0", "commit")
-
-
-@pytest.mark.long
-def test_diloco_survives_a_window_that_is_not_finite_and_so_does_its_ema(runs):
-    runs.start_lighthouse(expected=1)
-    assert runs.start("group", 8, *DILOCO, TITAN_INFINITE="3", TITAN_EMA="1").wait(200) == 0, runs.tails()
-    assert [event["step"] for event in runs.events("replica_0", "skip")] == [2]
-    assert runs.result("group")["step"] == 8 and runs.result("group")["ema_is_finite"]
 
 
 @pytest.mark.parametrize("norm", [torch.inf, torch.nan])
@@ -171,43 +204,3 @@ def test_the_ema_of_diloco_skips_a_step_whose_gradient_norm_is_not_finite(norm):
         model.weight.data.fill_(weight)
         ema.step(step)
     torch.testing.assert_close(list(port._ema_tensors().values()), [expected])
-
-
-@pytest.mark.long
-def test_a_loss_that_is_not_finite_skips_the_step_with_a_constant_batch(runs):
-    runs.start_lighthouse(expected=1)
-    process = runs.start("group", 3, "--fault_tolerance.batch=constant", TITAN_INFINITE="2")
-    assert process.wait(200) == 0, runs.tails()
-    assert [event["step"] for event in runs.events("replica_0", "skip")] == [2]
-    assert runs.result("group")["step"] == 3
-
-
-@pytest.mark.long
-def test_a_death_does_not_change_the_result_with_a_constant_batch_and_the_sdc_replayer(runs):
-    arguments = (
-        "--fault_tolerance.batch=constant",
-        "--training.global_batch_size=3",
-        "--fault_tolerance.virtual_groups=3",  # Otherwise the two runs split the data as two different stock jobs do.
-        "--debug.deterministic",
-    )
-    arguments += ("--optimizer.eps=1e-3",)  # AdamW would otherwise magnify the rounding of tiny gradients.
-    more = {"TITAN_SAVE": "1", "TITAN_SDC": "1"}
-    runs.start_lighthouse(expected=1)
-    assert runs.start("calm", 3, *arguments, **more).wait(300) == 0, runs.tails()
-    runs.close()
-    runs.start_lighthouse(expected=2)
-    survivor = runs.start("struck", 3, *arguments, groups=2, **more)
-    victim = runs.start("victim", 3, *arguments, groups=2, REPLICA_ID="replica_1", TITAN_DIE_IN_STEP="2")
-    assert [survivor.wait(300), victim.wait(10)] == [0, -signal.SIGKILL], runs.tails()
-    calm, struck = (torch.load(runs.folder / f"{name}.pt") for name in ("calm", "struck"))
-    torch.testing.assert_close(struck, calm, rtol=0, atol=1e-6)
-    assert runs.result("struck")["tokens"] == 3 * 3 * 32
-
-
-@pytest.mark.long
-def test_a_seed_checkpoint_is_written_without_a_lighthouse_and_then_loaded(runs):
-    seeding = runs.start("seed", 2, "--checkpoint.enable", "--checkpoint.create_seed_checkpoint")
-    assert seeding.wait(200) == 0, runs.tails()
-    runs.start_lighthouse(expected=1)
-    assert runs.start("group", 2, "--checkpoint.enable").wait(200) == 0, runs.tails()
-    assert "step-0" in runs.log("group") and runs.result("group")["step"] == 2

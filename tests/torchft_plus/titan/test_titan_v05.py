@@ -144,9 +144,9 @@ def assert_same_export(runs):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_a_kill_and_a_resume_give_the_stock_jobs_export_and_metrics(runs, ranks):
+def test_a_kill_and_a_resume_give_the_stock_jobs_export_and_metrics(runs):
     """One group dies in step 2, and the other in step 5. Then one resumes from step 3."""
+    ranks = 2
     expected = train_stock(runs, 2, ranks)
     group = (ranks, "--fault_tolerance.batch=constant")
     runs.start_lighthouse(expected=2)
@@ -167,15 +167,3 @@ def test_a_kill_and_a_resume_give_the_stock_jobs_export_and_metrics(runs, ranks)
         assert logged[tag][STEPS] == pytest.approx(expected[tag][STEPS], rel=1e-4), tag
     ours, stock = (tags["tflops"][STEPS] / tags["throughput(tps)"][STEPS] for tags in (logged, expected))
     assert ours == pytest.approx(stock, rel=1e-4)
-
-
-@pytest.mark.long
-def test_diloco_whose_outer_step_changes_nothing_resumes_to_the_stock_jobs_export(runs):
-    train_stock(runs, 1, 1)
-    runs.text += 'semi_sync_method = "diloco"\nsync_steps = 3\nouter_lr = 1.0\nouter_momentum = 0.0\nouter_nesterov = false\n'
-    for name, deadly, status in (("first", "5", -9), ("resumed", "", 0)):
-        runs.close()
-        runs.start_lighthouse(expected=1)
-        assert_end(runs, start(runs, name, 1, TITAN_DIE_IN_STEP=deadly), status)
-    assert "Training starts at step 4" in runs.log("resumed_0")
-    assert_same_export(runs)

@@ -1,11 +1,9 @@
 """Runs ``torchft_plus.titan`` in a process of its own and writes the trainer's outcome to ``TITAN_RESULT``.
 
 ``TITAN_SAVE=1`` saves its parameters beside it, as ``.pt``.
-``TITAN_INFINITE=3`` spoils the gradients of the 3rd micro-batch. ``TITAN_DIE_IN_SYNC=3`` and ``TITAN_DIE_IN_STEP=25``
-kill the process when it has posted for the 3rd sync, or when it begins the 25th step. ``TITAN_REFUSE=3,5`` replaces the
-Manager with a double that refuses its 3rd and 5th attempt. ``TITAN_READ_S=0.5``: each batch takes that long;
-``TITAN_BATCHES=7``: the data ends after that many. ``TITAN_WATCH=file``: see ``step_watcher``. With torchtitan 0.4,
-``TITAN_EMA=1`` adds an EMA and ``TITAN_SDC=1`` the SDC replayer.
+``TITAN_DIE_IN_SYNC=3`` and ``TITAN_DIE_IN_STEP=25`` kill the process when it has posted for the 3rd sync, or when it
+begins the 25th step. ``TITAN_READ_S=0.5``: each batch takes that long. ``TITAN_WATCH=file``: see ``step_watcher``. With
+torchtitan 0.4, ``TITAN_EMA=1`` adds an EMA, and llama3's debug model is narrow.
 ``TITAN_MARK_STEP=25`` creates a ``.mark`` file beside the result in the 25th step. ``TITAN_DIE_AFTER`` is a JSON list of
 files that ``TITAN_DIE_IN_STEP`` waits for.
 """
@@ -20,106 +18,20 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import torch
 
-from lighthouse.common.messages import Head
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import StepOutcome
-from torchft_plus.manager.training.spike_support import NormHistory
 from torchft_plus.manager.training.step_meter import StepMeter
 from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.titan import cpu, versions
 from torchft_plus.titan.__main__ import main
-from torchft_plus.titan.stock import mixin
-from torchft_plus.titan.training import session, step_mode
 
 VERSION = versions.check_installed()
 PER_STEP_BUFFERS = ("tokens_per_expert", "tokens_per_expert_E", "instance_acc", "expert_counts_E")
-
-
-class State:
-    """Takes registrations; values must be JSON."""
-
-    def register_module(self, name: str, module: torch.nn.Module) -> None: ...
-
-    def register_optimizer(self, name: str, optimizer: torch.optim.Optimizer) -> None: ...
-
-    def register_tensors(self, name: str, get: Callable[[], Any], **options: bool) -> None: ...
-
-    def register_values(
-        self, name: str, get: Callable[[], Any], set: Callable[[Any], None], *, shared: bool = True
-    ) -> None:
-        set(json.loads(json.dumps(get())))
-
-
-class RefusingManager:
-    """A lone group's Manager without a Lighthouse; some attempts are refused."""
-
-    def __init__(self, refuse: set[int]) -> None:
-        self.state = State()
-        self.events = SimpleNamespace(emit=lambda kind, **fields: None)
-        self.ranks = SimpleNamespace(declare=lambda layout: None)
-        self._job = SimpleNamespace()
-        self.reader_states: dict[str, Any] = {}
-        self.positions: dict[str, int] = {}
-        self.parameters: list[torch.nn.Parameter] = []
-        self.last_outcome: StepOutcome | None = None
-        self._job = SimpleNamespace()
-        self._loop = SimpleNamespace(norms=NormHistory())
-        self._refuse = refuse
-        self._attempt = self._step = 0
-
-    def attach(self, reduction: Any) -> None: ...
-
-    def wire_options(self) -> None: ...
-
-    def add_reader(self, reader: Any) -> None: ...
-
-    def start_step(self) -> Any:
-        return SimpleNamespace(catching_up=False, caught_up=False)
-
-    def finish_step(self, *, scalars: Mapping[str, float], positions: Mapping[str, int]) -> Any:
-        self._attempt += 1
-        refused = self._attempt in self._refuse
-        if refused:
-            for parameter in self.parameters:
-                parameter.grad = None
-        else:
-            self._step += 1
-            self.positions.update(positions)
-        self.last_outcome = StepOutcome(
-            head=Head(self._step, 1),
-            applied=not refused,
-            refused=refused,
-            contributors=1,
-            micro_batches=0,
-            contributed=not refused,
-            scalars={} if refused else dict(scalars),
-        )
-        return self.last_outcome
-
-    def record_or_step(
-        self, optimizers: list[torch.optim.Optimizer], step: Callable[[], Any], container: Any
-    ) -> None:
-        step()
-
-    def current_step(self) -> int:
-        return self._step
-
-    def is_writer_group(self) -> bool:
-        return True
-
-    def quorum_id(self) -> int:
-        return 1
-
-    def disk_saved(self, head: Head) -> None: ...
-
-    def shutdown(self) -> None: ...
 
 
 def stock_trainer() -> Any:
@@ -146,21 +58,6 @@ def wrap_micro_batch(wrapper: Callable[[Any, int, Callable[[], torch.Tensor]], t
         return wrapper(self, self.step if old else self.num_completed_steps + 1, lambda: stock(self, **named))
 
     setattr(owner, name, wrapped)
-
-
-def spoil(micro_batch: int) -> None:
-    """Make the loss and gradients of that micro-batch infinite."""
-    count = iter(range(1, 1_000_000))
-
-    def spoilt(engine: Any, step: int, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
-        loss = compute()
-        if next(count) != micro_batch:
-            return loss
-        for parameter in engine.model_parts[0].parameters():
-            parameter.grad.mul_(torch.inf)
-        return loss * torch.inf
-
-    wrap_micro_batch(spoilt)
 
 
 def die_in_sync(sync: int) -> None:
@@ -229,8 +126,8 @@ def slow_down(first_step: int) -> None:
     wrap_micro_batch(timed)
 
 
-def change_data(read_s: float, batches: int) -> None:
-    """Make torchtitan's own data slow, or finite."""
+def slow_data(read_s: float) -> None:
+    """Make torchtitan's own data slow, and print its batches."""
     if VERSION < (0, 4):
         data = importlib.import_module("torchtitan.hf_datasets.text_datasets").HuggingFaceTextDataset
     else:
@@ -238,7 +135,7 @@ def change_data(read_s: float, batches: int) -> None:
     stock = data.__iter__
 
     def changed(self: Any) -> Any:
-        for _, sample in zip(range(batches), stock(self), strict=False):
+        for sample in stock(self):
             time.sleep(read_s)
             print(f"batch {(sample[1] if VERSION < (0, 4) else sample.labels).tolist()}", flush=True)
             yield sample
@@ -254,21 +151,30 @@ def print_openings() -> None:
     module.load_dataset = lambda *given, **named: print("opening a dataset") or stock(*given, **named)
 
 
-def add_components(ema: bool, replayer: bool) -> None:
-    """Add components of torchtitan 0.4 that the tables of a run file do not offer."""
+def add_ema() -> None:
+    """The tables of a run file do not offer one."""
     from torchtitan.components.optim import EMA
-    from torchtitan.observability.sdc_replayer import SDCReplayer
 
     build = stock_trainer().__init__
 
-    def build_with_components(self: Any, config: Any) -> None:
-        if ema:
-            config.optim.ema = EMA.Config(decays=[0.9], half_life_fractions=[0.3])
-        if replayer:
-            config.sdc_replayer = SDCReplayer.Config(num_steps=2)
+    def build_with_ema(self: Any, config: Any) -> None:
+        config.optim.ema = EMA.Config(decays=[0.9], half_life_fractions=[0.3])
         build(self, config)
 
-    stock_trainer().__init__ = build_with_components
+    stock_trainer().__init__ = build_with_ema
+
+
+def narrow_debug_model() -> None:
+    from tiny_llama import narrow_layers, narrow_rest
+    from torchtitan.models.llama3 import flavors
+
+    stock, length = flavors.MODEL_FLAVORS["debugmodel"]
+
+    def narrow(*given: Any, **named: Any) -> Any:
+        with narrow_layers():
+            return narrow_rest(stock(*given, **named))
+
+    flavors.MODEL_FLAVORS["debugmodel"] = (narrow, length)
 
 
 def add_tiny_flavor() -> None:
@@ -320,12 +226,6 @@ def write_result_at_close(trainer: Any, path: Path) -> None:
             "rates": [group["lr"] for optimizer in optimizers_of(engine) for group in optimizer.param_groups],
             "plugin": hasattr(self, "ft_session"),
         }
-        if VERSION >= (0, 4) and engine.optim.ema is not None:
-            copies = [
-                local_part(one) for one in engine.optim.ema.state_dict().values() if torch.is_tensor(one)
-            ]
-            result["ema"] = hashlib.sha256(b"".join(one.numpy().tobytes() for one in copies)).hexdigest()
-            result["ema_is_finite"] = all(bool(one.isfinite().all()) for one in copies)
         path.write_text(json.dumps(result))
         if os.environ.get("TITAN_SAVE"):
             torch.save(local_parameters(engine.model_parts[0]), path.with_suffix(".pt"))
@@ -340,15 +240,14 @@ if __name__ == "__main__":
     write_result_at_close(stock_trainer(), Path(os.environ["TITAN_RESULT"]))
     if VERSION >= (0, 4):
         add_tiny_flavor()
-        add_components("TITAN_EMA" in os.environ, "TITAN_SDC" in os.environ)
+        if "FAMILY" not in os.environ:
+            narrow_debug_model()
+        if "TITAN_EMA" in os.environ:
+            add_ema()
     if file := os.environ.get("TITAN_WATCH"):
         importlib.import_module("step_watcher").watch(stock_trainer(), Path(file))
-    if micro_batch := os.environ.get("TITAN_INFINITE"):
-        spoil(int(micro_batch))
-    if {"TITAN_READ_S", "TITAN_BATCHES"} & os.environ.keys():
-        change_data(
-            float(os.environ.get("TITAN_READ_S", "0")), int(os.environ.get("TITAN_BATCHES", "1000000"))
-        )
+    if read_s := os.environ.get("TITAN_READ_S"):
+        slow_data(float(read_s))
     if sync := os.environ.get("TITAN_DIE_IN_SYNC"):
         die_in_sync(int(sync))
     if step := os.environ.get("TITAN_DIE_IN_STEP"):
@@ -363,8 +262,4 @@ if __name__ == "__main__":
         mark_step(int(step), Path(os.environ["TITAN_RESULT"]).with_suffix(".mark"))
     if step := os.environ.get("TITAN_SLOW_FROM"):
         slow_down(int(step))
-    if refused := os.environ.get("TITAN_REFUSE"):
-        manager = RefusingManager({int(attempt) for attempt in refused.split(",")})
-        mixin.connect = session.connect = lambda config: manager
-        step_mode.gradient_reducer = lambda named, *_: manager.parameters.extend(p for _, p in named)
     sys.exit(main())

@@ -96,7 +96,7 @@ class Runs:
         """One rank, by default the only one of its group, started as torchrun would."""
         file = self.folder / f"{name}.toml"
         file.write_text(self.text.format(folder=self.folder, steps=steps, groups=groups))
-        environment = self._environment(
+        environment = dict(
             RANK=environment.pop("RANK", "0"),
             LOCAL_RANK="0",
             WORLD_SIZE=environment.pop("WORLD_SIZE", "1"),
@@ -108,16 +108,12 @@ class Runs:
             TITAN_RESULT=str(self.folder / f"{name}.json"),
             **environment,
         )
-        command = [str(PROCESS), "--job.config_file", str(file), *arguments]
-        self._processes.append(Forked(command, environment, self.folder / f"{name}.log", TITAN))
-        return self._processes[-1]
+        return self.fork(name, [str(PROCESS), "--job.config_file", str(file), *arguments], **environment)
 
-    def start_cold(self, name: str, command: list[str], **environment: str) -> Any:
-        """A process that imports everything itself."""
-        with (self.folder / f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(command, env=self._environment(**environment), stdout=log, stderr=log)
-        self._processes.append(process)
-        return process
+    def fork(self, name: str, command: list[str], **environment: str) -> Any:
+        log = self.folder / f"{name}.log"
+        self._processes.append(Forked(command, self._environment(**environment), log, TITAN))
+        return self._processes[-1]
 
     def result(self, name: str) -> dict[str, Any]:
         result: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())

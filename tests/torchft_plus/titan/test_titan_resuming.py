@@ -1,0 +1,181 @@
+"""Which checkpoint a run resumes from, what it takes from it, and what a failing disk costs."""
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from in_process import CONSTANT, DILOCO, EMA, STOCK, TOKENS, micro_batches, saved_steps, saving
+
+from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.titan import export
+from torchft_plus.titan.__main__ import main
+from torchft_plus.titan.training.checkpoint_origin import saved_head_in
+
+pytestmark = [
+    pytest.mark.titan,
+    pytest.mark.torchtitan("0.4", "0.5"),
+    pytest.mark.filterwarnings("ignore:Detected an existing checkpoint"),
+]
+FOLDER = Path("dump/checkpoint")
+SHARE_STATES = "--fault_tolerance.reader_state_every=1"
+
+
+def excluding(*names):
+    return f"--checkpointer.exclude_from_loading={','.join(names)}"
+
+
+def loaded(job, steps, *flags, **named):
+    group = job.build(steps, *flags, **named)
+    group.engine.load_checkpoint()
+    return group
+
+
+@pytest.mark.parametrize("damaged", ["__0_0.distcp", ".metadata"])
+def test_a_run_resumes_from_its_newest_intact_checkpoint(job, damaged):
+    flags = (EMA, saving(1), CONSTANT if damaged == ".metadata" else "")
+    straight = job.train(3, *flags)
+    file = FOLDER / "step-3" / damaged
+    file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
+    resumed = job.train(3, *flags)
+    assert (resumed.state, resumed.batches) == (straight.state, straight.batches[2:])
+    assert any("step-3 is damaged" in one["text"] for one in resumed.events("warning"))
+    assert resumed.curve("ft/batches_lost") == [0] and not resumed.events("samples_lost")
+    first, last = (saved_head_in(str(FOLDER / f"step-{step}")).metrics["ledger"] for step in (2, 3))
+    assert (
+        first["run_id"] == last["run_id"]
+        and first["start_id"] != last["start_id"]
+        and last["start_step"] == 2
+    )
+
+
+def test_diloco_resumes_at_the_last_sync_with_the_global_weights_and_the_outer_momentum(job):
+    straight = job.train(4, DILOCO, saving(1))
+    assert saved_steps() == [2, 3, 4]
+    synced = job.train(4, DILOCO, saving(100), "--checkpointer.load_step=2")
+    assert (synced.state, synced.batches) == (straight.state, straight.batches[2:])
+    shutil.rmtree(FOLDER / "step-4")
+    within = job.train(4, DILOCO, saving(100))
+    assert (
+        within.batches == straight.batches[2:]
+        and within.attempts[0].before.weights == straight.attempts[1].after.weights
+    )
+    # The inner optimizer is that of step 3.
+    assert within.state == replace(straight.state, weights=within.state.weights, moments=within.state.moments)
+
+
+def test_a_constant_batch_keeps_the_checkpoints_split_and_an_elastic_one_refuses_another(job):
+    flags = (micro_batches(6), saving(1))
+    straight = job.train(2, CONSTANT, *flags, groups=2)
+    shutil.rmtree(FOLDER / "step-2")
+    with pytest.raises(ConfigError, match="2 virtual ranks"):
+        loaded(job, 2, *flags, groups=3)
+    resumed = job.train(2, CONSTANT, *flags, groups=3)
+    assert (resumed.state, resumed.batches) == (straight.state, straight.batches[6:])
+    assert not resumed.events("samples_lost")
+
+
+@pytest.mark.parametrize(
+    "excluded", [("dataloader", "optimizer", "lr_scheduler"), ("train_state", "lr_scheduler")], ids="-".join
+)
+def test_exclude_from_loading_has_the_stock_trainers_effect_once(job, monkeypatch, excluded):
+    def phase(name, steps, *flags):
+        monkeypatch.setenv("TORCHFT_PLUS_CHAIN", str(len(flags)))
+        return job.train(steps, STOCK if name == "stock" else CONSTANT, saving(1, name), *flags)
+
+    for name in ("stock", "ours"):
+        phase(name, 1)
+    stock, ours = (phase(name, 3, excluding(*excluded)) for name in ("stock", "ours"))
+    assert (ours.state, ours.batches) == (stock.state, stock.batches)
+    assert len(ours.events("warning")) == ("dataloader" in excluded) and not ours.events("samples_lost")
+    shutil.rmtree("dump/ours/step-3")
+    again = phase("ours", 3, excluding(*excluded))
+    assert (again.state, again.batches) == (stock.state, stock.batches[-1:])
+
+
+def test_the_stock_trainer_continues_from_an_export_and_we_from_its_checkpoint(job, capsys):
+    ours = job.train(3, CONSTANT, micro_batches(2), saving(1, "ours"), SHARE_STATES)
+    folders = ["dump/ours/step-1", str(FOLDER / "step-1")]
+    arguments = job.arguments(3, micro_batches(2))
+    assert export.main([*folders, *arguments, "--dataloader.shuffle"]) == 2 and not FOLDER.exists()
+    assert [export.main([*folders, *arguments]) for _ in range(2)] == [0, 2]
+    assert export.main([folders[1], "other", *arguments]) == export.main(folders[:1]) == 2
+    stock = job.train(2, STOCK, micro_batches(2), saving(1))
+    assert (stock.state, stock.batches) == (ours.attempts[1].after, ours.attempts[1].batches)
+    back = loaded(job, 3, CONSTANT, micro_batches(2), saving(100))
+    assert back.manager.positions == {"0": 4} and back.manager.reader_states["0"][0] == 4
+    assert (back.train().state, back.batches) == (ours.state, ours.attempts[2].batches)
+    assert not back.events("samples_lost")
+    shutil.rmtree(FOLDER / "step-3")
+    split = loaded(job, 3, micro_batches(2), saving(100), groups=2)
+    assert (split.manager.current_step(), split.manager.positions) == (2, {}) and split.events("samples_lost")
+
+
+def test_an_export_has_the_tokens_and_the_position_of_each_stock_rank(job):
+    from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, entry_in, head_in
+
+    job.train(1, CONSTANT, micro_batches(4), saving(1), groups=2)
+    assert export.main([str(FOLDER / "step-1"), "stock", *job.arguments(1)]) == 0
+    assert (data_ranks_of("stock"), entry_in("stock", "train_state.ntokens_seen", 0)) == (2, 2 * TOKENS)
+    assert head_in("stock") is None and head_in(str(FOLDER / "step-1")).step == 1
+    start = f"--checkpointer.initial_load_path={Path('stock').absolute()} --checkpointer.initial_load_model_only=false"
+    back = loaded(job, 2, CONSTANT, micro_batches(4), saving(1, "new"), start)
+    assert back.manager.positions == {"0": 2, "1": 2} and back.manager.reader_states.keys() == {"0", "1"}
+    assert not back.events("samples_lost")
+
+
+def test_a_checkpoint_of_another_loader_is_resumed_with_a_doubt(job):
+    job.train(1, saving(1), CONSTANT)
+    group = job.build(2, saving(1), CONSTANT)
+    group.trainer.ft_session.port.loader_format = lambda: "another"
+    group.engine.load_checkpoint()
+    assert (group.manager.positions, group.manager.reader_states) == ({"0": 1}, {})
+    assert len(group.events("samples_lost")) == 1
+
+
+def test_a_checkpoint_that_cannot_be_resumed_is_refused_with_the_setting_to_change(job):
+    job.train(1, saving(1), "--checkpointer.last_save_model_only=true")
+    (weights,) = FOLDER.glob("**/step-1")  # 0.5 keeps it apart.
+    weights.rename(FOLDER / "step-1")
+    with pytest.raises(ConfigError, match="last_save_model_only"):
+        loaded(job, 2, saving(1))
+    start = f"--checkpointer.initial_load_path={FOLDER.absolute()}/step-1 --checkpointer.initial_load_model_only=false"
+    with pytest.raises(ConfigError, match="initial_load_path"):
+        loaded(job, 2, saving(1, "new"), start)
+
+
+def test_a_seed_checkpoint_needs_no_lighthouse_and_is_no_fallback_for_a_damaged_one(job):
+    seeding = job.build(1, saving(1), "--create_seed_checkpoint", "--debug.seed=2")
+    assert (
+        seeding.engine.save_checkpoint(last_step=True) and seeding.trainer.ft_session.context.joined is None
+    )
+    group = loaded(job, 1, saving(1))
+    assert torch.equal(group.weights, seeding.weights)
+    group.train()
+    (FOLDER / "step-1/.metadata").write_bytes(b"damaged")
+    with pytest.raises(ConfigError, match=r"checkpoint\.folder"):
+        loaded(job, 2, saving(1))
+
+
+@pytest.mark.parametrize("mode", ["disabled", "async"])
+def test_a_full_disk_costs_one_checkpoint_and_not_the_run(job, mode):
+    (full := FOLDER / "step-2").mkdir(parents=True)
+    (full / "__0_0.distcp").symlink_to("/dev/full")
+    (unfinished := FOLDER / "step-1").mkdir()  # Another group may still be writing it.
+    group = job.train(4, saving(2), f"--checkpointer.async_mode={mode}")
+    (failure,) = group.events("not_saved")
+    assert failure["step"] == 2 and "No space left" in failure["text"]
+    assert saved_steps() == [4] and unfinished.exists() and not full.exists()
+
+
+def test_the_entry_point_trains_and_turns_a_failed_set_up_into_status_2(job, monkeypatch, capsys):
+    monkeypatch.setattr("torchtitan.train.init_logger", lambda: None)
+    monkeypatch.setenv("TORCHFT_LIGHTHOUSE", job.address)
+    assert main(job.arguments(1, "--hf_assets_path=none")) == 2
+    assert "Traceback" in capsys.readouterr().err
+    assert main(job.arguments(1, saving(1, "nowhere://bucket/run"))) == 2
+    assert "unknown protocol" in capsys.readouterr().err
+    assert main(job.arguments(1, "--parallelism.tensor_parallel_degree=2")) == 2
+    assert "needs 2 ranks" in capsys.readouterr().err
+    assert main(job.arguments(1, saving(1))) == 0 and saved_steps() == [1]
