@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-from differential.jobs import BEST_STEP, HOOK_STEP, WIDTH, tally
+from differential.jobs import BEST_STEP, HOOK_STEP, SAVE_EVERY, WIDTH, tally
 
 RATE = 0.02
 EPSILON = 0.05
@@ -25,8 +25,12 @@ def score(loss, step):
 
 
 def score_of_writer(loss, step, manager):
-    """Only the writer's evaluation is right, as if the other groups had drawn other random numbers."""
-    return score(loss, step) if manager is None or manager.is_writer() else -float(step)
+    """At first only the writer's evaluation is right, as if the other groups had drawn other random numbers.
+
+    Later the writer is killed, possibly before the others have heard of its evaluation.
+    """
+    is_wrong = manager is not None and step <= 2 * SAVE_EVERY and not manager.is_writer()
+    return -float(step) if is_wrong else score(loss, step)
 
 
 def example():
