@@ -173,3 +173,4 @@ def assert_the_read_only_token_opens_nothing_else(cluster: Cluster) -> None:
     assert not any(attacker.try_http(state, READ_ONLY.token, report))
     # The same attempts succeed with the run's token.
     assert any(attacker.try_frames(leader, TOKEN, report)) and any(attacker.try_http(state, TOKEN, report))
+    assert any(attacker.try_grpc(cluster.port, TOKEN, report))
