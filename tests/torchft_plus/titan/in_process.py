@@ -58,6 +58,10 @@ def recipe():
     source = data.IndexedJsonlSource.Config(patterns=("assets/text/data.json",))
     dataset = data.SingleDatasetConfig(source=source, processor=TextProcessor.Config())
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=dataset)
+    # By default each loader starts 16 threads, which tokenize 500 texts ahead.
+    config.dataloader.read_options = type(config.dataloader.read_options)(
+        num_threads=0, prefetch_buffer_size=0
+    )
     config.hf_assets_path = "assets/tokenizer"
     config.dump_folder = "dump"
     config.optim.lr_scheduler.total_steps = 20
@@ -249,6 +253,8 @@ class Job:
         lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1)
         self.address = self._stack.enter_context(lighthouse).address()
         self._stack.callback(gc.enable)
+        for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):  # A Manager takes these.
+            self._stack.callback(signal.signal, number, signal.getsignal(number))
         self._stack.callback(sources.forget)
         self._stack.enter_context(torch.random.fork_rng())
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -104,7 +104,7 @@ def test_a_mistake_is_found_without_starting(
 )
 def test_the_micro_batches_of_a_step_follow_from_the_data_parallel_ranks(text: str, expected: tuple) -> None:
     Path("run.toml").write_text(f"[training]\nlocal_batch_size = 3\n{text}")
-    run = RunFile.read(Path("run.toml"))
+    run = RunFile.read(Path("run.toml"), [])
     assert micro_batches_of(run, config_of(run)) == expected
 
 
