@@ -11,7 +11,7 @@ from gpu_titan import SHARES_IMPORTS, TWO_RANKS, launch, spawns
 
 pytestmark = [SHARES_IMPORTS, pytest.mark.timeout(600)]
 RCCL = {"fault_tolerance.process_group": "rccl"}
-UNTIL_HEALED = {"training.steps": 10, "fault_tolerance.min_replica_size": 2}
+UNTIL_HEALED = {"training.steps": 30, "fault_tolerance.min_replica_size": 2}
 """The survivor waits for the restart, however fast its steps are."""
 
 
@@ -60,7 +60,7 @@ def _with_kill(config: str, victim: str, folder: Path) -> Path:
     text = (ROOT / f"configs/{config}.toml").read_text()
     shipped_kill = 'at_step = 12\nkill = "replica_1"'
     assert shipped_kill in text
-    (folder / "run.toml").write_text(text.replace(shipped_kill, f'at_step = 3\nkill = "{victim}"'))
+    (folder / "run.toml").write_text(text.replace(shipped_kill, f'at_step = 6\nkill = "{victim}"'))
     return folder / "run.toml"
 
 
