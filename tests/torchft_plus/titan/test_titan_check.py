@@ -91,7 +91,7 @@ def test_a_mistake_is_found_without_starting(
     ("text", "expected"),
     [
         (
-            "global_batch_size = 48\n[launch]\nranks_per_replica = 4\n[parallelism]\ntensor_parallel_degree = 2",
+            "global_batch_size = 48\n[launch]\nreplicas = 1\nranks_per_replica = 4\n[parallelism]\ntensor_parallel_degree = 2",
             (8, 3),
         ),
         (
@@ -103,7 +103,7 @@ def test_a_mistake_is_found_without_starting(
     ],
 )
 def test_the_micro_batches_of_a_step_follow_from_the_data_parallel_ranks(text: str, expected: tuple) -> None:
-    Path("run.toml").write_text(f"[training]\nlocal_batch_size = 3\n{text}")
+    Path("run.toml").write_text(f"fault_tolerance.enable = true\n[training]\nlocal_batch_size = 3\n{text}")
     run = RunFile.read(Path("run.toml"), [])
     assert micro_batches_of(run, config_of(run)) == expected
 

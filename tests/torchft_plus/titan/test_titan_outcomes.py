@@ -171,7 +171,7 @@ def test_a_trainer_that_breaks_the_order_of_a_step_is_refused(job):
     group.engine.load_checkpoint()
     with pytest.raises(ConfigError, match="have voted"):
         group.engine.optim.optimizers.step()
-    session.train_step()
+    group.trainer.train_step(None)
     with pytest.raises(ConfigError, match="twice"):
         session.compute_and_vote()
 
