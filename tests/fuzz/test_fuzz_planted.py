@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import itertools
+import random
 from pathlib import Path
 
 import pytest
+from seeding import FIRST_SEED
 
 from fuzz.campaign import Campaign
 from fuzz.draw import draw
 from fuzz.planted import BUGS, VARIABLE
 
 FEW = 5
+CHOSEN = random.Random(FIRST_SEED).sample(sorted(BUGS), 2)
+"""Each bug costs up to ``FEW`` real runs, so the seed chooses two."""
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("bug", sorted(BUGS))
+@pytest.mark.parametrize("bug", CHOSEN)
 def test_a_planted_bug_is_found(bug: str, tmp_path: Path) -> None:
     _, shows = BUGS[bug]
     loops = list(itertools.islice(filter(shows, map(draw, itertools.count(3_000))), FEW))

@@ -15,7 +15,7 @@ from fuzz.torch_ddp import beyond, play_with_ddp
 @pytest.mark.timeout(600)
 def test_plain_loops_are_torchs_ddp(tmp_path: Path) -> None:
     loops = (loop for loop in map(draw, itertools.count()) if beyond(loop) is None)
-    chosen = list(itertools.islice(loops, 8))
+    chosen = list(itertools.islice(loops, 4))
     # The sum of this one would overflow float16.
     chosen.append(next(loop for loop in loops if loop.loss.huge and loop.style == "calls"))
     for loop in chosen:

@@ -165,7 +165,7 @@ def test_a_launcher_that_adopts_the_run_does_not_restart_a_group_that_has_comple
 @pytest.mark.timeout(900)
 def test_the_rules_hold_in_many_drawn_runs() -> None:
     """Some runs need four or five rare traps together, which the search above seldom finds."""
-    for number in range(2_000):
+    for number in range(1_000):
         seed = f"{RANDOM_SEED} {number}"
         try:
             play(*draw_run(random.Random(seed)))

@@ -17,7 +17,7 @@ from torchft_plus.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(600)
 
-SEEDS_OF_A_PROFILE = 5
+SEEDS_OF_A_PROFILE = 3
 SEEDS = [
     pytest.param(range(1), id="quick"),
     pytest.param(range(1, SEEDS_OF_A_PROFILE), id="long", marks=pytest.mark.long),

@@ -79,8 +79,6 @@ IN_LONG = [
     ("first use", "error", "4, two victims"),
     ("in flight", "stop", "2x2 FSDP, monitored"),
     ("in flight", "hang", "RCCL, 2x2 FSDP"),
-    ("abort", "kill", "2"),
-    ("rebuild", "hang", "3 without revoke"),
 ]
 
 

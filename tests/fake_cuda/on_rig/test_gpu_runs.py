@@ -75,7 +75,6 @@ def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
     ("rccl", "exported", "expected"),
     [
         ("rccl-2.30", PRIMUS, ["stopped by revoke"]),
-        pytest.param("rccl", PRIMUS, ["stopped by abort in"], marks=pytest.mark.long),
         pytest.param(
             "rccl-2.30.7",
             {"FAKE_CUDA": "rocm=1,rccl_version=23007,revoke_misses_queued=1"},

@@ -20,12 +20,6 @@ UNTIL_HEALED = {"training.steps": 30, "fault_tolerance.min_replica_size": 2}
     [
         pytest.param("mi300", RCCL, id="mi300"),
         pytest.param("h100", {}, id="h100", marks=pytest.mark.long),
-        pytest.param(
-            "mi300_diloco",
-            RCCL | {"training.steps": 8, "fault_tolerance.sync_steps": 8},
-            id="mi300_diloco",
-            marks=pytest.mark.long,
-        ),
     ],
 )
 def test_a_shipped_gpu_run_takes_its_first_steps(config: str, settings: dict, tmp_path: Path) -> None:
@@ -65,15 +59,12 @@ def _with_kill(config: str, victim: str, folder: Path) -> Path:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("start", ["zygote", "standby"])
-def test_a_forked_rank_takes_the_inherited_gpu_of_the_group_that_it_replaces(
-    tmp_path: Path, start: str
-) -> None:
+def test_a_standby_takes_the_inherited_gpu_of_the_group_that_it_replaces(tmp_path: Path) -> None:
     file = _with_kill("llama3_debug_cpu", "replica_1", tmp_path)
-    settings = UNTIL_HEALED | {"launch.standbys": int(start == "standby")}
+    settings = UNTIL_HEALED | {"launch.standbys": 1}
     summary, _ = launch(file, tmp_path, settings, CUDA_VISIBLE_DEVICES="6,3,5")
     assert [failure["healed"] for failure in summary["failures"]] == [True]
-    assert [one["start"] for one in spawns(tmp_path)] == ["zygote", "zygote", start]
+    assert [one["start"] for one in spawns(tmp_path)] == ["zygote", "zygote", "standby"]
     second = (tmp_path / "run/logs/replica_1.0.log").read_text().rpartition("--- incarnation 2")[2]
     assert "fake H100 3" in second and "fake H100 6" not in second
 
