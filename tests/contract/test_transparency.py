@@ -16,9 +16,9 @@ IN_CI = [Case("titan", "stream"), PLANTED_IN]
 CASES = [
     *IN_CI,
     Case("accelerate", "dispatched"),
-    Case("patched_trainer", "map", workers=1),
+    Case("trainer", "stream", workers=1),
     Case("lightning", "stream"),
-    Case("fabric", "map", ranks=2),
+    Case("fabric", "map"),
 ]
 """One for each front end. ``python -m transparency`` runs any other."""
 

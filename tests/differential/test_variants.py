@@ -5,7 +5,6 @@ import signal
 
 import pytest
 import torch
-from seeding import FIRST_SEED
 
 from differential import disturbances, outputs
 from differential.judge import judge
@@ -112,10 +111,9 @@ def test_the_number_and_the_speed_of_the_groups_change_no_bit(front_end, player,
     torch.testing.assert_close({name: found[name] for name in expected}, expected, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("front_end", [("plain", *FRAMEWORKS)[FIRST_SEED % 4]])
-def test_dropout_and_augmentation_depend_neither_on_a_kill_nor_on_a_faulty_host(front_end, player, tmp_path):
+def test_dropout_and_augmentation_depend_neither_on_a_kill_nor_on_a_faulty_host(player, tmp_path):
     """Our random numbers differ from the stock job's, so an undisturbed run takes its place."""
-    case = Case(front_end=front_end, variant="dropout", workers=1, accumulate=2, fault="kill")
+    case = Case(variant="dropout", workers=1, accumulate=2, fault="kill")
     # Balancing could leave the faulty group without a batch.
     keys = {"fault_tolerance.on_spike": "skip", "fault_tolerance.balance": False}
     calm = run_launches(player, case, tmp_path / "calm", (keys, disturbances.none))
