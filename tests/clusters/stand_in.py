@@ -36,7 +36,7 @@ try:
         optimizer.step()
         manager.events.emit("loss", value=loss.item())
 except Left as left:
-    if (left.save or os.environ.get("SAVES")) and manager.is_participating():
+    if left.save and manager.is_participating():
         torch.save(
             {"model": model.state_dict(), "manager": manager.state_dict()}, partial := f"saved.{os.getpid()}"
         )

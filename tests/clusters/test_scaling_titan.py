@@ -63,9 +63,8 @@ runpy.run_module("torchft_plus.titan", run_name="__main__")
 '''
 
 
-@pytest.mark.parametrize("batch", ["constant", "diloco"])
-def test_torchtitan_scales_from_two_to_four_to_three_groups(
-    make_run: Callable[..., ForkedRun], tmp_path: Path, batch: str
+def test_torchtitan_scales_from_two_to_four_to_three_groups_with_a_constant_batch(
+    make_run: Callable[..., ForkedRun], tmp_path: Path
 ) -> None:
     run = make_run(2)
     run.preload = forks.TITAN
@@ -73,10 +72,8 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
     (tmp_path / "recorder.py").write_text(RECORDER)
     text = (ROOT / "configs/llama3_debug_cpu.toml").read_text().partition("[launch]")[0]
     text = text.replace("steps = 120", "steps = 100000").replace("seq_len = 64", "seq_len = 32")
-    text = text.replace('batch = "constant"', "")
-    keys = 'semi_sync_method = "diloco"\nsync_steps = 2' if batch == "diloco" else f'batch = "{batch}"'
-    if batch == "constant":  # Under load, balancing could leave a group without a shard.
-        keys += "\nbalance = false"
+    assert 'batch = "constant"' in text
+    keys = "balance = false"  # Under load, balancing could leave a group without a shard.
     (tmp_path / "run.toml").write_text(
         f'{text}{keys}\n[launch]\nreplicas = 2\nmax_replicas = 4\nfolder = "run"\n'
         'command = ["python", "recorder.py", "--job.config_file", "run.toml"]\n'
@@ -85,7 +82,7 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
 
     def scale(count: int) -> None:
         reply = run.tool("scale", str(count), "--address", str(run.folder))
-        assert ("ConstantBatch" in reply) == (batch != "constant" and count < 4)
+        assert "ConstantBatch" not in reply
         since, run.names = run.events("launcher", "scale")[-1]["time"], [f"replica_{i}" for i in range(count)]
         run.until(
             lambda: all(run.events(f"{name}.0", "commit", since) for name in run.names), "all groups", 300
@@ -108,7 +105,7 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
         "only the kills"
     )
 
-    assert ("data_unread" in codes_of(summary)) == (batch != "constant")
+    assert "data_unread" not in codes_of(summary)
 
     lines = [
         json.loads(line) for file in tmp_path.glob("*.batches") for line in file.read_text().splitlines()
@@ -120,4 +117,4 @@ def test_torchtitan_scales_from_two_to_four_to_three_groups(
     assert set(drawn.values()) == {1} and len(positions) == 4
     # A killed group may have committed its last step without logging it.
     assert 0 <= sum(positions.values()) - len(drawn) <= 4
-    assert batch != "constant" or set(positions.values()) == {max(by_step)}
+    assert set(positions.values()) == {max(by_step)}

@@ -123,11 +123,12 @@ def test_torchtitan_outlives_a_time_limit_with_the_stock_jobs_weights(
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_the_rehearsal_passes(slurm: SlurmCluster, make_run: MakeRun) -> None:
-    run = make_run(2, ENVIRONMENT)
-    run.edit('stand_in.py"', 'constant_loop.py", "."')
-    (run.directory / "outputs").mkdir()
-    submit(slurm, run, "--rehearse", starts=False)
+def test_the_rehearsal_of_torchtitan_passes(slurm: SlurmCluster, make_run: MakeRun) -> None:
+    run = make_run(2)
+    constant_titan.prepare(run, ENVIRONMENT)
+    constant_titan.hurry(run)
+    run.edit("[fault_tolerance]", "training.steps = 100_000\n[fault_tolerance]")
+    submit(slurm, run, "--no-check", "--rehearse", starts=False)
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 1000)
     (report,) = (path.read_text() for path in run.directory.glob("run/*/rehearsal.txt"))
     assert "Passed:" in report and report.count("  passed") == 4

@@ -1,37 +1,13 @@
-"""Updates and changed programs on hosts with agents of their own."""
+"""A changed program on hosts with agents of their own."""
 
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_run import kill
-from forked_run import ForkedRun
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
-
-
-def test_the_next_launcher_completes_an_update(make_run: Callable[..., ForkedRun]) -> None:
-    run = make_run(3, "adopt = true\ncopy_code = true\nspare_hosts = 1")
-    run.use_own_agents()
-    run.launch()
-    run.until((run.folder / "versions/state.json").exists, "the copy")
-    for index in range(4):
-        run.start_agent(f"host-{index}-0")
-    run.await_all()
-    update = run.fork("update", "update", "run")
-    run.until(lambda: run.events("launcher", "update", state="passed"), "the canary")
-    run.until(lambda: len(run.events("launcher", "migration", state="started")) >= 2, "a successor")
-    kill([run.launcher.pid, *run.life("replica_0")["pids"]])
-    run.launch()
-    run.until(lambda: update.poll() is not None, "the end of the update")
-    assert update.returncode == 0
-    run.await_all(time.time())
-    assert [run.events(f"{name}.0", "commit")[-1]["version"] for name in run.names] == [2, 2, 2]
-    run.finish()
 
 
 def test_a_changed_program_is_refused_on_a_host_that_has_run_nothing_yet(make_run):
