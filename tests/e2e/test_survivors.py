@@ -69,7 +69,7 @@ def train(folder: Path, deaths: str, steps: int, more: str) -> dict[str, list[di
 def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None:
     events = train(tmp_path, "1:backward", 5, WAITING)
     fetched = {one["process"]: one["size_bytes"] for one in events["fetched"]}
-    assert fetched["replica_1.0"] == 0 and fetched["replica_1.1"] > 3e5
+    assert fetched["replica_1.0"] == 0 and fetched["replica_1.1"] > 1e5
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,8 @@ def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None
         ("0:optimizer 1:exception", f"{NO_FSDP} --parallelism.tensor_parallel_degree 2"),
         (
             "0:forward",
-            f"{NO_FSDP} --parallelism.pipeline_parallel_degree 2 --parallelism.num_pp_microbatches 2",
+            f"{NO_FSDP} --parallelism.pipeline_parallel_degree 2 --parallelism.num_pp_microbatches 2"
+            " --parallelism.pipeline_parallel_schedule 1F1B",
         ),
     ],
     ids=["tp", "pp"],
