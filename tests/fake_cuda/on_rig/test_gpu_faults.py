@@ -30,10 +30,6 @@ class RunShape:
     def is_rocm(self) -> bool:
         return "rocm" in self.fake
 
-    def has(self, phase: str) -> bool:
-        """RCCL connects collectives during its init."""
-        return {"growth": "grow" in self.features, "first use": not self.is_rocm}.get(phase, True)
-
 
 LAYOUTS = {
     "3": RunShape("abc", "a", features=""),
@@ -66,19 +62,19 @@ FAULTS = {
 
 
 IN_CI = [
-    ("build", "kill", "RCCL, 2x2 FSDP"),
+    ("build", "kill", "3"),
     ("first use", "hang", "2"),
-    ("in flight", "kill", "2x2 FSDP"),
-    ("abort", "error", "3 without revoke"),
-    ("rebuild", "kill", "RCCL, 3 with shrink"),
+    ("in flight", "kill", "4, two victims"),
+    ("abort", "error", "4, two victims"),
+    ("rebuild", "kill", "RCCL, 2x2 FSDP"),
     ("growth", "stop", "4, two victims"),
 ]
-"""Each phase and each fault, and a death during RCCL's init and shrink."""
+"""Each phase and each fault. ``IN_LONG`` has the remaining layouts."""
 IN_LONG = [
-    ("build", "kill", "3"),
-    ("first use", "error", "4, two victims"),
+    ("in flight", "kill", "2x2 FSDP"),
     ("in flight", "stop", "2x2 FSDP, monitored"),
-    ("in flight", "hang", "RCCL, 2x2 FSDP"),
+    ("rebuild", "kill", "3 without revoke"),
+    ("rebuild", "kill", "RCCL, 3 with shrink"),
 ]
 
 
