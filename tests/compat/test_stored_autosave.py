@@ -6,22 +6,17 @@ import subprocess
 import sys
 from pathlib import Path
 
-import forks
 import pytest
 import stored_autosave
 from releases import long_except, stored_since
-from stored_autosave import SAVED_STEP, STEPS, job
+from stored_autosave import SAVED_STEP, STEPS, job, run_job
 from stored_state import unpack
 
 
 @pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.4.0")))
 def test_a_job_continues_from_the_autosave(tmp_path, release):
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave.tar.xz", tmp_path)
-    command, environment = (
-        ["python", stored_autosave.__file__, "job"],
-        os.environ | {"NUM_REPLICA_GROUPS": "1"},
-    )
-    forks.run(command, cwd=tmp_path, env=environment, check=True, timeout=200)
+    run_job(tmp_path)
     observed = json.loads((tmp_path / "observed.json").read_text())
     assert observed["steps"] == list(range(SAVED_STEP, STEPS))
     assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
