@@ -3,8 +3,8 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
-import forks
 import pytest
 from seeding import FIRST_SEED
 from torch.distributed import TCPStore
@@ -51,18 +51,24 @@ else:
 """
 
 
-def verify(folder, script, *words):
+def verify(folder, script, package, *options):
     (folder / "train.py").write_text(script)
-    command = [sys.executable, forks.LAUNCHER, "verify", "--patch-trainers", "--replicas=2", *words]
-    return forks.run(
-        command, cwd=folder, capture_output=True, text=True, timeout=800, preload=forks.FRAMEWORKS
+    preload = f'--launch.preload=["torchft_plus.preload", "torchft_plus.integrations.{package}"]'
+    command = [sys.executable, "-m", "torchft_plus", "verify", "--patch-trainers", "--replicas=2", *options]
+    return subprocess.run(
+        [*command, preload, "train.py", package],
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
+        capture_output=True,
+        text=True,
+        timeout=800,
     )
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_a_lightning_script_that_trains_as_under_torchrun_is_safe(tmp_path):
-    done = verify(tmp_path, SCRIPT, "--steps=40", "train.py", "lightning")
+    done = verify(tmp_path, SCRIPT, "lightning", "--steps=40")
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
     assert f"same settings, {STEPS}, file names, and weights" in done.stdout, done.stdout
 
@@ -126,6 +132,6 @@ def test_the_rehearsal_of_a_trainer_names_the_step_from_which_its_loss_differs(t
     factor = '(1 if trainer.state.global_step < 4 else 1 + ("TORCHFT_PLUS_STOCK_JOB" in os.environ))'
     script = SCRIPT.replace('{"loss": ', f'{{"loss": {factor} * ')
     script = script.replace("use_cpu=True", "use_cpu=True, max_steps=100_000")
-    done = verify(tmp_path, script, "--rehearse", "train.py", "transformers")
+    done = verify(tmp_path, script, "transformers", "--rehearse")
     assert done.returncode == 7, done.stdout + done.stderr[-3000:]
     assert "step 5 is the first that differs: the loss" in done.stdout, done.stdout
