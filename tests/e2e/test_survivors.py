@@ -67,7 +67,7 @@ def train(folder: Path, deaths: str, steps: int, more: str) -> dict[str, list[di
 
 
 def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None:
-    events = train(tmp_path, "1:backward", 5, WAITING)
+    events = train(tmp_path, "1:backward", 16, WAITING)
     fetched = {one["process"]: one["size_bytes"] for one in events["fetched"]}
     assert fetched["replica_1.0"] == 0 and fetched["replica_1.1"] > 1e5
 
