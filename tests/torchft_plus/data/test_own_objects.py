@@ -366,7 +366,7 @@ EXACT += [
     ChangedSampler,
     InHelper,
     KeptInClass,
-    InWorkers,
+    pytest.param(InWorkers, marks=pytest.mark.long),
 ]
 
 
