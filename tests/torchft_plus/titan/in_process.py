@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from event_logs import events_in
 from fork_server import hide_heap
+from torch.utils._pytree import tree_leaves
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.manager.training.outcome import StepOutcome
@@ -73,7 +74,7 @@ def recipe():
 
 def digest(tensors):
     return hashlib.sha256(
-        b"".join(local_part(one.detach()).numpy().tobytes() for one in tensors)
+        b"".join(local_part(one.detach()).double().numpy().tobytes() for one in tensors)
     ).hexdigest()[:12]
 
 
@@ -137,13 +138,14 @@ class Group:
     @property
     def state(self):
         optim = self.engine.optim
-        (optimizer,) = optim.optimizers
-        moments = [optimizer.state[one]["exp_avg"] for one in self.parameters if optimizer.state.get(one)]
+        optimizers = list(optim.optimizers)
+        states = [optimizer.state.get(one, {}) for optimizer in optimizers for one in self.parameters]
+        moments = [state["exp_avg"] for state in states if "exp_avg" in state]
         averages = filter(torch.is_tensor, optim.ema.state_dict().values() if optim.ema else ())
         return State(
             self.engine.num_completed_steps,
             self.engine.ntokens_seen,
-            float(optimizer.param_groups[0]["lr"]),
+            float(optimizers[0].param_groups[0]["lr"]),
             digest(self.parameters),
             digest(moments),
             digest(averages),
@@ -182,7 +184,7 @@ class Group:
 
     def _micro_batch(self, **named):
         loss = self._backward(**named)
-        self.attempts[-1].batches.append(digest([named["labels"]]))
+        self.attempts[-1].batches.append(digest(tree_leaves(named["labels"])))
         fault = self.faults.get(len(self.attempts))
         return loss * ((fault and fault(self)) or 1)
 
