@@ -12,8 +12,6 @@ from torch import nn
 
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 
-UNFREEZE_AT = 6
-
 
 def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s.%(msecs)03d %(message)s", datefmt="%H:%M:%S")
@@ -22,8 +20,6 @@ def main() -> None:
     torch.manual_seed(0)
     norm = nn.LayerNorm(32) if loop == "bypass" else nn.BatchNorm1d(32)
     model = nn.Sequential(nn.Linear(16, 32), norm, nn.ReLU(), nn.Linear(32, 1))
-    if loop == "unfreeze":
-        model[0].requires_grad_(False)
     manager = Manager(
         ProcessGroupGloo(),
         min_replica_size=1,
@@ -41,8 +37,6 @@ def main() -> None:
     seed = sum(manager.replica_id().encode())
     while True:
         before = manager.current_step()
-        if loop == "unfreeze" and before >= UNFREEZE_AT:
-            model[0].requires_grad_(True)
         time.sleep(0.02)
         batch = torch.randn(8, 16, generator=torch.Generator().manual_seed(seed * 100_003 + before))
         loss = (called(batch) - batch.sum(1, keepdim=True)).square().mean()

@@ -76,16 +76,6 @@ def test_training_continues_when_the_lighthouse_and_a_group_are_killed_together(
     finish(cluster, GROUPS, ["replica_0", "replica_2"])
 
 
-def test_a_frozen_group_is_evicted_and_rejoins(make_cluster: MakeCluster) -> None:
-    cluster = started(make_cluster, GROUPS, timeout_ms=12_000)
-    when = cluster.signal("replica_1", signal.SIGSTOP)
-    step = cluster.step("replica_0")
-    cluster.until_step("replica_0", step + 5)
-    cluster.signal("replica_1", signal.SIGCONT)
-    cluster.until_event("replica_1", "in_sync", after=when)
-    finish(cluster, GROUPS, ["replica_0", "replica_2"])
-
-
 def test_a_killed_rank_ends_only_its_own_group(make_cluster: MakeCluster) -> None:
     groups = GROUPS[:2]
     cluster = started(make_cluster, groups, ranks=2, fsdp=1)

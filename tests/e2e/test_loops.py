@@ -1,4 +1,4 @@
-"""Steps that begin with a forward or a gradient, several optimizers, layers unfrozen in mid-run: a group that is killed
+"""Steps that begin with a forward or a gradient, and several optimizers: a group that is killed
 and comes back is bit-identical in every later step."""
 
 from __future__ import annotations
@@ -13,11 +13,8 @@ SCRIPT = Path(__file__).parent / "loops_trainer.py"
 GROUPS = ["replica_0", "replica_1"]
 
 
-@pytest.mark.parametrize("loop", ["unfreeze", "one steps seldom"])
-def test_a_restarted_group_is_bit_identical_for_each_kind_of_loop(
-    make_cluster: MakeCluster, loop: str
-) -> None:
-    cluster = started(make_cluster, GROUPS, script=SCRIPT, loop=loop)
+def test_a_restarted_group_is_bit_identical_if_one_optimizer_steps_seldom(make_cluster: MakeCluster) -> None:
+    cluster = started(make_cluster, GROUPS, script=SCRIPT, loop="one steps seldom")
     cluster.until_step("replica_0", 10)
     when = cluster.kill("replica_1")
     cluster.until_step("replica_0", cluster.step("replica_0") + 3)

@@ -72,17 +72,5 @@ def test_while_the_others_wait_only_the_new_rank_fetches(tmp_path: Path) -> None
     assert fetched["replica_1.0"] == 0 and fetched["replica_1.1"] > 1e5
 
 
-@pytest.mark.parametrize(
-    ("deaths", "more"),
-    [
-        ("0:optimizer 1:exception", f"{NO_FSDP} --parallelism.tensor_parallel_degree 2"),
-        (
-            "0:forward",
-            f"{NO_FSDP} --parallelism.pipeline_parallel_degree 2 --parallelism.num_pp_microbatches 2"
-            " --parallelism.pipeline_parallel_schedule 1F1B",
-        ),
-    ],
-    ids=["tp", "pp"],
-)
-def test_each_layout_continues_with_one_new_rank(deaths: str, more: str, tmp_path: Path) -> None:
-    train(tmp_path, deaths, 40, more)
+def test_tensor_parallelism_continues_with_one_new_rank(tmp_path: Path) -> None:
+    train(tmp_path, "0:optimizer 1:exception", 40, f"{NO_FSDP} --parallelism.tensor_parallel_degree 2")

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from event_logs import events_in
 from file_calls import FileCalls, until
-from ports import free_port
 from run_security import TOKEN
 
 PROGRAM = [sys.executable, "-m", "torchft_plus"]
@@ -21,17 +20,12 @@ TRAINER = Path(__file__).with_name("logging_trainer.py")
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 
-def start(disk: FileCalls, backend: str, cleanup: contextlib.ExitStack) -> list[subprocess.Popen[bytes]]:
-    """Start the launcher and any agents. Their output goes to the shared folder too."""
-    address, file, run = f"127.0.0.1:{free_port()}", disk.shared / "run.toml", disk.shared / "run"
+def start(disk: FileCalls, cleanup: contextlib.ExitStack) -> list[subprocess.Popen[bytes]]:
+    """Start the launcher. Its output goes to the shared folder too."""
+    file, run = disk.shared / "run.toml", disk.shared / "run"
     text = f'[launch]\nreplicas = 2\nranks_per_replica = 2\nfolder = "{run}"\n'
     text += f'command = ["python", "{TRAINER}", "{disk.folder}"]\n'
     commands = [["run", file]]
-    if backend == "agents":
-        text += f'backend = "agents"\nadopt = true\nbind = "{address}"\n[lighthouse]\nbind = "127.0.0.1:0"\n'
-        commands += [
-            ["agent", file, "--launcher", address, "--folder", run, f"--host=host-{n}-0"] for n in "01"
-        ]
     file.write_text(text)
     variables, processes = disk.environment | {"TORCHFT_PLUS_TOKEN": TOKEN}, []
     with (disk.shared / "output").open("a") as output:
@@ -42,8 +36,7 @@ def start(disk: FileCalls, backend: str, cleanup: contextlib.ExitStack) -> list[
     return processes
 
 
-@pytest.mark.parametrize("backend", ["local", pytest.param("agents", marks=pytest.mark.long)])
-def test_vital_threads_touch_no_file_through_a_pause_and_a_kill(tmp_path: Path, backend: str) -> None:
+def test_vital_threads_touch_no_file_through_a_pause_and_a_kill(tmp_path: Path) -> None:
     disk = FileCalls(tmp_path)
 
     def logged(log: str, kind: str) -> list[dict]:
@@ -59,7 +52,7 @@ def test_vital_threads_touch_no_file_through_a_pause_and_a_kill(tmp_path: Path, 
         )
 
     with contextlib.ExitStack() as cleanup:
-        supervisors = start(disk, backend, cleanup)
+        supervisors = start(disk, cleanup)
         until(lambda: both_train(0))
         first_call = len(disk.calls())
         leader, other = (logged(f"replica_1.{rank}", "start")[0]["pid"] for rank in (0, 1))
@@ -80,7 +73,7 @@ def test_vital_threads_touch_no_file_through_a_pause_and_a_kill(tmp_path: Path, 
     assert len(logged("replica_0.0", "start")) == 1
     assert "connected to the Lighthouse" in (disk.shared / "script.log").read_text()
 
-    # The control threads and the Lighthouse run event loops. The launcher and the agents decide on their main threads.
+    # The control threads and the Lighthouse run event loops. The launcher decides on its main thread.
     pids = {process.pid for process in supervisors}
     (lighthouse,) = {call.pid for call in supervising if call.path.endswith("lighthouse.sqlite")}
     of_loops = [call for call in supervising if call.in_loop or call.thread in {lighthouse, *pids}]

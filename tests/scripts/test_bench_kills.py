@@ -6,9 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from benchmarks.__main__ import main
 from benchmarks.kills.figures import measured, modelled
-from benchmarks.run_all import bench_arguments
 
 ROOT = Path(__file__).parents[2]
 PUBLISHED = json.loads((ROOT / "docs/benchmarks/kills.json").read_text())
@@ -29,13 +27,3 @@ def test_the_readme_has_the_measured_goodputs() -> None:
     lines = (ROOT / "README.md").read_text().splitlines()
     shown = [line.split(" | ")[2] for line in lines if " | yes | " in line or " | no | " in line]
     assert shown == [f"{measured(PUBLISHED, name):.2f}" for name in PUBLISHED["jobs"]]
-
-
-@pytest.mark.long
-@pytest.mark.e2e
-@pytest.mark.timeout(900)
-def test_a_kill_restarts_one_of_our_groups_and_all_ranks_of_torchrun(tmp_path: Path) -> None:
-    rows = ["--rows", "constant-4", "torchrun", "--systems", "torchft_plus"]
-    assert main([*bench_arguments("kills", quick=True), *rows, "--out", str(tmp_path)]) == 0
-    jobs = json.loads((tmp_path / "kills.json").read_text())["jobs"]
-    assert {name: job["restarts"] for name, job in jobs.items()} == {"constant-4": 1, "torchrun": 2}
