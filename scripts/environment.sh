@@ -1,12 +1,13 @@
 # Sourced by the other scripts: creates virtual environments in the checkout, and keeps them up to date.
 
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignore
-# Modules are compiled when they are first imported: pip would take minutes to compile all of torch.
+# Modules are compiled when they are first imported: compiling all of torch would take minutes.
 unset PYTHONDONTWRITEBYTECODE
 # The torch that each torchtitan is tested with. 0.3.0 needs 2.14 for pipeline parallelism.
 TITAN=$(sed -n 's/^torchtitan==//p' tests/requirements.txt)
 declare -A TORCH_FOR=([$TITAN]=$(grep '^torch==' tests/requirements.txt) [0.3.0]=torch==2.14.1 [0.2.2]=torch==2.13.0)
 CONSTRAINTS=${CONSTRAINTS:-$PWD/tests/constraints.txt}
+UV_VERSION=0.14.0
 
 find_python() {
     local candidate
@@ -35,68 +36,67 @@ require_disk() {
 
 site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
-# install_torch FOLDER REQUIREMENT: create an environment with this torch, unless FOLDER has it already.
-install_torch() {
-    local folder=$1 torch=$2
-    [[ -x $folder/bin/python && -f $folder/.torch && $(<"$folder/.torch") == "$torch" ]] && return
-    rm -rf "$folder"
-    "$(find_python)" -m venv "$folder"
-    echo "installing $torch into $folder"
-    "$folder/bin/pip" install -qq --no-compile -c "$CONSTRAINTS" "$torch"
-    echo "$torch" >"$folder/.torch"
+# .venv is the only environment with pip, which installs uv there.
+require_uv() {
+    [[ $(.venv/bin/uv --version 2>/dev/null) == "uv $UV_VERSION"* ]] && return
+    .venv/bin/python -m pip --version >/dev/null 2>&1 || "$(find_python)" -m venv --clear .venv
+    .venv/bin/python -m pip install -qq --no-compile "uv==$UV_VERSION"
 }
 
-# share_oldest_torch FOLDER: create an environment that sees the oldest torch of --ci, which is installed only once.
-share_oldest_torch() {
-    local folder=$1 torch=${TORCH_FOR[0.2.2]}
-    install_torch .venv-oldest-torch "$torch"
-    [[ -x $folder/bin/python && -f $folder/.torch && $(<"$folder/.torch") == "$torch" ]] && return
-    rm -rf "$folder"
-    "$(find_python)" -m venv "$folder"
-    site_packages .venv-oldest-torch >"$(site_packages "$folder")/oldest-torch.pth"
-    echo "$torch" >"$folder/.torch"
+# install_into FOLDER ARGUMENT...: like `pip install`. uv links files from its cache, so each wheel is unpacked only once.
+install_into() {
+    local folder=$1
+    shift
+    require_uv
+    .venv/bin/python scripts/uv_like_pip.py --python "$folder/bin/python" "$@"
 }
+
+# new_environment FOLDER [PYTHON]: create an empty environment.
+new_environment() { "${2:-$(find_python)}" -m venv --clear --without-pip "$1"; }
+
+# stamp_of FILE...: name the state of the files from which an environment is made.
+stamp_of() { cat "$@" | sha256sum | cut -c1-16; }
 
 # make_environment FOLDER TORCHTITAN_VERSION EXTRA...
 # An environment that is up to date and has these extras is left as it is.
 make_environment() {
     local folder=$1 torchtitan=$2 torch=${TORCH_FOR[$2]} stamp extra missing=()
     shift 2
-    install_torch "$folder" "$torch" # First, so that no other package chooses a torch.
-    stamp=$(cat pyproject.toml "$CONSTRAINTS" | sha256sum | cut -c1-16)-$torchtitan
+    require_uv
+    [[ -x $folder/bin/python ]] || new_environment "$folder"
+    stamp=$(stamp_of pyproject.toml "$CONSTRAINTS")-$torchtitan-$torch
     for extra in "$@"; do
         grep -qsx "$stamp $extra" "$folder/.made" || missing+=("$extra")
     done
     [[ ${#missing[@]} -eq 0 ]] && return
-    echo "installing torchft-plus[$(IFS=,; echo "$*")] and torchtitan $torchtitan into $folder"
-    "$folder/bin/pip" install -qq --no-compile -c "$CONSTRAINTS" -e ".[$(IFS=,; echo "$*")]" "torchtitan==$torchtitan" "$torch"
+    echo "installing torchft-plus[$(IFS=,; echo "$*")], torchtitan $torchtitan and $torch into $folder"
+    install_into "$folder" -c "$CONSTRAINTS" -e ".[$(IFS=,; echo "$*")]" "torchtitan==$torchtitan" "$torch"
     "$folder/bin/python" -W ignore -c "import torchft_plus.preload, torchft_plus.titan.preload, torchtitan.models.llama3"
     printf "$stamp %s\n" "$@" >>"$folder/.made"
 }
 
 # torchtitan needs other versions of datasets and huggingface_hub than the training frameworks do.
 make_frameworks() {
-    local stamp pins=tests/constraints-frameworks.txt
-    share_oldest_torch .venv-frameworks
-    stamp=$(cat pyproject.toml $pins | sha256sum)
-    grep -qsxF "$stamp" .venv-frameworks/.made && return
-    echo "installing the training frameworks into .venv-frameworks"
-    .venv-frameworks/bin/pip install -qq --no-compile -c $pins -e ".[transformers,lightning,trl,torchrl]" "${TORCH_FOR[0.2.2]}" \
+    local folder=.venv-frameworks stamp pins=tests/constraints-frameworks.txt torch=${TORCH_FOR[0.2.2]}
+    stamp=$(stamp_of pyproject.toml $pins)-$torch
+    grep -qsxF "$stamp" $folder/.made && return
+    echo "installing the training frameworks into $folder"
+    new_environment $folder
+    install_into $folder -c $pins -e ".[transformers,lightning,trl,torchrl]" "$torch" \
         peft gymnasium deepspeed tensorboard webdataset torchdata pytest pytest-timeout pytest-xdist hypothesis
     # The tests only read OpenRLHF's source. It needs flash-attn and GPUs to run.
-    .venv-frameworks/bin/pip install -qq --no-compile --no-deps -c $pins openrlhf
     # litdata gets only what it imports. It also asks for torchvision, which would slow down every import of transformers.
-    .venv-frameworks/bin/pip install -qq --no-compile --no-deps -c $pins litdata boto3 botocore jmespath s3transfer
+    install_into $folder --no-deps -c $pins openrlhf litdata boto3 botocore jmespath s3transfer
     # Accelerate imports boto3 in every process if it finds this metadata.
-    rm -r "$(site_packages .venv-frameworks)"/boto3-*.dist-info
+    rm -r "$(site_packages $folder)"/boto3-*.dist-info
     # Otherwise each test worker would compile these at the same time.
-    .venv-frameworks/bin/python -W ignore -c "import deepspeed, lightning, litdata, torchrl.trainers, trl.trainer.sft_trainer" >/dev/null
-    echo "$stamp" >.venv-frameworks/.made
+    $folder/bin/python -W ignore -c "import deepspeed, lightning, litdata, torchrl.trainers, trl.trainer.sft_trainer" >/dev/null
+    echo "$stamp" >$folder/.made
 }
 
 # The frameworks with the torch of .venv, for which the fake CUDA is built. Both environments must exist.
 join_frameworks_and_cuda() {
     local folder=.venv-frameworks-cuda
-    [[ -x $folder/bin/python ]] || .venv/bin/python -m venv --clear --without-pip $folder
+    [[ -x $folder/bin/python ]] || new_environment $folder .venv/bin/python
     printf '%s\n' "$PWD" "$(site_packages .venv-frameworks)" "$(site_packages .venv)" >"$(site_packages $folder)/joined.pth"
 }
