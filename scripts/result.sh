@@ -7,9 +7,6 @@ source_version() {
     [[ -z $(git status --porcelain 2>/dev/null) ]] && echo "$commit" || echo "$commit with uncommitted changes"
 }
 
-# The parts of a tier cover it only if they all have one seed.
-seed_of_commit() { echo $((16#$(git rev-parse HEAD | cut -c1-7))); }
-
 # report_at_exit ARGUMENT...: print that line however the run ends. It has passed only if it calls all_passed.
 report_at_exit() {
     run_name="scripts/test $*"

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import gc
-import multiprocessing
 import os
 import sys
 
@@ -13,7 +12,7 @@ from seeding import RANDOM_SEED
 import torchft_plus.process.heap  # noqa: F401 - For hide_heap().
 from lighthouse.common import spool
 
-pytest_plugins = ["costs", "covering", "forbid_skips", "object_store", "parts", "pytester", "shared_runs"]
+pytest_plugins = ["costs", "covering", "forbid_skips", "object_store", "pytester", "shared_runs"]
 
 # No deadline: on a busy machine an example of a millisecond sometimes takes a second.
 # No database: a run must not depend on the runs before it.
@@ -35,9 +34,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # Tests read logs right after the fact, and log far more in a second than a run does.
 spool.WAIT_SHARE = 100.0
-
-# A test process has one fork server, whose imports save each of its hundreds of children four seconds.
-multiprocessing.set_forkserver_preload(["tests.fork_server_imports"])
 
 
 @pytest.fixture(autouse=True)

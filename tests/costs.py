@@ -1,42 +1,33 @@
 """Measures what each test costs, and starts the longest tests first.
 
-``--record-costs=FILE`` appends a line for each test. ``python tests/costs.py FILE`` prints that profile, and updates
-``costs.tsv`` from it. That table has the mean seconds of a test function's variants, if they take a second or more.
+``--record-costs=FILE`` appends a line for each test, with its outcome, its times and its work (see ``work_counter.py``).
+``budget.py`` judges such a record, and keeps ``costs.tsv``.
 """
 
 import contextlib
-import functools
 import json
 import os
-import re
-import statistics
 import sys
+import tempfile
+import threading
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from pathlib import Path
 
 import pytest
+import work_counter
+from budget import function_of, read_table
 
-TABLE = Path(__file__).with_name("costs.tsv")
 _UNMEASURED_S = {"long": 30.0, "e2e": 10.0, "slow": 1.0}
 _EARLY_S = 30.0
 """Shorter tests keep their order, in which those that compute alternate with those that wait."""
-
-
-def function_of(test):
-    return re.split(r"[\[@]", test)[0].removeprefix("tests/")
-
-
-@functools.cache
-def read_table():
-    """Return the seconds on the clock and of CPU time, by test function."""
-    rows = (line.split("\t") for line in TABLE.read_text().splitlines()[1:])
-    return {name: (float(clock_s), float(cpu_s)) for clock_s, cpu_s, name in rows}
+_SHORTEST_PAUSE_S = 1
+"""Shorter sleeps poll for a condition, so a slow machine has more of them."""
 
 
 def seconds_of(item):
     if row := read_table().get(function_of(item.nodeid)):
-        return row[0]
+        return row["clock_s"]
     return next((seconds for mark, seconds in _UNMEASURED_S.items() if item.get_closest_marker(mark)), 0.1)
 
 
@@ -54,26 +45,70 @@ def cpu_seconds(pid):
     return seconds
 
 
+class Recorder:
+    """The plugin of a process that runs tests."""
+
+    def __init__(self, file):
+        self._file = file
+        self._outcomes = set()
+        self._used_s = None
+        self._log = tempfile.NamedTemporaryFile("r", prefix="test-work-")  # noqa: SIM115
+        self._patches = pytest.MonkeyPatch()
+        self._patches.setenv(work_counter.VARIABLE, self._log.name)
+        self._patches.setattr(work_counter, "log", self._log.name)
+        self._patches.setattr(time, "sleep", self._counting(time.sleep))
+
+    @staticmethod
+    def _counting(sleep):
+        pid = os.getpid()
+
+        def counting_sleep(seconds):
+            is_the_test = os.getpid() == pid and threading.current_thread() is threading.main_thread()
+            if seconds >= _SHORTEST_PAUSE_S and is_the_test:
+                work_counter.note("pauses_s", seconds)
+            sleep(seconds)
+
+        return counting_sleep
+
+    def pytest_unconfigure(self):
+        self._patches.undo()
+        self._log.close()
+
+    def pytest_runtest_logreport(self, report):
+        self._outcomes.add(report.outcome)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item):
+        self._outcomes.clear()
+        began_s = time.monotonic()
+        before_s = self._used_s or cpu_seconds(os.getpid())
+        result = yield
+        self._used_s = cpu_seconds(os.getpid())
+        work = Counter()
+        for kind, amount in map(str.split, self._log.read().splitlines()):
+            work[kind] += float(amount)
+        row = {
+            "environment": Path(sys.prefix).name,
+            "test": item.nodeid,
+            "passed": self._outcomes == {"passed"},
+            "is_long": bool(item.get_closest_marker("long")),
+            "clock_s": time.monotonic() - began_s,
+            "cpu_s": max(0.0, self._used_s - before_s),
+            **{kind: work[kind] for kind in work_counter.KINDS},
+        }
+        with open(self._file, "a") as output:
+            print(json.dumps(row), file=output)
+        return result
+
+
 def pytest_addoption(parser):
-    parser.addoption("--record-costs", type=os.path.abspath, metavar="FILE", help="append each test's times")
+    parser.addoption("--record-costs", type=os.path.abspath, metavar="FILE", help="append each test's costs")
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item):
-    if not (file := item.config.getoption("record_costs")):
-        return (yield)
-    began_s = time.monotonic()
-    used_s = cpu_seconds(os.getpid())
-    result = yield
-    row = {
-        "environment": Path(sys.prefix).name,
-        "test": item.nodeid,
-        "clock_s": time.monotonic() - began_s,
-        "cpu_s": max(0.0, cpu_seconds(os.getpid()) - used_s),
-    }
-    with open(file, "a") as output:
-        print(json.dumps(row), file=output)
-    return result
+def pytest_configure(config):
+    leads_workers = config.getoption("numprocesses", None) and not hasattr(config, "workerinput")
+    if (file := config.getoption("record_costs")) and not leads_workers:
+        config.pluginmanager.register(Recorder(file))
 
 
 def _queue_of(item):
@@ -90,38 +125,3 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         seconds[_queue_of(item)] += seconds_of(item)
     items.sort(key=lambda item: -max(seconds[_queue_of(item)], _EARLY_S))
-
-
-def print_profile(rows):
-    folders = defaultdict(list)
-    for row in rows:
-        folders[row["environment"], os.path.dirname(function_of(row["test"]))].append(row)
-    print("tests  clock_s  cpu_s")
-    for name, own in [*sorted(folders.items()), (["all"], rows)]:
-        clock_s, cpu_s = (sum(row[key] for row in own) for key in ("clock_s", "cpu_s"))
-        print(f"{len(own):5} {clock_s:8.0f} {cpu_s:6.0f} ", *name)
-
-
-def _exists(function):
-    file, _, name = function.partition("::")
-    path = TABLE.parent / file
-    return path.exists() and f"def {name}(" in path.read_text()
-
-
-def update_table(rows):
-    measured = defaultdict(list)
-    for row in rows:
-        measured[function_of(row["test"])].append((row["clock_s"], row["cpu_s"]))
-    means = {name: tuple(map(statistics.mean, zip(*own, strict=True))) for name, own in measured.items()}
-    lines = [
-        f"{clock_s:.0f}\t{cpu_s:.0f}\t{name}\n"
-        for name, (clock_s, cpu_s) in sorted((read_table() | means).items())
-        if clock_s >= 1 and _exists(name)
-    ]
-    TABLE.write_text("".join(["clock_s\tcpu_s\ttest\n", *lines]))
-
-
-if __name__ == "__main__":
-    recorded = [json.loads(line) for line in Path(sys.argv[1]).read_text().splitlines()]
-    print_profile(recorded)
-    update_table(recorded)

@@ -182,6 +182,8 @@ def _run(arguments):
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__builtins__ = builtins
     sys.orig_argv = [sys.executable, *arguments]
+    if work_counter := sys.modules.get("work_counter"):
+        work_counter.note_command(arguments)
     if arguments[0] == "-m":
         sys.argv = ["-m", *arguments[2:]]
         sys.path[0] = os.getcwd()

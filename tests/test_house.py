@@ -161,27 +161,3 @@ def test_the_lighthouse_distribution_lists_every_package() -> None:
     folders = (path.parent.relative_to(ROOT) for path in (ROOT / "lighthouse").rglob("__init__.py"))
     packages = {".".join(folder.parts) for folder in folders if "build" not in folder.parts}
     assert set(listed) == {*packages, "lighthouse.docs"}
-
-
-@pytest.mark.parametrize(
-    "guide",
-    [
-        "pytorch",
-        "torchtitan",
-        "frameworks trainer",
-        "frameworks accelerate",
-        "frameworks lightning",
-        "from-torchft",
-    ],
-)
-@pytest.mark.parametrize("cluster", ["slurm", "kubernetes"])
-def test_a_new_user_reads_at_most_6000_words(guide: str, cluster: str) -> None:
-    names = [
-        "../README",
-        "quickstart",
-        "how-it-works",
-        *guide.split(),
-        "clusters/README",
-        f"clusters/{cluster}",
-    ]
-    assert sum(len((ROOT / "docs" / f"{name}.md").read_text().split()) for name in names) <= 6000

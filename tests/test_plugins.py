@@ -1,15 +1,16 @@
-"""The tests' own machinery: forks, shared runs, covering variants and costs."""
+"""The tests' own machinery: forks, ports, shared runs, covering variants and costs."""
 
 import itertools
 import json
 import os
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import forks
 import pytest
-from parts import divide
+from ports import free_port
 from shared_runs import SharedRuns
 
 SHOW = """
@@ -47,6 +48,15 @@ def test_a_server_that_cannot_import_says_why():
         forks.run([sys.executable, "-m", "this"], preload=("absent",), timeout=100)
 
 
+def test_a_port_is_given_only_once_however_late_its_server_starts():
+    port = free_port()
+    ask = [sys.executable, "-c", f"import ports; ports.free_port([{port}])"]
+    other = subprocess.run(ask, cwd=forks.ROOT / "tests", capture_output=True, text=True, timeout=100)
+    assert "is free" in other.stderr
+    with socket.socket() as server:
+        server.bind(("", port))  # Only a closed connection, which expires, would stand in its way.
+
+
 def test_a_shared_run_happens_once_unless_it_fails(tmp_path):
     folders = []
 
@@ -77,18 +87,6 @@ def test_few_variants_cover_all_combinations_and_those_of_ci_remain(pytester, si
     for places in itertools.combinations(range(3), size):
         assert len({tuple(one[place] for place in places) for one in chosen}) == 3**size
     assert len(variants(pytester, "--all-variants")) == len(variants(pytester, f"{file}::test_it")) == 27
-
-
-def test_environments_take_turns_only_at_long_end_to_end_tests(pytester):
-    pytester.makepyfile(VARIANTS.replace("covering({size})", "e2e"))
-    options = ("-p", "parts", "-o", "markers=long\ne2e")
-    first, second = (variants(pytester, *options, f"--turn={turn}/2") for turn in (1, 2))
-    assert first & second == {(one, "a", "a") for one in "abc"}
-    assert len(first | second) == 27 > max(len(first), len(second))
-
-
-def test_parts_have_equal_costs():
-    assert divide({"a": 1, "b": 6, "c": 2, "d": 3}, 2) == [{"b"}, {"a", "c", "d"}]
 
 
 def test_the_cpu_time_of_a_child_is_recorded(pytester):

@@ -7,10 +7,6 @@ on:
         description: --ci or --long
         required: true
         type: string
-      part:
-        description: K/N runs one of N parts of the tier
-        default: 1/1
-        type: string
 
 permissions:
   contents: read
@@ -33,8 +29,6 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run "$TIER" "--part=$PART"
+      - run: .ci/run "$TIER"
         env:
           TIER: ${{ inputs.tier }}
-          PART: ${{ inputs.part }}
-          TEST_SEED: ${{ github.run_number }}000 # The parts of a run must draw the same tests.

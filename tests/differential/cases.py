@@ -50,6 +50,7 @@ _TITAN_IN_LONG = {
     "titan-interleaved-sigterm": "ranks=2 parallel=interleaved fault=sigterm",
     "titan-expert-kill": "ranks=2 parallel=expert fault=kill",
     "titan-streaming-diloco": "windows=streaming",
+    "titan-two-survivors": "groups=3 accumulate=2 fault=kill",
     "titan-elastic-kill": "batch=unset fault=kill",
 }
 _OTHERS_IN_LONG = {
@@ -73,9 +74,9 @@ _OTHERS_IN_LONG = {
         "front_end=trainer ranks=2 parallel=zero1 precision=bf16 data=stream sets_epoch=True curriculum=True"
         " spelling=helper fault=kill"
     ),
-    "patched-trainer-webdataset-kill": (
-        "front_end=patched_trainer accumulate=2 workers=1 data=stream reader=webdataset asks_to_resume=False"
-        " fault=kill"
+    "patched-trainer-fsdp2-kill": (
+        "front_end=patched_trainer ranks=2 parallel=fsdp2 accumulate=2 data=stream reader=webdataset"
+        " asks_to_resume=False fault=kill"
     ),
     "trainer-wait-stock-checkpoint": "front_end=trainer data=stream batch=wait from_stock_checkpoint=True",
     "accelerate-wait-kill": (
@@ -89,6 +90,8 @@ _OTHERS_IN_LONG = {
     "patched-lightning-beside-another": (
         "front_end=patched_lightning other_job=beside asks_to_resume=False fault=time_limit"
     ),
+    "accelerate-fsdp2-kill": "front_end=accelerate ranks=2 parallel=fsdp2 fault=kill",
+    "lightning-fsdp2-kill": "front_end=lightning ranks=2 parallel=fsdp2 fault=kill",
     "fabric-kill": "front_end=fabric batch=unset curriculum=True spelling=method condition=late_rank fault=kill",
     "known-read-ahead": "data=stream curriculum=True",
     "known-autosave-of-a-stream": (

@@ -9,8 +9,11 @@ import time
 from dataclasses import dataclass
 from multiprocessing.connection import wait
 
+import work_counter
+
 _DEADLINE_S = 420
 """The longest case waits for a very late rank, an eviction and the watchdog, a minute each."""
+_SHORTEST_PAUSE_S = 2
 
 
 class Ended(Exception):
@@ -62,9 +65,12 @@ class Launch:
             if self.process.poll() is not None and not condition():
                 raise Ended
 
-    def run_for(self, seconds, hold, unless=lambda: False):
+    def run_for(self, seconds, hold, unless=None):
+        # A slow machine has more of the short waits, and of those for a condition.
+        if seconds >= _SHORTEST_PAUSE_S and unless is None:
+            work_counter.note("pauses_s", seconds)
         end = time.monotonic() + seconds
-        self.until(lambda: time.monotonic() >= end or unless(), hold)
+        self.until(lambda: time.monotonic() >= end or (unless is not None and unless()), hold)
 
     def catch(self, is_wanted):
         """Return the next report that ``is_wanted``. Its rank waits until it is released."""

@@ -22,6 +22,9 @@ def parameters():
 
 
 @pytest.mark.feature('`batch = "wait"`', *WITH_LOADERS)
+@pytest.mark.feature("FSDP2", "titan", "trainer", "accelerate", "lightning")
+@pytest.mark.feature("DeepSpeed ZeRO 0 to 3", "trainer", "accelerate")
+@pytest.mark.feature("Fabric", "lightning")
 @pytest.mark.parametrize("case", list(parameters()))
 def test_a_job_leaves_what_the_stock_job_leaves(case, player, tmp_path):
     try:

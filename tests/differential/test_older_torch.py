@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800), pyte
 CASES = {"fsdp2": "front_end=plain fault=kill ranks=2 parallel=fsdp2 accumulate=2"}
 
 
+@pytest.mark.feature("FSDP2", "plain")
 @pytest.mark.parametrize("name", CASES)
 def test_a_plain_loop_survives_a_kill(name, player, tmp_path):
     assert not player.compare(parse(CASES[name].split()), tmp_path), describe(tmp_path)

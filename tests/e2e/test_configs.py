@@ -64,6 +64,7 @@ def run_through_the_kill(file: Path, tmp_path: Path, more: str = "") -> tuple[Ev
     return summary, [one["start"] for one in restarts()], output.read_text()
 
 
+@pytest.mark.smoke
 def test_a_shipped_run_survives_its_kill(tmp_path: Path) -> None:
     _, starts, _ = run_through_the_kill(ROOT / "configs/llama3_debug_cpu.toml", tmp_path)
     assert starts == ["zygote"] and not list(tmp_path.rglob(".metadata"))

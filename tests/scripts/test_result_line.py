@@ -37,11 +37,6 @@ def shell(tmp_path):
 )
 def test_it_names_the_commit_the_seed_and_the_result(before, during, expected, status, shell):
     commit = shell("git rev-parse HEAD").stdout[:12]
-    ended = shell(f"{before}; report_at_exit --long --part=2/3; {during}; all_passed")
-    assert ended.stdout.startswith(f"scripts/test --long --part=2/3: commit {commit}{expected} after ")
+    ended = shell(f"{before}; report_at_exit --long; {during}; all_passed")
+    assert ended.stdout.startswith(f"scripts/test --long: commit {commit}{expected} after ")
     assert ended.returncode == status
-
-
-def test_the_parts_of_one_commit_share_their_seed(shell):
-    first, second, later = shell(f"seed_of_commit; seed_of_commit; {COMMIT}; seed_of_commit").stdout.split()
-    assert int(first) == int(second) != int(later)
