@@ -24,6 +24,6 @@ With the trait ``windows``, a DiLoCo or LocalSGD job is stopped and resumed twic
 must be within 1e-6 of ``jobs/outer_loop.py``, which follows the rules of docs/diloco.md in plain torch.
 
 ``cases.py`` lists what CI and ``--long`` play. At least a third of each tier's cases are TorchTitan's. ``--long`` adds three
-seeded cases, one hang and one pause of 150 s. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope, moment and
-length of a pause in virtual time. ``scripts/differential --seeds 0-2999 --pairs`` plays all pairs of values.
+seeded cases, one hang and one pause of 150 s. ``tests/simulation/test_simulated_pauses.py`` plays every cause, scope and moment
+of a pause in virtual time. ``scripts/differential --seeds 0-2999 --pairs`` plays all pairs of values.
 """
