@@ -2,6 +2,7 @@
 
 import math
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -25,6 +26,8 @@ from in_process import (
 from lighthouse.common import exit_status
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.agent.system import SYSTEM
+from torchft_plus.manager.job.resuming.loading import peers_hold_state
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import Ended
 from torchft_plus.titan.setup_errors import SetupError
 
@@ -252,6 +255,15 @@ def test_a_window_that_is_not_finite_is_dropped_with_its_moments_and_leaves_the_
 # --- catching up -------------------------------------------------------------------------------------------------------
 
 
+def wait_until_the_lighthouse_knows_of_a_commit(group):
+    """It learns of one with the group's next heartbeat."""
+    settings = job_of(group.manager).settings
+    deadline = time.monotonic() + 60
+    while not peers_hold_state(settings.lighthouse_address, settings.job_id, "another", settings.security):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
 @pytest.mark.parametrize(
     "mode",
     [f"{EMA} --fault_tolerance.weighting=tokens", CONSTANT, DILOCO],
@@ -286,6 +298,7 @@ def test_a_joiner_computes_and_logs_nothing_until_it_equals_the_other_group(job,
         training = pool.submit(first.train)
         try:
             assert has_begun.wait(60)
+            wait_until_the_lighthouse_knows_of_a_commit(first)
             joiner = job.build(10_000, *flags, groups=2, replica=1, joins=True)
             assert joiner.trainer.ft_session.relies_on_peers and not joiner.weights[-1]
             joiner.after_attempt = end_after_contribution
