@@ -36,7 +36,10 @@ def _program(arguments):
 
 def note_command(arguments):
     """Count ``python ARGUMENT...`` if it launches a job."""
+    global _is_rank
     program, command = _program(arguments)
+    if program == "fork_server.py":  # It may have inherited RANK from a test, which would hide all its ranks.
+        _is_rank = False
     if program in _TORCHRUNS or (program in _LAUNCHERS and command == "run"):
         note("jobs")
 
@@ -68,9 +71,9 @@ def watch():
     if any(isinstance(one, _TorchFinder) for one in sys.meta_path):
         return
     sys.meta_path.insert(0, _TorchFinder())
-    note_command(sys.orig_argv[1:])
     if "RANK" in os.environ:
         _note_rank()
+    note_command(sys.orig_argv[1:])
     putenv = os.putenv
 
     def putenv_and_count(name, value):
