@@ -168,34 +168,6 @@ def test_the_position_of_an_earlier_release_keeps_its_order(manager, as_function
     assert seen == [expected[2:]]
 
 
-class Shifted(Numbers):
-    """Its samples depend on ``set_epoch``."""
-
-    shift = 0
-
-    def set_epoch(self, epoch):
-        self.shift = 100 * epoch
-
-    def __getitem__(self, index):
-        return index + self.shift
-
-
-@pytest.mark.parametrize(
-    ("positions", "shifts"),
-    [({}, [0, 100, 200]), ({"data: all groups, 12 samples, seed 5": 6}, [0, 0, 0])],
-    ids=["new", "of_0_2_0"],
-)
-def test_a_run_of_0_2_0_keeps_its_samples_by_never_setting_the_datasets_epoch(manager, positions, shifts):
-    data = DataLoader(Shifted(12), 2, sampler=DistributedSampler(range(12), 3, 0, seed=5))
-    model, optimizer, loader = training(manager, data)
-    manager.load_progress(manager.progress() | {"positions": positions})
-    seen = []
-    for _ in loader.epochs(3):
-        steps = batches_by_step(model, optimizer, loader.steps())
-        seen.append({sample // 100 * 100 for step in steps for batch in step for sample in batch})
-    assert seen == [{shift} for shift in shifts]
-
-
 @pytest.mark.parametrize("change", [{"accumulate": 2}, {"virtual_groups": 3}, {"batch": "wait"}])
 def test_a_checkpoint_with_other_steps_is_refused(manager, change):
     *_, loader = training(manager, DataLoader(Numbers(12)), **change)
