@@ -22,6 +22,7 @@ from in_process import (
     sigterm,
     with_peer,
 )
+from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
 from torchft_plus.config.strict_table import ConfigError
@@ -29,6 +30,7 @@ from torchft_plus.manager.agent.system import SYSTEM
 from torchft_plus.manager.job.resuming.loading import peers_hold_state
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import Ended
+from torchft_plus.state.joiner import fsdp
 from torchft_plus.titan.setup_errors import SetupError
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
@@ -293,6 +295,12 @@ def test_a_joiner_computes_and_logs_nothing_until_it_equals_the_other_group(job,
             for group in (first, joiner):
                 group.trainer.config.training.steps = joiner.state.step + 4
 
+    def modules_of_this_thread():
+        """A real group has its process to itself. Here the joiner would reshard the other model within its forward."""
+        group = joiner if threading.current_thread() is threading.main_thread() else first
+        return [one for one in group.engine.model_parts[0].modules() if isinstance(one, FSDPModule)]
+
+    monkeypatch.setattr(fsdp, "fsdp_modules", modules_of_this_thread)
     first.after_attempt = wait_for_joiner
     with ThreadPoolExecutor(1) as pool:
         training = pool.submit(first.train)
@@ -310,6 +318,7 @@ def test_a_joiner_computes_and_logs_nothing_until_it_equals_the_other_group(job,
         except BaseException:
             first.trainer.config.training.steps = 0
             may_go_on.set()
+            training.result(60)  # Its error may be the cause.
             raise
         training.result(60)
     assert joiner.manager.positions == first.manager.positions and saved_steps() == [first.state.step]
