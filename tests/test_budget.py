@@ -49,7 +49,10 @@ def test_each_kind_of_work_is_counted_for_the_test_that_causes_it(pytester, monk
     site = pytester.mkdir("site")
     (site / "sitecustomize.py").write_text("import work_counter; work_counter.watch()")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(site), str(budget.TESTS)]))
-    pytester.runpytest("-p", "costs", "--record-costs=costs.jsonl").assert_outcomes(passed=4, failed=1)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    # In this process, the recorder of the present run would count the pause too.
+    result = pytester.runpytest_subprocess("-p", "costs", "--record-costs=costs.jsonl")
+    result.assert_outcomes(passed=4, failed=1)
     rows = [json.loads(line) for line in (pytester.path / "costs.jsonl").read_text().splitlines()]
     counted = [{kind: one[kind] for kind in KINDS if one[kind]} for one in rows]
     assert counted == [{}, {"jobs": 1}, {"ranks": 3}, {"imports": 1}, {"pauses_s": 1}]
