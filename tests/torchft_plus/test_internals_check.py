@@ -154,5 +154,6 @@ def test_the_message_recommends_the_tested_torchtitan():
 
 @pytest.mark.slow
 @pytest.mark.titan
+@pytest.mark.timeout(600)
 def test_the_installed_packages_have_every_name_and_each_rename_is_noticed():
     subprocess.run([sys.executable, "-P", Path(__file__).parents[1] / "internals_installed.py"], check=True)
