@@ -19,7 +19,7 @@ from titan_runs import shown
 from lighthouse.common.messages import Head
 from torchft_plus.manager.training.outcome import Speed, StepOutcome
 from torchft_plus.titan.metrics.curve import Curve, Row, Term
-from torchft_plus.titan.metrics.ledger import CLOCK, Ledger
+from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, Ledger
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
 from torchft_plus.titan.metrics.throughput import Throughput
 
@@ -157,3 +157,14 @@ def test_a_disk_that_hangs_and_fails_costs_no_step_and_no_point(
     curve.close()
     assert list(shown(tmp_path / "run")["loss"]) == [1, 2, 3, 4, 5]
     assert caplog.text.count("disk full") == 1
+
+
+def test_the_batches_of_a_skipped_step_count_as_lost():
+    ledger = Ledger()
+    for step, is_skipped in ((1, False), (2, True)):
+        outcome = StepOutcome(
+            Head(step, 1), applied=not is_skipped, skipped=is_skipped, contributors=1, scalars={BATCHES: 3.0}
+        )
+        ledger.commit(outcome, 1, 48.0, float(step))
+    values = ledger.values(batches_read=6)
+    assert (values["ft/skips"], values["ft/batches_lost"], ledger.tokens) == (1, 3, 48.0)

@@ -32,6 +32,7 @@ from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import Ended
 from torchft_plus.state.joiner import fsdp
 from torchft_plus.titan.setup_errors import SetupError
+from torchft_plus.titan.training.port import Layout
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 each_batch = pytest.mark.parametrize("batch", ["", CONSTANT], ids=["elastic", "constant"])
@@ -108,6 +109,12 @@ def test_the_tokens_and_the_loss_are_those_of_all_groups(job):
     assert group.manager.positions == {"1": 4} and not group.reservations()
     assert [one.outcome.total_weight for one in group.attempts] == [2 * TOKENS] * 2
     assert group.state.weights == job.train(2, micro_batches(4), groups=2, replica=1).state.weights
+
+
+def test_a_tensor_parallel_rank_reports_its_share_of_a_constant_batchs_loss(job, monkeypatch):
+    [whole] = job.train(1, CONSTANT).curve("loss")
+    monkeypatch.setattr(Layout, "loss_share", 0.5)
+    assert job.train(1, CONSTANT).curve("loss") == [pytest.approx(whole / 2)]
 
 
 @pytest.mark.parametrize(
