@@ -149,7 +149,7 @@ def test_training_continues_while_all_groups_are_cut_off_from_the_lighthouse(
     network.unplug(LIGHTHOUSE)
     cut = time.time()
     advance(cluster, GROUPS, 20)
-    until(lambda: time.time() > cut + 2 * HEARTBEAT_S, 30, "time stands still")
+    until(lambda: time.time() > cut + 2 * HEARTBEAT_S, 30, "the clock did not advance")
     advance(cluster, GROUPS, 10)
     network.heal()
     healed = time.time()
@@ -159,7 +159,7 @@ def test_training_continues_while_all_groups_are_cut_off_from_the_lighthouse(
         return len({e["replica_id"] for e in cluster.lighthouse_events("connected") if e["time"] > cut})
 
     until(lambda: back() == len(GROUPS), 60, "not all came back", cluster)
-    until(lambda: time.time() > healed + 5, 10, "time stands still")  # longer than any grace
+    until(lambda: time.time() > healed + 5, 10, "the clock did not advance")  # longer than any grace
     advance(cluster, GROUPS, 20)
     assert_all_is_well(cluster, cut, GROUPS)
     assert {group: cluster.events(group, "quorum")[-1]["quorum_id"] for group in GROUPS} == quorum_ids
