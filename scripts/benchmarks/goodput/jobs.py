@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import signal
 import sys
 import threading
 import time
 from dataclasses import asdict
 from itertools import chain
+from multiprocessing import connection
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -270,7 +270,7 @@ class _Rank:
 
     def alive(self) -> bool:
         """Whether it is running."""
-        return self._handle >= 0 and not select.select([self._handle], [], [], 0)[0]
+        return self._handle >= 0 and not connection.wait([self._handle], 0)
 
     def kill(self) -> None:
         """SIGKILL."""

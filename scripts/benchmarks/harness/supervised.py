@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import ctypes
 import os
-import select
 import signal
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from multiprocessing import connection
 from pathlib import Path
 
 from benchmarks.harness.children import Child, ChildFailed
@@ -49,7 +49,7 @@ def run(name: str, command: Sequence[str], env: Mapping[str, str], log: Path, de
     exited = open_pidfd(child.process.pid)
     try:
         # Not Popen.wait: a signal handler that raises there can leave its lock held, and the next wait then never ends.
-        select.select([exited], [], [], deadline_s)
+        connection.wait([exited], deadline_s)
     finally:
         os.close(exited)
         timed_out = child.alive
