@@ -99,4 +99,5 @@ join_frameworks_and_cuda() {
     local folder=.venv-frameworks-cuda
     [[ -x $folder/bin/python ]] || new_environment $folder .venv/bin/python
     printf '%s\n' "$PWD" "$(site_packages .venv-frameworks)" "$(site_packages .venv)" >"$(site_packages $folder)/joined.pth"
+    ln -sf "$(site_packages .venv)"/{torchgen,functorch} "$(site_packages $folder)" # These are parts of torch.
 }
