@@ -1,4 +1,4 @@
-"""A recipe for torchtitan 0.4: its debug model, cut to one narrow layer so that a step takes milliseconds."""
+"""A recipe for torchtitan 0.4 and 0.5: its debug model, cut to one narrow layer so that a step takes milliseconds."""
 
 from unittest import mock
 
@@ -35,7 +35,10 @@ def tiny_llama(tokens, layers=1):
     with narrow_layers(layers):
         config = llama3_debugmodel(tokens)
     model = narrow_rest(config.model)
-    model.local_compile_regions = []
+    if hasattr(model, "local_compile"):
+        model.local_compile.regions = []
+    else:
+        model.local_compile_regions = []
     config.loss.loss_fn.global_vocab_size = _WORDS
     config.loss.num_chunks = 2
     config.training.num_tokens_per_microbatch_per_dp_rank = tokens
