@@ -28,7 +28,7 @@ NOT_DEADLINES = {
     "torchft_plus/device/environment.py": "_WATCHDOG_MARGIN_S",
     "torchft_plus/manager/core/relay.py": "WATCHED_MS",
     "torchft_plus/manager/injected/faults.py": "CLOCK_JUMP_S",
-    "torchft_plus/manager/job/peers/meetings.py": "_BUSY_AFTER_MS",
+    "torchft_plus/manager/job/peers/meetings.py": "_BUSY_AFTER_MS _LONG_LOAD_S",
     "torchft_plus/reduce/recorded_work.py": "PATIENCE_S",
     "torchft_plus/render/slurm.py": "WARNING_S",
     "torchft_plus/state/donor/version_store.py": "_KEEPING_S",

@@ -22,7 +22,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import JobView
-from lighthouse.core.shared_work import SharedWork, Work
+from lighthouse.core.shared_work import Result, SharedWork, Work
 
 BARRIER = "barrier"
 WRITER_BARRIER = "writer"
@@ -39,6 +39,8 @@ NO_STEP_LEFT = "no step left after {step}"
 _NO_STEP_LEFT = re.compile(NO_STEP_LEFT.format(step=r"(\d{1,20})"))
 WRITER_SEEN = "writer seen"
 """In ``Attendance.reached``: the group has passed a barrier before its first step, so the writer has started."""
+LOADING = "loading"
+"""In ``Attendance.reached``: the group is loading a checkpoint. As ``waits_for``: it waits for such groups."""
 START = "start"
 """In ``Attendance.failed``: the process is exiting with an error before its first step."""
 LEAVING = "leaving"
@@ -118,7 +120,7 @@ class Answer:
     awaited: tuple[str, ...] = ()
     part: int | None = None
     """The part of ``Attendance.work`` to compute now."""
-    results: dict[int, float] = field(default_factory=dict[int, float])
+    results: dict[int, Result] = field(default_factory=dict[int, Result])
     """Those of all groups for ``Attendance.work``."""
 
 
@@ -316,6 +318,9 @@ class Board:
             for name, connection in self._connections.items()
             if connection.report.head is None and self._is_heard(name, now_ms)
         }
+        if report.waits_for == LOADING:
+            loading = tuple(name for name, other in starting.items() if LOADING in other.reached)
+            return (Verdict.WAIT if loading else Verdict.CONTINUE), loading
         if meeting.writer not in starting and not self._writer_has_passed(report, now_ms):
             since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
             # A group that has failed, or was removed from a running job, may never start again.

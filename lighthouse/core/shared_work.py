@@ -4,8 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from lighthouse.common.deadlines import storage as deadlines
+
+Result = float | str
+
+
+def result_fields(results: Mapping[int, Result]) -> dict[str, Any]:
+    """Return the fields ``results`` and ``texts`` of a message to or from the board."""
+    return {
+        "results": {part: one for part, one in results.items() if not isinstance(one, str)},
+        "texts": {part: one for part, one in results.items() if isinstance(one, str)},
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,7 +26,7 @@ class Work:
     key: str
     """Groups at one head that report the same key and number of parts do the same computation."""
     parts: int
-    results: Mapping[int, float] = field(default_factory=dict[int, float])
+    results: Mapping[int, Result] = field(default_factory=dict[int, Result])
     """The parts that the group has computed."""
 
 
@@ -26,7 +37,7 @@ class SharedWork:
         self._parts, self._began_ms = parts, now_ms
         self._owners: dict[int, str] = {}
         """The group that each part was given to last."""
-        self.results: dict[int, float] = {}
+        self.results: dict[int, Result] = {}
         """The first result of each part, so that all groups get the same numbers."""
 
     @property
@@ -35,7 +46,7 @@ class SharedWork:
         return len(self.results) == self._parts
 
     def deal(
-        self, group: str, results: Mapping[int, float], working: Collection[str], now_ms: int
+        self, group: str, results: Mapping[int, Result], working: Collection[str], now_ms: int
     ) -> int | None:
         """Record the ``results`` of ``group``, and return the part that it should compute now, if any.
 

@@ -569,7 +569,7 @@ class ReaderStatus(_message.Message):
     def __init__(self, worker: _Optional[str] = ..., name: _Optional[str] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., digest: _Optional[str] = ..., age_ms: _Optional[int] = ..., steps_behind: _Optional[int] = ..., silent_ms: _Optional[int] = ...) -> None: ...
 
 class BoardRequest(_message.Message):
-    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for", "leaving", "work", "parts", "results")
+    __slots__ = ("job_id", "process", "head", "committed", "writer", "term", "members", "barriers", "reached", "written", "failed", "waits_for", "leaving", "work", "parts", "results", "texts")
     class ResultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -577,6 +577,13 @@ class BoardRequest(_message.Message):
         key: int
         value: float
         def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    class TextsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -593,6 +600,7 @@ class BoardRequest(_message.Message):
     WORK_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    TEXTS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     process: Process
     head: Head
@@ -609,10 +617,11 @@ class BoardRequest(_message.Message):
     work: str
     parts: int
     results: _containers.ScalarMap[int, float]
-    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ..., leaving: bool = ..., work: _Optional[str] = ..., parts: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ...) -> None: ...
+    texts: _containers.ScalarMap[int, str]
+    def __init__(self, job_id: _Optional[str] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., committed: bool = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., barriers: _Optional[int] = ..., reached: _Optional[_Iterable[str]] = ..., written: _Optional[_Iterable[str]] = ..., failed: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ..., leaving: bool = ..., work: _Optional[str] = ..., parts: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ..., texts: _Optional[_Mapping[int, str]] = ...) -> None: ...
 
 class BoardReply(_message.Message):
-    __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited", "part", "results")
+    __slots__ = ("verdict", "writer", "term", "previous", "complete", "awaited", "part", "results", "texts")
     class ResultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -620,6 +629,13 @@ class BoardReply(_message.Message):
         key: int
         value: float
         def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    class TextsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     WRITER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -628,6 +644,7 @@ class BoardReply(_message.Message):
     AWAITED_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    TEXTS_FIELD_NUMBER: _ClassVar[int]
     verdict: str
     writer: str
     term: int
@@ -636,4 +653,5 @@ class BoardReply(_message.Message):
     awaited: _containers.RepeatedScalarFieldContainer[str]
     part: int
     results: _containers.ScalarMap[int, float]
-    def __init__(self, verdict: _Optional[str] = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., previous: _Optional[str] = ..., complete: bool = ..., awaited: _Optional[_Iterable[str]] = ..., part: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ...) -> None: ...
+    texts: _containers.ScalarMap[int, str]
+    def __init__(self, verdict: _Optional[str] = ..., writer: _Optional[str] = ..., term: _Optional[int] = ..., previous: _Optional[str] = ..., complete: bool = ..., awaited: _Optional[_Iterable[str]] = ..., part: _Optional[int] = ..., results: _Optional[_Mapping[int, float]] = ..., texts: _Optional[_Mapping[int, str]] = ...) -> None: ...

@@ -12,7 +12,7 @@ from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.board import LEAVING, Attendance, Board
 from lighthouse.core.interface import FinisherDisconnected, FinisherHeard, JobView
-from lighthouse.core.shared_work import Work
+from lighthouse.core.shared_work import Result, Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.guard import Context
 
@@ -62,7 +62,8 @@ class BoardService:
                 answer = board.answer(
                     report, self._view(job_id) if report.waits_for else None, self._now_ms()
                 )
-                await context.write(pb.BoardReply(**asdict(answer)).SerializeToString())
+                reply = pb.BoardReply(**asdict(answer) | result_fields(answer.results))
+                await context.write(reply.SerializeToString())
         finally:
             for board in used:
                 board.closed(stream)
@@ -99,9 +100,10 @@ def _attendance(request: pb.BoardRequest) -> Attendance:
 
 
 def _work(request: pb.BoardRequest) -> Work:
-    if not 0 < request.parts <= wire.MAX_MEMBERS or any(part >= request.parts for part in request.results):
+    results: dict[int, Result] = {**request.results, **request.texts}
+    if not 0 < request.parts <= wire.MAX_MEMBERS or any(part >= request.parts for part in results):
         raise wire.WireError(f"parts must be from 1 to {wire.MAX_MEMBERS}, and results may name only these")
-    return Work(wire.name_in(request.work, "work"), request.parts, dict(request.results))
+    return Work(wire.name_in(request.work, "work"), request.parts, results)
 
 
 def _names(values: Sequence[str], field: str) -> tuple[str, ...]:

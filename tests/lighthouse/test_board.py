@@ -10,6 +10,7 @@ from lighthouse.core.board import (
     BARRIER,
     FINISHED,
     LEAVING,
+    LOADING,
     NO_STEP_LEFT,
     OVERDUE,
     RESUMED,
@@ -424,3 +425,11 @@ def test_the_next_writer_learns_at_once_whether_a_save_is_missing(writer, verdic
     if writer.endswith("died"):
         groups.board.closed("a")
     assert groups.ask("b", writer="", waits_for=OVERDUE + "save").verdict is verdict
+
+
+def test_a_group_that_has_loaded_waits_only_for_live_groups_that_are_loading():
+    groups = Groups(head=None)
+    groups.ask("c", reached=frozenset({LOADING}))
+    assert groups.ask("b", waits_for=LOADING).awaited == ("c",)
+    groups.board.closed("c")
+    assert groups.ask("b").verdict is Verdict.CONTINUE

@@ -86,3 +86,11 @@ def test_a_group_waits_only_once_for_groups_that_hang(monkeypatch):
     groups.ask("b"), groups.ask("c")
     assert finish(Parts(3, lambda results: groups.ask("a", results))) == ([2, 0, 1], [10.0, 11.0, 12.0])
     assert set(pauses) <= {1}
+
+
+def test_a_lighthouse_that_drops_results_makes_a_group_compute_everything_once():
+    assert finish(Parts(3, lambda _: Answer(Verdict.WAIT, part=1)))[0] == [1, 0, 2]
+
+
+def test_a_group_that_must_hurry_waits_for_no_other():
+    assert Parts(2, lambda _: Answer(Verdict.WAIT), longest_s=3600).next_part(must_hurry=lambda: True) == 0

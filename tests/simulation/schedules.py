@@ -210,3 +210,20 @@ def all_pause_while_one_waits_for_another(m: pytest.MonkeyPatch) -> None:
     run.at(2_000, lambda: (_freeze(run, 0, 0, 70_000), _freeze(run, 1, 0, 70_500)))
     run.play(75_000)
     assert run.events("commit") and not run.events("fault")
+
+
+def one_group_validates_twice_as_long(m: pytest.MonkeyPatch) -> None:
+    """F103."""
+    run = Scripted(batch=CONSTANT, **STEPS)
+    run.work("validating", (10, 20), after_step=4)
+    run.play(25_000)
+    assert run.stalls_ms(0, 20_000) and not run.events("away")
+
+
+def a_group_returns_within_a_validation(m: pytest.MonkeyPatch) -> None:
+    """F104."""
+    run = Scripted(batch=CONSTANT, **STEPS)
+    run.work("validating", (45, 45), after_step=4)
+    run.once(1, "busy", lambda: run.group(1).end("killed"))
+    run.play(50_000)
+    assert run.stalls_ms(0, 45_000) and not run.events("away")

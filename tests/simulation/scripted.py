@@ -55,6 +55,17 @@ class Scripted(Simulation):
             index, "commit", lambda: setattr(self.trainer(index, rank), "hangs_in", place), step=after_step
         )
 
+    def work(self, activity: str, seconds: tuple[float, ...], after_step: int) -> None:
+        """Keep the ranks of each group at ``activity`` for that group's ``seconds``, unless those are 0."""
+
+        def begin(index: int) -> None:
+            for trainer in self.group(index).trainers if seconds[index] else ():
+                trainer.activity = activity
+                trainer.busy_ms = round(1000 * seconds[index])
+
+        for index in range(len(seconds)):
+            self.once(index, "commit", lambda index=index: begin(index), step=after_step)
+
     def events(self, kind: str, index: int | None = None) -> list[Logged]:
         return [
             one for one in self.log if one.kind == kind and (index is None or one.name == f"replica_{index}")

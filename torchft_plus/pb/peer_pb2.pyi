@@ -470,10 +470,14 @@ class PeerWaiting(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., operations: _Optional[int] = ..., group_rank: _Optional[int] = ...) -> None: ...
 
 class PeerMoving(_message.Message):
-    __slots__ = ("step",)
+    __slots__ = ("step", "work", "work_ms")
     STEP_FIELD_NUMBER: _ClassVar[int]
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    WORK_MS_FIELD_NUMBER: _ClassVar[int]
     step: int
-    def __init__(self, step: _Optional[int] = ...) -> None: ...
+    work: str
+    work_ms: int
+    def __init__(self, step: _Optional[int] = ..., work: _Optional[str] = ..., work_ms: _Optional[int] = ...) -> None: ...
 
 class PeerVote(_message.Message):
     __slots__ = ("quorum_id", "step", "round")

@@ -481,6 +481,7 @@ class Faults:
     def _save(self, group: Processes) -> None:
         """Keep one rank busy after its step, for up to three times ``timeout_ms``."""
         for trainer in self._one_of(group):
+            trainer.activity = "saving"
             trainer.busy_ms = self._world.between(self._duration())
 
     def _validate(self, group: Processes) -> None:
@@ -488,6 +489,7 @@ class Faults:
         busy_ms = self._world.between(self._duration())
         for target in self._launcher.groups.values():
             for trainer in target.trainers:
+                trainer.activity = "validating"
                 trainer.busy_ms = busy_ms + self._world.between((0, 100))
 
     def _abstain(self, group: Processes) -> None:

@@ -39,6 +39,8 @@ class Trainer:
         """One of ``HANG_PLACES``, at which the thread will hang for ever."""
         self.busy_ms = 0
         """Time spent saving or validating after the next step."""
+        self.activity = "saving"
+        """What that time is declared as. If it is empty, the time is not declared."""
         self.abstains = False
         """If True, the next step has a local error."""
         self.repeated_step = 0
@@ -86,7 +88,7 @@ class Trainer:
             self._step()
             if self.busy_ms:
                 busy_ms, self.busy_ms = self.busy_ms, 0
-                self._loop.busy("saving")
+                self._loop.busy(self.activity)
                 sleep(self._life, busy_ms)
                 use_storage(self._life)
                 self._loop.busy("")

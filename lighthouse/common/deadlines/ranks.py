@@ -62,8 +62,19 @@ REUNION = Deadline(
     "It is evicted. On Kubernetes it gets `timeout_ms` / 12 more.",
     Cost.MEMBERSHIP,
 )
+SLOWEST_GROUP = 4
+"""A group may take this many times as long as another for the same work (rule M31)."""
 BUSY_GRACE = Deadline(
-    5.0, "A group that saves or validates", "The others continue without it.", Cost.MEMBERSHIP
+    5.0,
+    "A group that saves or validates, beyond four times as long as another group took for the same",
+    "The others continue without it.",
+    Cost.MEMBERSHIP,
+)
+OTHER_LOADS = Deadline(
+    START_S / 2,
+    "The other groups to load their checkpoint, or three times the duration of one's own load if that is less",
+    "The group asks for a quorum.",
+    Cost.MEMBERSHIP,
 )
 
 BUILD = Configured(

@@ -13,6 +13,7 @@ from torchft_plus.manager.core.rank_progress import RankProgress
 from torchft_plus.manager.core.stall_watch import StallWatch
 from torchft_plus.manager.core.step_core import StepCore
 from torchft_plus.manager.core.step_limit import StepLimit
+from torchft_plus.manager.core.voting import Voting
 
 
 @mutation("M19: every rank's progress counts", "hangs")
@@ -78,3 +79,13 @@ def watching_ends_with_the_membership(m: pytest.MonkeyPatch) -> None:
 @mutation("M9: so does any other rank", schedule=schedules.a_group_with_a_hung_rank_is_asked_to_leave)
 def hung_rank_outlives_its_leader(m: pytest.MonkeyPatch) -> None:
     m.setattr(RankAgent, "_end_if_hung", lambda self, limit_ms: None)
+
+
+@mutation("M31: the others wait for a slower group", schedule=schedules.one_group_validates_twice_as_long)
+def reports_of_work_are_ignored(m: pytest.MonkeyPatch) -> None:
+    m.setattr(StallWatch, "hear_of_work", lambda self, report: None)
+
+
+@mutation("M31: a newcomer displaces no busy group", schedule=schedules.a_group_returns_within_a_validation)
+def a_newcomers_wait_counts(m: pytest.MonkeyPatch) -> None:
+    m.setattr(Voting, "only_newcomers_wait", lambda self: False)

@@ -15,6 +15,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
+from torchft_plus.manager.job.peers import meetings
 from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.manager.job.saves.storage_errors import is_storage_error
 from torchft_plus.manager.job.services import job_of
@@ -482,3 +483,26 @@ def test_a_writer_that_was_left_behind_does_not_claim_the_output(two_groups):
 
     first, second = two_groups(script, min_replicas=1, expected_replicas=2)
     assert first in ("", "replica_1") and second == "replica_1"
+
+
+def test_a_group_that_has_loaded_its_checkpoint_waits_for_a_slower_one(two_groups, monkeypatch):
+    monkeypatch.setattr(meetings, "_LONG_LOAD_S", 0)
+    monkeypatch.setattr(meetings, "SLOWEST_GROUP", 10**6)
+    both_load, has_gone_on = threading.Barrier(2), threading.Event()
+    was_left_behind = []
+
+    def script(manager, index):
+        def load(_):
+            link = job_of(manager)._meetings._link
+            while not link.attendance.reached:
+                link.ask(30)
+            link.ask(30)
+            both_load.wait(30)
+            if index:
+                was_left_behind.append(has_gone_on.wait(0.5))
+
+        job_of(manager).newest_usable(["step-1"], load)
+        has_gone_on.set()
+
+    two_groups(script)
+    assert was_left_behind == [False]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -84,6 +85,8 @@ class Attempt:
     """When data that this attempt needs was last reported to be moving, at any member."""
     awaited_ms: int | None = None
     """When a group with a gradient began to wait for this group while it is busy."""
+    excused_ms: float = -math.inf
+    """When this group was last seen to be busy with work for which the others wait (rule M31)."""
     posted: dict[int, pb.RankPosted] = field(default_factory=dict[int, pb.RankPosted])
     done: set[int] = field(default_factory=set[int])
     inspects: bool = False

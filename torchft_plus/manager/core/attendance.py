@@ -6,6 +6,7 @@ from enum import Enum, auto
 
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, SILENT, WAITING_PHASES, Progress
+from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.core.rank_progress import RankProgress
 from torchft_plus.manager.core.slow_work import COMPILING, SlowWork, StalledBatches
 from torchft_plus.pb import peer_pb2 as pb
@@ -16,7 +17,11 @@ LOOK_MS = 100
 SCRIPT_PHASE = "reduce"
 RECOVERY_PHASE = "recover"
 """The phase of a joiner that waits for one of its own ranks. Unlike in a waiting phase, it can become overdue."""
-MAX_BUSY_GRACE_MS = deadlines.BUSY_GRACE.ms
+
+
+def busy_grace_ms(timeouts: Timeouts) -> int:
+    """Return how long a busy group may keep the others waiting (rule M9)."""
+    return min(deadlines.BUSY_GRACE.ms, timeouts.timeout_ms // 4)
 
 
 class Intent(Enum):

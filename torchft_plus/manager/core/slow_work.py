@@ -14,6 +14,8 @@ class SlowWork(Enum):
     COMPILING = auto()
     STALLED_BATCH = auto()
     """The group has taken over batches of a step that had stalled. It may also hang, so it is still reported."""
+    COMMON = auto()
+    """The group is doing what the others have done too (rule M31). Outside an activity, it is still reported."""
 
 
 class StalledBatches:

@@ -6,26 +6,37 @@ suspend the limit, and moving data (M18) restarts it for a group that waits.
 
 from __future__ import annotations
 
+import math
+
+from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, SILENT, WAITING_PHASES, Progress
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.manager.core.attempt import Attempt, Phase
-from torchft_plus.manager.core.attendance import Attendance, Stopwatch
+from torchft_plus.manager.core.attendance import Attendance, Stopwatch, busy_grace_ms
+from torchft_plus.manager.core.common_work import UNNAMED, CommonWork
 from torchft_plus.manager.core.effects import Outbox
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.rank_progress import Marks
 from torchft_plus.manager.core.replica import Replica
 from torchft_plus.manager.core.slow_work import COMPILING, SlowWork
 from torchft_plus.manager.core.step_limit import StepLimit
+from torchft_plus.manager.core.voting import Voting
 from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8
+_SAVING = "saving"
+"""The one activity that a group is known to have for itself."""
 
 
 class StallWatch:
     """Learns the limit, emits ``overdue`` and ``resumed``, and decides whether the limit also applies to evictions."""
 
-    def __init__(self, member: Membership, replica: Replica, attendance: Attendance, out: Outbox) -> None:
+    def __init__(
+        self, member: Membership, replica: Replica, attendance: Attendance, voting: Voting, out: Outbox
+    ) -> None:
         self._member, self._replica, self._attendance, self._out = member, replica, attendance, out
+        self._voting = voting
+        self._common = CommonWork(voting.attempt.step)
         self._limit = StepLimit(member.group.limit_floor_ms)
         self._still = Stopwatch()
         self._step_age = Stopwatch()
@@ -49,9 +60,12 @@ class StallWatch:
     def sample(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Take a sample. Call once per heartbeat interval."""
         member, replica, ranks = self._member, self._replica, self._attendance.ranks
+        self.follow_work(timeouts, now_ms)
         self._watch_slow_work(attempt, timeouts, now_ms)
         progress = member.position().progress
-        is_in_step = self._is_in_stalled_batch() or self._attendance.is_on_its_way_back
+        is_in_step = (
+            self._is_only_in(SlowWork.STALLED_BATCH, SlowWork.COMMON) or self._attendance.is_on_its_way_back
+        )
         excused = progress.phase in (BUSY, AWAY, FINISHED) and not is_in_step
         works = not excused and progress.phase not in WAITING_PHASES
         waits = not excused and member.standing is Standing.READY and attempt.since_ms is not None
@@ -76,6 +90,57 @@ class StallWatch:
             self._overdue = (ranks.marks(), now_ms - still_ms, not ranks.working())
             self._report(progress, limit_ms)
 
+    # --- rule M31 ---
+
+    def follow_work(self, timeouts: Timeouts, now_ms: int) -> None:
+        """Note what the group is doing, and tell the others how long its earlier work in this step has taken."""
+        common, member = self._work_of_step(), self._member
+        if (name := self._present_work()) != common.running:
+            common.change_to(name, now_ms, self._least_reported_ms(common.running, timeouts))
+        if member.in_force() and member.hellos:
+            for report in common.take_reports(member.quorum.id):
+                member.send(pb.PeerFrame(moving=report))
+
+    def hear_of_work(self, report: pb.PeerMoving) -> None:
+        """Record how long some work has taken another group in the running step."""
+        self._work_of_step().hear(report)
+
+    def is_in_common_work(self, now_ms: int) -> bool:
+        """Return True if the groups that wait for this one are to keep waiting."""
+        common = self._work_of_step()
+        if common.running is None or self._attendance.ranks.silent:
+            return False
+        # A group that has just returned has skipped the work, so its wait does not show that this one is slow.
+        is_unjudged = common.running not in (UNNAMED, _SAVING) and self._voting.only_newcomers_wait()
+        return is_unjudged or common.is_in_time(now_ms)
+
+    def _work_of_step(self) -> CommonWork:
+        if self._common.step != self._voting.attempt.step:
+            self._common = CommonWork(self._voting.attempt.step)
+        return self._common
+
+    def _present_work(self) -> str | None:
+        attendance, attempt = self._attendance, self._voting.attempt
+        # The others wait for a phase in any case.
+        if attendance.phases or attendance.away or not self._replica.in_sync:
+            return None
+        if attendance.activities:
+            return attendance.activity
+        # A top-up is this group's work alone.
+        is_first_pass = attempt.phase is Phase.COMPUTING and not attempt.round
+        return UNNAMED if is_first_pass and attendance.ranks.working() else None
+
+    def _least_reported_ms(self, name: str | None, timeouts: Timeouts) -> float:
+        """Return the duration from which the slowest group could exceed its usual limit."""
+        if name != UNNAMED:
+            return busy_grace_ms(timeouts) / SLOWEST_GROUP
+        usual_ms = self._limit.usual_step_ms()
+        if usual_ms is None and self._member.group.windowed:
+            return math.inf  # A window is long by design.
+        return max(self._limit.least_ms(timeouts) / SLOWEST_GROUP, 2 * (usual_ms or 0))
+
+    # --- rule M20 ---
+
     def _watch_slow_work(self, attempt: Attempt, timeouts: Timeouts, now_ms: int) -> None:
         """Have the other groups wait for slow work, until ``busy_timeout_ms`` after its start in this step."""
         attendance = self._attendance
@@ -83,7 +148,7 @@ class StallWatch:
         # The step began up to an interval before its first sample, and a top-up may come before the next.
         if age_ms + 2 * timeouts.heartbeat_interval_ms >= self._limit.least_ms(timeouts):
             attendance.stalled_batches.step_is_late(attempt.step)
-        work = self._slow_work(attempt)
+        work = self._slow_work(attempt, now_ms)
         if work is not None:
             if self._slow_since is None or self._slow_since[0] != attempt.step:
                 self._slow_since = (attempt.step, age_ms)
@@ -94,20 +159,20 @@ class StallWatch:
         if attendance.phase_name != before:
             self._out.emit("phase", step=self._replica.head.step, name=attendance.phase_name)
 
-    def _slow_work(self, attempt: Attempt) -> SlowWork | None:
+    def _slow_work(self, attempt: Attempt, now_ms: int) -> SlowWork | None:
         ranks = self._attendance.ranks
         if any(thread.phase == COMPILING for thread in ranks.threads):
             return SlowWork.COMPILING
         computes = attempt.phase is Phase.COMPUTING and bool(ranks.working())
         if computes and not ranks.silent and self._attendance.stalled_batches.computed_in == attempt.step:
             return SlowWork.STALLED_BATCH
-        return None
+        return SlowWork.COMMON if self.is_in_common_work(now_ms) else None
 
-    def _is_in_stalled_batch(self) -> bool:
-        """Return True if nothing but such a batch keeps the group from being evicted."""
+    def _is_only_in(self, *kinds: SlowWork) -> bool:
+        """Return True if nothing but such work keeps the group from being evicted."""
         attendance = self._attendance
         is_declared = attendance.activities or attendance.phases or attendance.away
-        return attendance.slow_work is SlowWork.STALLED_BATCH and not is_declared
+        return attendance.slow_work in kinds and not is_declared
 
     def _report(self, progress: Progress, limit_ms: int) -> None:
         step, behind = self._replica.head.step, self._attendance.ranks.furthest_behind()
@@ -115,9 +180,9 @@ class StallWatch:
         reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
         is_masked = progress.phase in (BUSY, AWAY) and bool(behind)
         phase = self._attendance.ranks.threads[behind[0]].phase if is_masked else progress.phase
-        if self._is_in_stalled_batch():
+        if self._is_only_in(SlowWork.STALLED_BATCH):
             reason += ", in a batch that has stalled another group too, so it may take up to busy_timeout_ms"
-        awaited = self._is_in_stalled_batch() or self._attendance.ranks.has_rank_waiting()
+        awaited = self._is_only_in(SlowWork.STALLED_BATCH) or self._attendance.ranks.has_rank_waiting()
         self._out.emit(
             "overdue",
             step=step,

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M30 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M31 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch    the learned limit, and whether the group is overdue
@@ -35,10 +35,10 @@ from torchft_plus.manager.core.attempt import Phase, sample_interval_ms
 from torchft_plus.manager.core.attendance import (
     LEAVE_PATIENCE_MS,
     LOOK_MS,
-    MAX_BUSY_GRACE_MS,
     Attendance,
     Intent,
     Stopwatch,
+    busy_grace_ms,
 )
 from torchft_plus.manager.core.build_limit import BuildLimit
 from torchft_plus.manager.core.control_blocks import same_head
@@ -74,7 +74,7 @@ class StepCore:
         self._replica = Replica(head, disk_head, group.has_state, self._out)
         self._member = Membership(group, self._replica, self._attendance, watch, self._out)
         self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
-        self._stalls = StallWatch(self._member, self._replica, self._attendance, self._out)
+        self._stalls = StallWatch(self._member, self._replica, self._attendance, self._voting, self._out)
         self._build_limit = BuildLimit(group)
         self._last_window = LastWindow(group.stop_grace_ms)
         self._polls: dict[int, pb.RankPoll] = {}
@@ -309,12 +309,19 @@ class StepCore:
             if member.in_force():
                 self._voting.peer_gone(rank, None)
         elif member.in_force() and body == "moving":
-            if frame.moving.step == self._voting.attempt.step:
-                self._renew(now_ms)
+            self._hear_moving(frame.moving, now_ms)
         elif member.in_force():
             self._voting.receive(rank, body, frame, now_ms)
             self._answer_boundary()
         return self._advance(now_ms)
+
+    def _hear_moving(self, report: pb.PeerMoving, now_ms: int) -> None:
+        if report.step != self._voting.attempt.step:
+            return
+        if report.work_ms:
+            self._stalls.hear_of_work(report)
+        else:
+            self._renew(now_ms)
 
     def peer_lost(self, quorum_id: int, rank: int, reason: str) -> list[Effect]:
         """Handle a broken connection to the leader of replica ``rank``."""
@@ -473,6 +480,7 @@ class StepCore:
         self._attendance.set_activity(rank, report.activity)
         if self._attendance.activity != before:
             self._out.emit("busy", step=self.head.step, activity=self._attendance.activity)
+            self._stalls.follow_work(self.timeouts, now_ms)
         if report.ready:
             self._set_ready(rank)
         return self._advance(now_ms)
@@ -482,6 +490,7 @@ class StepCore:
         self._attendance.set_phase(rank, name)
         if self._attendance.phase_name != before:
             self._out.emit("phase", step=self.head.step, name=self._attendance.phase_name)
+            self._stalls.follow_work(self.timeouts, now_ms)
         self._extend_for_phase(now_ms)
         return self._out.take()
 
@@ -622,7 +631,8 @@ class StepCore:
             progress.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms
         )
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
-        awaited |= bool(self._attendance.phases and (attempt.heard.posted or attempt.heard.ended))
+        is_declared = self._attendance.phases or self._attendance.activities
+        awaited |= bool(is_declared and (attempt.heard.posted or attempt.heard.ended))
         awaited |= bool(self._attendance.ranks.silent)
         limit_ms = self._hang_limit_ms()
         # This also applies to a group that has left: a hung training thread never reads its final command.
@@ -693,9 +703,14 @@ class StepCore:
             return
         attempt, activity = self._voting.attempt, self._attendance.activity
         self._voting.watch_round()
+        if self._attendance.phases or self._stalls.is_in_common_work(now_ms):
+            attempt.awaited_ms = None  # The grace time begins afterwards (rule M31).
+            attempt.excused_ms = now_ms
+            return
         if attempt.awaited_ms is None and (attempt.heard.ended or attempt.heard.working):
             attempt.awaited_ms = now_ms
-        joiner_waits = attempt.heard.peers_wait(1, now_ms - self.timeouts.timeout_ms // 2)
+        since_ms = now_ms - self.timeouts.timeout_ms // 2
+        joiner_waits = attempt.excused_ms <= since_ms and attempt.heard.peers_wait(1, since_ms)
         if joiner_waits or _is_due(self._grace_ends_ms(), now_ms):
             self._attendance.go_away()
             self._out.emit("away", step=self.head.step, activity=activity)
@@ -705,7 +720,7 @@ class StepCore:
         since_ms = self._voting.attempt.awaited_ms
         if since_ms is None or not self._attendance.activities:
             return None
-        return since_ms + min(MAX_BUSY_GRACE_MS, self.timeouts.timeout_ms // 4)
+        return since_ms + busy_grace_ms(self.timeouts)
 
     def _set_ready(self, rank: int) -> None:
         was_away = self._attendance.away

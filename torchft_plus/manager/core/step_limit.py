@@ -64,10 +64,14 @@ class StepLimit:
 
     def least_ms(self, timeouts: Timeouts) -> int:
         """Return the limit of a warm group that has never paused. It is about the same in all groups."""
-        learned_ms = STEP_FACTOR * median_low(self._step_ms) if self._is_warm() else 0
+        learned_ms = STEP_FACTOR * (self.usual_step_ms() or 0)
         # Progress travels in heartbeats, so a shorter limit could expire between two of them.
         floor_ms = max(self._floor_ms, timeouts.heartbeat_timeout_ms, timeouts.timeout_ms // 12)
         return min(max(learned_ms, floor_ms), timeouts.timeout_ms)
+
+    def usual_step_ms(self) -> int | None:
+        """Return the median of the recent step times, or None during the warm-up."""
+        return median_low(self._step_ms) if self._is_warm() else None
 
     def _is_warm(self) -> bool:
         return self._steps >= WARM_UP_STEPS and bool(self._step_ms)

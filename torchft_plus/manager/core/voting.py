@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from lighthouse.common import exit_status
-from lighthouse.common.messages import Head, Vote
+from lighthouse.common.messages import Head, Quorum, Vote
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.manager.core import proof, spikes
 from torchft_plus.manager.core.attempt import Attempt, Phase, Round
@@ -97,6 +97,7 @@ class Voting:
         self._retries = 0
         self._nonfinite_steps = self._nonfinite_skips = 0
         """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
+        self._last_commit: tuple[Quorum, Round] | None = None
         self._begin()
 
     def _begin(self, round_: int = 0) -> None:
@@ -199,6 +200,23 @@ class Voting:
             member.send(
                 pb.PeerFrame(progress=pb.PeerProgress(step=attempt.step, round=attempt.round, watched=True))
             )
+
+    def only_newcomers_wait(self) -> bool:
+        """Return True if members wait in this attempt, and none of them has contributed to the last commit."""
+        heard, members = self.attempt.heard, self._member.quorum.members
+        ranks = {rank for rank in range(len(members)) if heard.posted >> rank & 1}
+        ranks |= {rank for rank, _ in heard.ended}
+        if not ranks or self._last_commit is None:
+            return False
+        quorum, committed = self._last_commit
+        blocks = committed.complete or []
+        contributors = {
+            quorum.members[rank].process
+            for at, block in enumerate(blocks)
+            if block.weight > 0
+            for rank in ranks_of(blocks, at)
+        }
+        return contributors.isdisjoint(members[rank].process for rank in ranks)
 
     # --- from phase to phase ---
 
@@ -656,6 +674,7 @@ class Voting:
         if summary.skip and self._replica.returned_at == self._replica.head.step:
             self._replica.returned_at = head.step  # There was no update to check.
         self._replica.advance(head)
+        self._last_commit = (self._member.quorum, attempt.heard)
         command = pb.CommitCommand(
             head=from_head(head),
             skip=summary.skip,

@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from lighthouse.common.reservations import Code, Reservation
+from lighthouse.core.board import Verdict
 from lighthouse.core.shared_work import Work
 from torchft_plus.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.manager.job.member import Member, Overridable
@@ -29,6 +30,7 @@ from torchft_plus.manager.training.outcome import StepOutcome
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+R = TypeVar("R", float, str)
 _BID = "bid for the writer's role"
 
 
@@ -81,6 +83,8 @@ class JobServices:
         """Describes the state that is known not to reach a returning group."""
         self.expected_positions: Mapping[str, int] = {}
         """The data positions of an autosave that is loaded only when the first step begins."""
+        self._part_s: dict[str, float | None] = {}
+        """How long a part of each shared computation took the last time."""
 
     # --- for front ends ---
 
@@ -115,6 +119,13 @@ class JobServices:
         with self._finishing_if_lost():
             return self.checkpoints.run(self._request(name, options), write)
 
+    @contextlib.contextmanager
+    def loading_together(self) -> Generator[None]:
+        """See ``Meetings.loading``. Call on all ranks."""
+        with self._meetings.loading():
+            yield
+        self.exchange(None)  # In a collective of the script, the wait for rank 0 could time out.
+
     def newest_usable(
         self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
     ) -> T | None:
@@ -123,7 +134,8 @@ class JobServices:
         The group then fetches the state, and never trains from its own.
         """
         try:
-            return loading.newest_usable(candidates, load, self.warn, self.exchange, describe)
+            with self.loading_together():
+                return loading.newest_usable(candidates, load, self.warn, self.exchange, describe)
         except BaseException as error:
             if not (is_failure(error) and self.rely_on_peers(str(error))):
                 raise
@@ -169,21 +181,56 @@ class JobServices:
         )
         return outcome.contributors if outcome is not None and is_between_steps else 1
 
-    def share_work(self, name: str, parts: int, compute: Callable[[int], float]) -> list[float]:
+    def share_work(
+        self,
+        name: str,
+        parts: int,
+        compute: Callable[[int], R],
+        must_hurry: Callable[[], bool] = lambda: False,
+    ) -> list[R]:
         """Return ``compute`` of each part, some of them from other groups that make this call. Call on all ranks.
 
-        This group computes the parts of any group that fails or is too slow.
+        This group computes the parts of any group that fails or is too slow. It waits for none once it ``must_hurry``.
         """
         key = self._meetings.key_of(f"{name} {self.settings.version}")
-        shared = Parts(parts, lambda results: self._meetings.report_work(Work(key, parts, results)))
+        shared = Parts(
+            parts,
+            lambda results: self._meetings.report_work(Work(key, parts, results)),
+            self._part_s.get(name),
+        )
+
+        def next_part() -> int | None:
+            # A wait must not count as work, or a hung group would be granted several times that wait (rule M31).
+            with self._manager.phase("waiting for other groups"):
+                return shared.next_part(must_hurry)
+
         try:
-            while (part := self.from_leader(shared.next_part)) is not None:
+            while (part := self.from_leader(next_part)) is not None:
                 began_s = time.monotonic()
                 result = compute(part)
                 shared.computed(part, result, time.monotonic() - began_s)
         finally:
             self._meetings.report_work(None)
+        self._part_s[name] = shared.longest_s
         return self.from_leader(lambda: shared.results)
+
+    def announce_last_output(self, name: str) -> Callable[[Callable[[], object]], None]:
+        """Announce output of the last step that is no save, and that any group could write. Call on all ranks.
+
+        Returns:
+            A function that calls its argument in the writer. The other groups wait, and one takes over if that dies.
+        """
+        key = self._meetings.key_of(name)
+        self._meetings.mark(key, "reached")
+
+        def complete(write: Callable[[], object]) -> None:
+            with self._manager.phase("waiting for the writer"):
+                if self.from_leader(lambda: self._meetings.await_save(key, lambda: None)) == Verdict.WRITE:
+                    write()
+                    self.exchange(None)
+                    self._meetings.mark(key, "written")
+
+        return complete
 
     def pass_barriers(self) -> None:
         """Call before the next step, if ``barrier`` is used between steps. It releases groups in one that the writer skips."""

@@ -48,7 +48,7 @@ class Evaluations:
     ) -> None:
         self._job = job
         self._ranks = ranks
-        self._is_asked = is_asked
+        self.is_asked = is_asked
         self._leave = leave
         self._running: _Running | None = None
 
@@ -86,7 +86,7 @@ class Evaluations:
 
     def _is_due(self, running: _Running) -> bool:
         now_s = time.monotonic()
-        if running.asked_at_s is None and self._is_asked():
+        if running.asked_at_s is None and self.is_asked():
             running.asked_at_s = now_s
         if running.asked_at_s is not None and now_s >= running.asked_at_s + deadlines.LAST_EVALUATION.s:
             return True

@@ -20,7 +20,7 @@ from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
 from lighthouse.core.board import LEAVING, REPORT_EVERY_MS, Answer, Attendance, Verdict
-from lighthouse.core.shared_work import Work
+from lighthouse.core.shared_work import Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
 from torchft_plus.manager.end import process_end
@@ -172,7 +172,7 @@ class BoardLink:
             reply.complete,
             tuple(reply.awaited),
             reply.part if reply.HasField("part") else None,
-            dict(reply.results),
+            {**reply.results, **reply.texts},
         )
         with self._changed:
             self._answered, self._answer = self._sent, answer
@@ -198,5 +198,5 @@ def _request(job_id: str, attendance: Attendance) -> pb.BoardRequest:
         leaving=head is not None and head.digest == LEAVING,
         work=work.key,
         parts=work.parts,
-        results=work.results,
+        **result_fields(work.results),
     )

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections import Counter
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
 import xxhash
 
 from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.deadlines.ranks import OTHER_LOADS, SLOWEST_GROUP
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.core.board import (
     BARRIER,
     FINISHED,
     LEAVING,
+    LOADING,
     NO_STEP_LEFT,
     OVERDUE,
     RESUMED,
@@ -41,6 +44,8 @@ _POLL_S = (0.005, 0.25)
 """The shortest and the longest pause between two questions."""
 _BUSY_AFTER_MS = 1_000
 _KEPT_SAVES = 64
+_LONG_LOAD_S = 5.0
+"""After a shorter load, the Lighthouse's own wait for the other groups is enough."""
 
 
 class Meetings:
@@ -99,6 +104,28 @@ class Meetings:
                 self._link.ask(deadlines.WRITERS_REPORT.s, **self._state())
             else:
                 self._link.update(**self._state())
+
+    @contextmanager
+    def loading(self) -> Generator[None]:
+        """Wrap the load of a checkpoint. Afterwards, wait for the groups that are still loading theirs (rule M31)."""
+        if (link := self._link) is None or not self.is_before_first_step:
+            yield
+            return
+        began_s = time.monotonic()
+        report = self._state() | {"reached": frozenset([*self._marks, LOADING])}
+        timer = threading.Timer(_LONG_LOAD_S, link.update, kwargs=report)
+        timer.start()
+        try:
+            yield
+            if LOADING in link.attendance.reached:
+                patience_s = min((SLOWEST_GROUP - 1) * (time.monotonic() - began_s), OTHER_LOADS.s)
+                logger.info("waiting up to %.0f s for the groups that are still loading", patience_s)
+                self._ask_until(LOADING, time.monotonic() + patience_s, _POLL_S[1])
+        finally:
+            timer.cancel()
+            timer.join(deadlines.BOARD_THREAD.s)
+            if link.is_open:
+                link.update(**self._state())
 
     def key_of(self, name: str) -> str:
         """Return the key of the next save called ``name``. All groups that make the same calls get the same keys."""
@@ -217,7 +244,7 @@ class Meetings:
         self.attend(wait=False)
         return answer is None or answer.verdict is not Verdict.RELIEVED
 
-    def _ask_until(self, what: str, end_s: float) -> Answer | None:
+    def _ask_until(self, what: str, end_s: float, pause_s: float = _POLL_S[1] / 10) -> Answer | None:
         """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
         assert self._link is not None
         limit_s = deadlines.OTHER_LEAVERS.s
@@ -225,7 +252,7 @@ class Meetings:
             self._adopt(answer)
             if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
                 break
-            time.sleep(_POLL_S[1] / 10)
+            time.sleep(pause_s)
         return answer
 
     def report_work(self, work: Work | None) -> Answer | None:

@@ -14,6 +14,13 @@ from torchft_plus.manager.job.peers.role import Role
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 
 
+def meetings_without_manager(settings: Settings) -> Meetings:
+    """Return a rank's access to the board, for the time before it creates its Manager."""
+    emit = partial(exit_report.emit_after_shutdown, settings)
+    timeouts = SharedTimeouts(settings.timeouts)
+    return Meetings(settings, timeouts, Role(settings.replica_id), emit, contextlib.nullcontext)
+
+
 class Prelude:
     """The barriers of one process before its first step. The board counts them together with those of the Manager."""
 
@@ -65,10 +72,7 @@ class Prelude:
         if os.environ.get("RANK") != "0":
             return None
         if self._own is None:
-            settings = Settings.resolve(min_replica_size=1)
-            emit = partial(exit_report.emit_after_shutdown, settings)
-            timeouts, role = SharedTimeouts(settings.timeouts), Role(settings.replica_id)
-            self._own = Meetings(settings, timeouts, role, emit, contextlib.nullcontext)
+            self._own = meetings_without_manager(Settings.resolve(min_replica_size=1))
             self._pid = os.getpid()
         return self._own
 

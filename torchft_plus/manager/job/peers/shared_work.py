@@ -6,11 +6,12 @@ import time
 from collections.abc import Callable, Mapping
 
 from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.core.board import Answer, Verdict
+from lighthouse.core.shared_work import Result
 
-_POLL_S = 0.02
-_SLOWER = 3.0
-"""Another group's part may take this many times as long as the longest of our own."""
+_POLL_S = (0.02, 0.25)
+"""The shortest and the longest pause between two questions."""
 
 
 class Parts:
@@ -19,35 +20,46 @@ class Parts:
     Args:
         count: the number of parts.
         ask: reports this group's results to the Lighthouse, and returns its answer, or None if there is none.
+        longest_s: how long a part of the last such computation took, if that is known.
     """
 
-    def __init__(self, count: int, ask: Callable[[Mapping[int, float]], Answer | None]) -> None:
+    def __init__(
+        self, count: int, ask: Callable[[Mapping[int, Result]], Answer | None], longest_s: float | None = None
+    ) -> None:
         self._count, self._ask = count, ask
-        self._own: dict[int, float] = {}
-        self._others: dict[int, float] = {}
-        self._longest_s: float | None = None
+        self._own: dict[int, Result] = {}
+        self._others: dict[int, Result] = {}
+        self.longest_s = longest_s
         self._is_patient = True
 
     @property
-    def results(self) -> list[float]:
+    def results(self) -> list[Result]:
         """The result of each part, once ``next_part`` has returned None."""
         known = self._own | self._others
         return [known[part] for part in range(self._count)]
 
-    def computed(self, part: int, result: float, seconds: float) -> None:
+    def computed(self, part: int, result: Result, seconds: float) -> None:
         """Record the result of a part."""
-        self._own[part], self._longest_s = result, max(seconds, self._longest_s or 0.0)
+        self.longest_s = max(seconds, self.longest_s or 0.0) if self._own else seconds
+        self._own[part] = result
 
-    def next_part(self) -> int | None:
+    def next_part(self, must_hurry: Callable[[], bool] = lambda: False) -> int | None:
         """Return the part to compute now, or wait for the other groups and return None."""
-        # A group without a part does not know how long one takes, so it soon computes one.
-        end_s = time.monotonic() + _SLOWER * (self._longest_s or 0.0) + deadlines.OTHER_PARTS.s
+        # A group that has never had a part does not know how long one takes, so it soon computes one.
+        patience_s = (SLOWEST_GROUP - 1) * (self.longest_s or 0.0) + deadlines.OTHER_PARTS.s
+        began_s = last_result_s = time.monotonic()
         while (answer := self._ask(dict(self._own))) is not None:
+            now_s = time.monotonic()
+            if answer.results.keys() - self._others.keys():
+                last_result_s = now_s  # That group may begin the part of an absent one now.
             self._others.update(answer.results)
+            if answer.part in self._own:
+                break  # A Lighthouse of release 0.5.0 drops results that are texts.
             if answer.part is not None:
                 return answer.part
-            if answer.verdict is not Verdict.WAIT or not self._is_patient or time.monotonic() >= end_s:
+            is_overdue = now_s - last_result_s >= patience_s
+            if answer.verdict is not Verdict.WAIT or not self._is_patient or is_overdue or must_hurry():
                 break
-            time.sleep(_POLL_S)
-        self._is_patient = self._longest_s is None
+            time.sleep(min(max(_POLL_S[0], (now_s - began_s) / 20), _POLL_S[1]))
+        self._is_patient = self.longest_s is None
         return next((part for part in range(self._count) if part not in self._own | self._others), None)

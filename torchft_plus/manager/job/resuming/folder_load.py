@@ -176,7 +176,8 @@ class Search:
                     raise
                 raise CheckpointMismatch(f"{error}. The newer {describe(first)} is damaged") from error
 
-        path = loading.newest_usable(files, verify, self._job.warn, self._job.exchange, describe)
+        with self._job.loading_together():
+            path = loading.newest_usable(files, verify, self._job.warn, self._job.exchange, describe)
         self.damaged = list(files)[: list(files).index(str(path))]
         return verified[0]
 
