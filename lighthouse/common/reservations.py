@@ -107,6 +107,7 @@ class Code(StrEnum):
     GROUP_KEPT_OUT = "group_kept_out"
     UPDATE_NOT_APPLIED = "update_not_applied"
     FAULT_NOT_INJECTED = "fault_not_injected"
+    VALIDATION_DIFFERS = "validation_differs"
 
     UNKNOWN = "unknown"
     """Never raised. Another release has stored the reservation without a code, or with one that is not listed here."""
@@ -135,6 +136,7 @@ _CONCERNS = {
     Code.GROUP_KEPT_OUT: Concern.TIME,
     Code.UPDATE_NOT_APPLIED: Concern.TIME,
     Code.FAULT_NOT_INJECTED: Concern.TIME,
+    Code.VALIDATION_DIFFERS: Concern.TIME,
     Code.UNKNOWN: Concern.UNKNOWN,
 }
 

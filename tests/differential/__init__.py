@@ -7,10 +7,13 @@ Our run has two or three groups and the default timeouts, on CPUs, the fake CUDA
 because our random numbers differ from the stock job's. These are the checks:
 
 - ``verdict``: No healthy group is doubted, but one that returns while its peer is paused may be reported as unchecked. If
-  TorchTitan without ``batch`` loses a group, a reservation names that key, in place of ``weights`` and ``samples``.
+  TorchTitan without ``batch`` loses a group, a reservation names that key, in place of ``weights``, ``curves`` and ``samples``.
 - ``weights``: Each saved model has the stock job's tensors, within 1e-5 in float32 and 0.01 in bf16. DeepSpeed's partitions
   are not read. A layer that counts the samples of each step (``jobs/tally.py``) must also agree within 5 % of each value.
 - ``files``: The names are the stock job's, apart from numbers of ranks, our metadata, and the checkpoint of a stop.
+- ``curves``: Under TorchTitan, TensorBoard has each of the stock job's points. Except for times and memory, the values agree
+  within ten times the weights' tolerance, as a share of the value.
+- ``dumps``: TorchTitan's traces, logs and config have the stock job's names, and each trace is of the step in its name.
 - ``others``: The files of another run are as the stock job leaves them, byte for byte. A second job is judged like the first.
 - ``samples``: By the script's own trace, each of the stock job's batches is computed in its step.
 - ``steps``: No step is trained again, except those since the last checkpoint after a total loss.

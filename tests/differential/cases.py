@@ -8,10 +8,11 @@ from differential.traits import parse
 
 _TITAN_IN_CI = {
     "titan-fsdp2-rccl-kill": "ranks=2 parallel=fsdp2 precision=bf16 accumulate=2 device=cuda rocm=True fault=kill",
-    "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True fault=kill",
-    "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute fault=kill",
-    "titan-context-kill": "ranks=2 parallel=context fault=kill",
+    "titan-tensor-rccl-kill": "ranks=2 parallel=tensor device=cuda rocm=True validates=True fault=kill",
+    "titan-pipeline-kill": "ranks=2 parallel=pipeline hook=attribute validates=True fault=kill",
+    "titan-context-kill": "ranks=2 parallel=context validates=True fault=kill",
     "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
+    "titan-two-survivors": "groups=3 accumulate=2 validates=True fault=kill",
     "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
     "titan-elastic-total-loss": "data=stream lora=True batch=unset other_files=True fault=total_loss",
 }
@@ -48,9 +49,9 @@ _TITAN_IN_LONG = {
         "ranks=2 parallel=fsdp2 device=cuda rounds_attention=True clears_output=True fault=kill"
     ),
     "titan-interleaved-sigterm": "ranks=2 parallel=interleaved fault=sigterm",
-    "titan-expert-kill": "ranks=2 parallel=expert fault=kill",
+    "titan-expert-kill": "ranks=2 parallel=expert validates=True fault=kill",
     "titan-streaming-diloco": "windows=streaming",
-    "titan-two-survivors": "groups=3 accumulate=2 fault=kill",
+    "titan-kill-in-the-last-validation": "validates=True near_the_end=True fault=kill",
     "titan-elastic-kill": "batch=unset fault=kill",
 }
 _OTHERS_IN_LONG = {

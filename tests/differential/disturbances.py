@@ -8,7 +8,7 @@ import os
 import signal
 from pathlib import Path
 
-from differential.jobs import SAVE_EVERY, STEPS, STOP_IN_TIME, STOP_WITHOUT_TIME
+from differential.jobs import SAVE_EVERY, STEPS, STOP_IN_TIME, STOP_WITHOUT_TIME, VALIDATED
 from differential.jobs.outer_loop import LAST_SAVE_BEFORE_LOSS
 from lighthouse import cli
 
@@ -135,6 +135,9 @@ def _sit_out(launch, case):
 
 def kill(launch, case, group=0):
     """Group 0 is the first writer."""
+    if case.near_the_end and case.validates:
+        os.kill(_catch_in_validation(launch, group, STEPS).pid, signal.SIGKILL)
+        return
     if case.near_the_end:
         _kill_near_the_end(launch, case)
         return
@@ -146,7 +149,8 @@ def kill(launch, case, group=0):
 
 
 def _kill_and_restart(launch, case, group):
-    victim = _catch(launch, group, rank=group % case.ranks)
+    rank = group % case.ranks
+    victim = _catch_in_validation(launch, group) if case.validates else _catch(launch, group, rank)
     starts = _starts(launch, group)
     os.kill(victim.pid, signal.SIGKILL)
     # The other group finishes the victim's step and one more, and then waits for the restart.
@@ -287,6 +291,19 @@ def _catch(launch, group, rank):
             (one.group, one.rank) == (group, rank) and one.step >= first and one.step % SAVE_EVERY != 1
         )
     )
+
+
+def _catch_in_validation(launch, group, step=_FIRST_STEP):
+    """The other groups are held, because they would take the part of a group that is late."""
+
+    def validates(report):
+        return report.step >= step and report.samples[0] == VALIDATED
+
+    def is_victim(report):
+        return report.group == group and validates(report)
+
+    launch.until(lambda: any(map(is_victim, launch.reports)), hold=validates)
+    return launch.catch(is_victim)
 
 
 @contextlib.contextmanager

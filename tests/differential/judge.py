@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import signal
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ _STATUSES = {
 }
 """Those of docs/configuration.md, for each launch."""
 _DOUBTS = {"proof_untested", "proof_noisy", "proof_drifts", "proof_near", "proof_disputed"}
+_MEASURED = re.compile(r"memory/|time_metrics/|throughput|tflops|mfu")
 _OUR_FILES = re.compile(r"(.*/)?torchft_plus[^/]*")
 
 
@@ -58,7 +60,7 @@ def judge(case, stock, ours):
     assert {one.step for one in stock.batches} == set(range(1, STEPS + 1)), (
         "the stock job's trace is incomplete"
     )
-    waived = (samples, weights) if case.shortens_steps() else ()
+    waived = (samples, weights, curves) if case.shortens_steps() else ()
     found = {check.__name__: check(case, stock, ours) for check in CHECKS if check not in waived}
     return {name: text for name, text in found.items() if text}
 
@@ -113,6 +115,8 @@ def restarts(case, stock, ours):
     expected = by_fault.get(case.fault, 0) + case.has(moment="recovery")
     if case.windows != "none":
         expected = case.groups
+    if case.near_the_end and case.validates and not count:
+        return None  # The run may end before the restart.
     if case.has(pause_s=150, paused="one_rank") and count == expected + 1:
         return None
     return count != expected and f"groups were restarted {count} times instead of {expected}"
@@ -155,6 +159,42 @@ def files(case, stock, ours):
             if not re.match(rf"(\.torchft_plus/left-\d+/)?\w+[-=]({step}|{step - 1})\b", name)
         }
     return (extra or theirs - own) and f"missing: {sorted(theirs - own)}; extra: {sorted(extra)}"
+
+
+def dumps(case, stock, ours):
+    """TorchTitan's further files have the stock job's names. A group has no trace of a step that it has missed."""
+    if not case.validates:
+        return None
+    folder = ours.output.parent / "dump"
+    theirs = outputs.dumped_names(stock.output.parent / "dump")
+    own = outputs.dumped_names(folder)
+    extra = {name for name in own - theirs if not re.fullmatch(r"replica_\d/config.json", name)}
+    missing = theirs - own
+    missed = {name for name in missing if f"iteration_{STEPS if case.near_the_end else STEPS // 2}/" in name}
+    if case.fault == "kill" and len(missed) <= case.ranks:
+        missing -= missed
+    traces = folder.glob("profiling/traces/*/*")
+    misnamed = [one for one in traces if one.parent.name != f"iteration_{outputs.traced_step(one)}"]
+    return (
+        extra or missing or misnamed
+    ) and f"missing: {missing}; extra: {extra}; of another step: {misnamed}"
+
+
+def curves(case, stock, ours):
+    """Each of the stock job's points exists, and has its value unless it measures the machine."""
+    if not (stock.output.parent / "dump/tb").exists():
+        assert not case.validates, "the stock job has logged nothing"
+        return None
+    theirs, own = (outputs.curves(run.output.parent / "dump") for run in (stock, ours))
+    wrong = {}
+    for (tag, step), value in theirs.items():
+        if (tag, step) not in own:
+            wrong.setdefault(tag, f"{tag} lacks step {step}")
+        elif not (
+            _MEASURED.search(tag) or math.isclose(own[tag, step], value, rel_tol=10 * _tolerance(case))
+        ):
+            wrong.setdefault(tag, f"{tag} is {own[tag, step]} instead of {value} in step {step}")
+    return ", ".join(wrong.values())
 
 
 def others(case, stock, ours):
@@ -221,4 +261,4 @@ def _layout(tensors):
     return {(name, tuple(one.shape), str(one.dtype)) for name, one in tensors.items()}
 
 
-CHECKS = (status, verdict, recovery, restarts, steps, samples, files, others, weights)
+CHECKS = (status, verdict, recovery, restarts, steps, samples, files, dumps, curves, others, weights)

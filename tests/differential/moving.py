@@ -28,5 +28,13 @@ def compare_resumed(player, case, folder):
     assert {one.step for one in stock.batches} == set(range(STEP + 1, STEPS + 1)), (
         "the stock job did not resume"
     )
-    checks = (judge.status, judge.recovery, judge.restarts, judge.samples, judge.files, judge.weights)
+    checks = (
+        judge.status,
+        judge.recovery,
+        judge.restarts,
+        judge.samples,
+        judge.files,
+        judge.curves,
+        judge.weights,
+    )
     return {check.__name__: text for check in checks if (text := check(case, stock, ours))}

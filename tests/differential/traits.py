@@ -93,12 +93,14 @@ class Case:
     """The fake devices act as AMD's, with RCCL."""
     audits: bool = _trait(False, True, of_stock_job=False)
     """The groups audit each other, and share the states of their readers, in every second step."""
+    validates: bool = _trait(False, True)
+    """TorchTitan validates, and writes its structured log, its config and on CPUs its traces. A kill strikes a validation."""
     windows: str = _trait("none", "diloco", "streaming", "local_sgd")
     """The job is stopped twice and then loses all groups, and ``jobs/outer_loop.py`` is its oracle. No seed draws this."""
     from_stock_checkpoint: bool = _trait(False, True, of_stock_job=False)
     """Both jobs resume from a checkpoint of the stock job: see ``moving.py``. No seed draws this."""
     near_the_end: bool = _trait(False, True, of_stock_job=False)
-    """The killed group is admitted again at the end of the last step. No seed draws this."""
+    """The killed group is admitted again at the end of the last step, or dies in the last validation. No seed draws this."""
     rounds_attention: bool = _trait(False, True)
     """A float32 job on a GPU keeps TorchTitan's own attention, which rounds to bf16. No seed draws this."""
     variant: str = _trait(*VARIANTS)
@@ -266,6 +268,18 @@ _NEEDS = [
     ({"other_job": "before"}, {"asks_to_resume": False}),
     ({"rocm": True}, {"device": "cuda", "front_end": ("plain", "titan")}),
     ({"audits": True}, {"front_end": "titan", "batch": "constant", "hidden_state": False}),
+    # The other disturbances would take a validation's batch for a step's.
+    (
+        {"validates": True},
+        {
+            "front_end": "titan",
+            "condition": "none",
+            "fault": ("none", "kill"),
+            "hidden_state": False,
+            "other_job": "none",
+            "clears_output": False,
+        },
+    ),
     # The oracle knows only these traits. DiLoCo promises no result for a sync that lacks a group.
     (
         {"windows": VALUES["windows"][1:]},

@@ -149,6 +149,8 @@ class ConstantBatch(Generic[B]):
         """The committed positions when the running step began."""
         self._counted: list[B] = []
         """The micro-batches of the running step whose gradients count."""
+        self._counts_for: int | None = None
+        """The virtual group of the running micro-batch, or None if its gradient does not count."""
         self._batches_computed = 0
         self._draws_on_host = False
         """A forward was seen to use a generator from which a loader that opens in the background may draw too."""
@@ -213,6 +215,7 @@ class ConstantBatch(Generic[B]):
             self._draws_on_host or self._opener.running
         )
         before = host_states() if is_watched else None
+        self._counts_for = step._virtual_group if step.counts else None
         loss = self._backward(batch, tokens or 1.0).detach().sum()
         self._draws_on_host |= is_watched and before != host_states()
         step.add_loss(loss.double() * tokens * self._loss_share)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,7 @@ from torchft_plus.titan.config import TitanConfig
 
 if TYPE_CHECKING:
     from torchft_plus.manager.manager import Manager
+    from torchft_plus.manager.settings import Settings
     from torchft_plus.reduce.reducer import GradientReducer, WireOptions
 
 
@@ -51,8 +53,32 @@ def connect(config: TitanConfig) -> Manager:
     Raises:
         SettingsError: torchrun's environment is missing.
     """
-    from torchft_plus.manager.settings import Settings, SettingsError
+    from torchft_plus.manager.settings import SettingsError
     from torchft_plus.titan.training.manager import TitanManager
+
+    settings = _settings(config)
+    try:
+        chosen = backend(config.fault_tolerance.process_group)
+    except ValueError as error:
+        raise SettingsError(str(error)) from error
+    return TitanManager(chosen, settings, config.replica_index, config.group_size)
+
+
+@contextmanager
+def loading_together(config: TitanConfig) -> Generator[None]:
+    """Like ``Meetings.loading``. torchtitan loads its checkpoint before there is a Manager."""
+    from torchft_plus.manager.job.peers.prelude import meetings_without_manager
+
+    meetings = meetings_without_manager(_settings(config))
+    try:
+        with meetings.loading():
+            yield
+    finally:
+        meetings.close(script_ended=False)
+
+
+def _settings(config: TitanConfig) -> Settings:
+    from torchft_plus.manager.settings import Settings
 
     table = config.fault_tolerance
     # These are set afterwards, because the run file's warning about them has been printed already.
@@ -65,11 +91,7 @@ def connect(config: TitanConfig) -> Manager:
         may_run_alone=False,
         **table.options() | dict.fromkeys(old),
     )
-    try:
-        chosen = backend(table.process_group)
-    except ValueError as error:
-        raise SettingsError(str(error)) from error
-    return TitanManager(chosen, replace(settings, **old), config.replica_index, config.group_size)
+    return replace(settings, **old)
 
 
 def peers_hold_state(config: TitanConfig) -> bool:

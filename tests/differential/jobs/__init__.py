@@ -5,6 +5,9 @@ WIDTH = 8
 EPOCHS = 3
 STEPS = 30
 SAVE_EVERY = 6
+VALIDATE_EVERY = 5
+VALIDATED = -1
+"""Precedes the samples in the report of a validation's batch."""
 BEST_STEP = 18
 HOOK_STEP = 2
 CURRICULUM_STEP = 3

@@ -31,6 +31,7 @@ from torch.nn.attention import varlen
 from torchtitan.components import data
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data.text_datasets import TextProcessor
+from torchtitan.components.validator import Validator
 from torchtitan.config.transform import ContextParallelTransform, LoRATransform, apply_transforms
 from torchtitan.models.base.sharding import ShardingConfig
 from torchtitan.models.common.attention import VarlenInnerAttention
@@ -41,7 +42,7 @@ from torchtitan.models.common.linear import Linear
 from torchtitan.models.deepseek_v3 import flavors as deepseek
 from torchtitan.training_engine import TrainingEngine
 
-from differential.jobs import HOOK_STEP, SAVE_EVERY, STEPS, tally
+from differential.jobs import HOOK_STEP, SAVE_EVERY, STEPS, VALIDATE_EVERY, VALIDATED, tally
 
 _TOKENS = 16
 _PIPELINES = {
@@ -137,7 +138,15 @@ def make_config(job):
     optimizer.lr = 0.01
     optimizer.eps = 0.01  # See ``recipe.EPSILON``.
     config.checkpointer = CheckpointManager.Config(folder=str(job.output), interval=SAVE_EVERY)
-    config.metrics.log_freq = SAVE_EVERY
+    config.metrics.log_freq = SAVE_EVERY if job.counts_work else 1
+    config.metrics.enable_tensorboard = case.windows == "none" and not job.counts_work
+    if case.validates:
+        config.validator = Validator.Config(freq=VALIDATE_EVERY, steps=2, dataloader=config.dataloader)
+        config.debug.enable_structured_logging = True
+        config.debug.save_config_file = "config.json"
+        config.profiler.enable_profiling = job.on_cpu
+        config.profiler.profile_freq = STEPS // 2
+        config.profiler.profiler_warmup = 1
     transforms = []
     if case.parallel == "context":
         # The other kernels gather keys and values for flex attention, which needs triton and a real GPU.
@@ -151,11 +160,21 @@ def make_config(job):
 def add_hooks(job):
     forward_backward = TrainingEngine.forward_backward
     optim_step = TrainingEngine.optim_step
+    validate = Validator.validate
 
     def reporting(engine, *, microbatch_groups, **named):
         for batch in itertools.chain.from_iterable(microbatch_groups):
             job.report(engine.num_completed_steps + 1, batch.input.tolist())
         return forward_backward(engine, microbatch_groups=microbatch_groups, **named)
+
+    def reporting_validation(validator, model_parts, step):
+        def computing(model_parts, prepared):
+            for _, labels, _ in prepared:
+                job.report(step, [VALIDATED, *labels.tolist()])
+            return Validator._validate_body(validator, model_parts, prepared)
+
+        validator._validate_body = computing
+        validate(validator, model_parts, step)
 
     def changing_once(engine):
         norm = optim_step(engine)
@@ -170,6 +189,7 @@ def add_hooks(job):
 
     TrainingEngine.forward_backward = reporting
     TrainingEngine.optim_step = changing_once
+    Validator.validate = reporting_validation
 
 
 class AddToLoss(torch.autograd.Function):

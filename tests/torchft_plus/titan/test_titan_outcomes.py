@@ -79,7 +79,7 @@ def test_committed_steps_are_the_stock_trainers_and_refused_ones_change_nothing(
         (one.after, one.batches) for one in stock.attempts
     ]
     assert (validated, saved, lowered) == ([2, 4, 5], [2, 4, 5], [2])
-    for name in ("step", "loss", "norm", "n_tokens_seen", "computed"):
+    for name in ("step", "loss", "largest", "norm", "n_tokens_seen", "computed"):
         assert group.curve(name) == pytest.approx(stock.curve(name), rel=1e-5), name
     assert (group.curve("ft/refusals"), group.curve("ft/batches_lost")) == ([1, 2, 2], [0, 0, 0])
     assert group.manager.positions == {"0": 6} and not group.reservations()
@@ -104,7 +104,7 @@ def test_the_tokens_and_the_loss_are_those_of_all_groups(job):
     flags = ("--fault_tolerance.lr_scale=linear", "--fault_tolerance.weighting=tokens", micro_batches(4))
     group = with_peer(job.build(2, *flags, groups=2, replica=1), loss=20.0, tokens=100.0).train()
     own = [one.outcome.scalars["loss"] for one in group.attempts]
-    assert group.curve("loss") == group.curve("largest") == [(loss + 20) / 2 for loss in own]
+    assert group.curve("loss") == [(loss + 20) / 2 for loss in own]
     assert group.curve("n_tokens_seen") == [2 * TOKENS + 100, 4 * TOKENS + 200]
     assert group.manager.positions == {"1": 4} and not group.reservations()
     assert [one.outcome.total_weight for one in group.attempts] == [2 * TOKENS] * 2

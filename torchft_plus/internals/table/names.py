@@ -687,7 +687,7 @@ INTERFACES = (
                 since=(0, 5),
             ),
             Names("torchtitan.config:TrainingConfig", uses="disable_accelerator_graphs", since=(0, 5)),
-            Names("torchtitan.components.loss", has="loss_metric_reduce_op", since=(0, 5)),
+            Names("torchtitan.components.loss", has="combine_loss_metrics", since=(0, 5)),
             Names("torchtitan.training_engine", has="ForwardBackwardResult(num_flops)", since=(0, 5)),
             Names("torchtitan.training_engine:TrainingEngine", uses="flops_estimator", since=(0, 5)),
         ),

@@ -149,7 +149,7 @@ LASTING_PATCHES = (
         " that wait for the vote or for the writer's role. Their classes stay as they are.",
         if_wrong="An update, a save or a log line would happen for a step that was not committed.",
         files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py"
-        " titan/v04/port_0_5.py",
+        " titan/v04/port_0_5.py titan/stock/validator.py",
         names=(
             Names("torchtitan.components.checkpoint:CheckpointManager", has="load save", before=(0, 3)),
             Names("torchtitan.components.checkpointer:BaseCheckpointManager", has="load save", since=(0, 4)),
@@ -519,7 +519,7 @@ SCOPED_PATCHES = (
         marks="__class__ _raw_saved_other",
     ),
     Entry(
-        "During a warm-up, a further micro-batch, a validation, a save or a load, the trainer's own objects skip"
+        "During a warm-up, a further micro-batch, a save or a load, the trainer's own objects skip"
         " what must happen only once, or get other settings.",
         if_wrong="Gradients would be cleared within a step, or a checkpoint would be skipped or pruned.",
         files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py",
@@ -536,7 +536,41 @@ SCOPED_PATCHES = (
             Names("torchtitan.trainer:Trainer", has="forward_backward_step", since=(0, 3), before=(0, 4)),
         ),
         checked_by=(Feature.TITAN,),
-        marks="step metrics_processor",
+        marks="step",
+    ),
+    Entry(
+        "The validator gets a subclass that runs the stock `validate` for each virtual group, with that group's"
+        " ranks, and logs once.",
+        if_wrong="All groups would validate with the same batches.",
+        files="titan/stock/validator.py",
+        names=(
+            Names("torchtitan.components.validate", has="build_text_validation_dataloader", before=(0, 3)),
+            Names(
+                "torchtitan.components.validate:Validator",
+                uses="dl_config dp_rank dp_world_size",
+                since=(0, 3),
+                before=(0, 4),
+            ),
+            Names(
+                "torchtitan.components.validator:Validator",
+                uses="dl_config dp_rank dp_world_size metrics_processor",
+                since=(0, 4),
+            ),
+        ),
+        checked_by=(Feature.TITAN,),
+        marks="__class__ __setattr__() _compute()",
+    ),
+    Entry(
+        "The trainer's profilers are started again after a gap in the steps, and their unfinished trace is dropped.",
+        if_wrong="A trace would have the name of another step.",
+        files="titan/stock/outputs.py titan/v02/trainer.py",
+        names=(
+            Names(
+                "torchtitan.train", has="maybe_enable_profiling maybe_enable_memory_snapshot", before=(0, 3)
+            ),
+            Names("torchtitan.observability.profiler:TraceProfiler", uses="_torch_profiler", since=(0, 5)),
+        ),
+        checked_by=(Feature.TITAN,),
     ),
     Entry(
         "While the trainer is built, its loggers are replaced by ones that all groups share. Before 0.4, all"

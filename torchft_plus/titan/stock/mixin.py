@@ -143,7 +143,9 @@ class FaultTolerantMixin(_Stock):
 
     def forward_backward_step(self, **arguments: Any) -> torch.Tensor:
         """Run one micro-batch. After the last one, finish the step with the other groups."""
-        loss = self.ft_session.forward_backward(lambda: self.compute_micro_batch(**arguments))
+        loss = self.ft_session.forward_backward(
+            lambda: self.compute_micro_batch(**arguments), arguments.get("global_valid_tokens")
+        )
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
             self.ft_session.compute_and_vote()

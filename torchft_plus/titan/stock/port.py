@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import itertools
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, SupportsFloat
 
 import torch
@@ -13,7 +12,9 @@ import torch
 from torchft_plus.manager.manager import Manager
 from torchft_plus.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
+from torchft_plus.titan.stock.validator import DividedValidator
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Layout, TrainerPort
 
@@ -108,6 +109,12 @@ class StockPort(TrainerPort):
                 else:
                     group["lr"] = rate
 
+    def is_logged(self, step: int) -> bool:
+        return self._trainer.metrics_processor.should_log(step)
+
+    def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
+        return {}
+
     def count_throughput(self, tokens: int) -> None:
         self._trainer.metrics_processor.ntokens_since_last_log += tokens
 
@@ -124,7 +131,8 @@ class StockPort(TrainerPort):
             )
         self._intercept_log(events)
         if hasattr(self._trainer, "validator"):
-            _intercept_validator(self._trainer.validator, events)
+            validations = self._trainer.ft_session.validations
+            DividedValidator(self._trainer.validator, self, events, validations).intercept()
 
     def _intercept_log(self, events: Events) -> None:
         processor = self._trainer.metrics_processor
@@ -157,45 +165,14 @@ def committed_log(log: Callable[..., None], processor: Any, events: Events) -> C
     def log_committed(
         step: int, global_avg_loss: SupportsFloat, global_max_loss: SupportsFloat, *rest: Any, **named: Any
     ) -> None:
-        if (found := events.values_to_log(float(global_avg_loss))) is None:
+        if (values := events.values_to_log(float(global_avg_loss))) is None:
             return
-        loss, values = found
+        loss = values.pop(MEAN_LOSS)
+        largest = values.pop(MAX_LOSS, max(loss, float(global_max_loss)))
         # torchtitan divides by the number of batches read since the last log, which may be zero.
         if not processor.data_loading_times:
             processor.data_loading_times.append(0.0)
         more = {**(named.pop("extra_metrics", None) or {}), **values}
-        log(step, loss, max(loss, float(global_max_loss)), *rest, extra_metrics=more, **named)
+        log(step, loss, largest, *rest, extra_metrics=more, **named)
 
     return log_committed
-
-
-class _BatchCounter:
-    """Stands in for a validator's metrics processor. Validators have no hook, but count the tokens of each batch there."""
-
-    _processor: Any
-    _on_batch: Callable[[], None]
-
-    def __init__(self, processor: Any, on_batch: Callable[[], None]) -> None:
-        vars(self).update(_processor=processor, _on_batch=on_batch)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._processor, name)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        setattr(self._processor, name, value)
-        if name == "ntokens_since_last_log":
-            self._on_batch()
-
-
-def _intercept_validator(validator: Any, events: Events) -> None:
-    should_validate, validate = validator.should_validate, validator.validate
-
-    def validate_busy(*arguments: Any, **named: Any) -> Any:
-        with events.validating(), ExitStack() as stack:
-            if (processor := vars(validator).get("metrics_processor")) is not None:
-                counter = _BatchCounter(processor, events.validation_batch_read)
-                stack.enter_context(replaced(validator, metrics_processor=counter))
-            return validate(*arguments, **named)
-
-    validator.should_validate = lambda step: events.may_validate() and should_validate(step)
-    validator.validate = validate_busy

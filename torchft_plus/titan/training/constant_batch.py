@@ -218,6 +218,11 @@ class _TitanBatch(ConstantBatch[list[Batch]]):
         }
         self._readers.step_begins({*read, *self.opening})
 
+    @property
+    def counts_for(self) -> int | None:
+        """The virtual group of the running micro-batch, or None if that is only computed for a comparison."""
+        return self._counts_for
+
     def counted(self) -> list[Batch]:
         """Return the batches that count in the running step."""
         return [batch for batches in self._counted for batch in batches]
@@ -256,7 +261,8 @@ class ConstantSteps(GradientSteps):
         self._counts: dict[int, torch.Tensor] = {}
         """The token counts of the micro-batches that are computed next, by their ``id``."""
         logger.info(
-            "the global batch is constant: %d micro-batches, divided among the live groups",
+            "the global batch is constant: %d micro-batches, divided among the live groups. The sizes that torchtitan"
+            " has logged above may be those of one group",
             self._full_micro_batches,
         )
 
@@ -370,6 +376,10 @@ class ConstantSteps(GradientSteps):
     def _backward(self, batches: list[Batch], tokens: float) -> torch.Tensor:
         with self._context.computing():
             loss = self._port.accumulate(batches, self._counts[id(batches)], tokens)
+        virtual_group = self._batch.counts_for
+        self._losses.add_loss(virtual_group, loss, tokens)
+        if virtual_group is not None:
+            self._losses.add_batches(virtual_group, batches)
         return loss * self._port.layout.loss_share
 
     def mean_loss(self, own: float) -> float:

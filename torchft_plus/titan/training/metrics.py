@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
 import torch.distributed as dist
 
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.curve import Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS, Ledger
@@ -44,6 +45,8 @@ class FaultToleranceMetrics:
         self._own_tokens = 0.0
         self._logged: tuple[float, float] | None = None
         """The ledger's seconds and tokens at the last logged step."""
+        self._complete: Callable[[Callable[[], object]], None] | None = None
+        """Set from the last commit until the last points are written."""
 
     # --- set-up and checkpoints --------------------------------------------------------------------------------------
 
@@ -106,7 +109,7 @@ class FaultToleranceMetrics:
         """Record the outcome of a step that ran under ``quorum_id``."""
         if outcome.refused:
             self._unsent[REFUSALS] = self._unsent.get(REFUSALS, 0.0) + 1
-            self._update_curves(outcome, writes=False)
+            self._update_curves(outcome.head.step, writes=False)
             return
         context, layout = self._context, self._context.port.layout
         tokens = outcome.scalars.get("tokens", 0.0) / self._copies
@@ -119,14 +122,14 @@ class FaultToleranceMetrics:
             readers = outcome.contributors * self._ranks / (layout.cp * layout.tp * layout.pp)
             context.port.count_throughput(round(tokens / readers))
         writes = context.manager.is_writer_group()
-        self._update_curves(outcome, writes)
+        self._update_curves(outcome.head.step, writes)
         if writes and dist.get_rank() == 0:
             for text in slow:
                 logger.warning("%s", text)
                 context.warn(text)
 
-    def _update_curves(self, outcome: StepOutcome, writes: bool) -> None:
-        ledger, step = self._ledger, outcome.head.step * self._window
+    def _update_curves(self, commits: int, writes: bool) -> None:
+        ledger, step = self._ledger, commits * self._window
         if not (writes and ledger.start_id):
             self._term = None
         elif self._term is None or self._term.start_id != ledger.start_id:
@@ -135,6 +138,22 @@ class FaultToleranceMetrics:
             )
         for curve in self._context.curves:
             curve.committed(step, self._term, done=step >= self._context.port.total_steps)
+
+    def last_step_committed(self) -> None:
+        """Call on all ranks of a group that holds the final state, before its last save and validation."""
+        job = job_of(self._context.manager)
+        if any(job.exchange(bool(self._context.curves))):
+            self._complete = job.announce_last_output("metrics")
+
+    def training_ended(self) -> None:
+        """Have the last points written, by another group if the writer has died. No commit elects one any more."""
+        if (complete := self._complete) is not None:
+            self._complete = None
+            complete(self._become_writer)
+
+    def _become_writer(self) -> None:
+        if self._term is None:
+            self._update_curves(self._context.manager.current_step(), writes=True)
 
     def take_values(self) -> dict[str, float]:
         """Return the metrics to log now, and start the next logging interval."""

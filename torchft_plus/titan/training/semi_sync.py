@@ -17,6 +17,7 @@ from torchft_plus.semi_sync.fragment import Fragment
 from torchft_plus.semi_sync.outer_loop import OuterLoop
 from torchft_plus.semi_sync.parts import register_rest
 from torchft_plus.semi_sync.schedule import Schedule, timed_window
+from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.fragments import plain_name, split
@@ -171,6 +172,9 @@ class Windows:
     def stand_ins(self) -> None:
         """Return None, because every inner step is computed."""
 
+    def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
+        """Do nothing, because an inner step's losses are this group's own."""
+
     def compute_and_vote(self) -> None:
         """Do nothing, because inner gradients are not reduced across groups."""
 
@@ -240,9 +244,9 @@ class Windows:
         """Always True: every inner step counts."""
         return True
 
-    def mean_loss(self, own: float) -> float:
+    def losses_to_log(self, own: float) -> dict[str, float]:
         """Return this group's own loss, since it trains independently between syncs."""
-        return own
+        return {MEAN_LOSS: own}
 
     def may_save(self) -> bool:
         """See ``StepMode``; there is no writer before the first sync."""

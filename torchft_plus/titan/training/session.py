@@ -37,7 +37,7 @@ from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
-from torchft_plus.titan.seam import connect, peers_hold_state
+from torchft_plus.titan.seam import connect, loading_together, peers_hold_state
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training import sources
 from torchft_plus.titan.training.checkpoint import KEY, READERS, CommittedCheckpoints, SavedHead
@@ -48,9 +48,11 @@ from torchft_plus.titan.training.data import Batch, GroupPlace, VirtualGroup
 from torchft_plus.titan.training.disk import Disk, by_leader
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.port import Loader, TrainerPort
+from torchft_plus.titan.training.profiling import Profiler
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.semi_sync import Windows
 from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
+from torchft_plus.titan.training.validation import Validations
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +66,7 @@ class Session:
     2. Before the first step: ``load_checkpoint`` if checkpoints are enabled, and ``join``.
     3. For each attempt at a step: ``train_step``. Within it the trainer reaches ``forward_backward`` one or more times,
        then ``compute_and_vote``, ``step_optimizers``, ``step_schedulers`` and ``values_to_log``.
-    4. Between steps: ``save_checkpoint``, ``may_validate``, ``validating`` and ``validation_batch_read``.
+    4. Between steps: ``save_checkpoint``, ``may_validate`` and ``validating``.
     5. At the end: ``training_ended`` and ``close``.
 
     Args:
@@ -79,6 +81,8 @@ class Session:
         """The virtual ranks whose data this group reads."""
         self.curves: list[Curve] = []
         """The loggers that replace torchtitan's. The adapter adds them while the trainer is built."""
+        self.profilers: list[Profiler] = []
+        """The profilers that the trainer is running."""
         self._place: GroupPlace
         self._data_rank: int | None = None
         """This rank's place among the data-parallel ranks of its group, if the config has built the loader."""
@@ -185,6 +189,8 @@ class Session:
             self._mode = (ConstantSteps if table.batching.is_constant else GradientSteps)(
                 context, self.reader
             )
+        # Between two syncs the groups have different models, so they cannot share a validation.
+        self.validations = Validations(context, lambda: 1 if self.windowed else self._mode.virtual_groups)
         with setting_up():
             if self._warms_up:
                 self._warm_up()
@@ -273,6 +279,7 @@ class Session:
         try:
             try:
                 context.step = self._mode.start()
+                self._align_profilers()
                 self._stand_ins = self._mode.stand_ins()
                 self.port.run_step(context.step, self._stand_ins or self.reader.batches.step())
             finally:
@@ -286,9 +293,27 @@ class Session:
         if self.counts and context.has_computed and not self._timeouts_lowered:
             self._timeouts_lowered = True
             self.port.lower_timeouts()
+        if self.may_validate():
+            for profiler in self.profilers:
+                profiler.step_completed(self.port.completed_steps)
+        if self.port.completed_steps >= self.port.total_steps and self._mode.may_save():
+            self._mode.metrics.last_step_committed()
 
-    def forward_backward(self, compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+    def _align_profilers(self) -> None:
+        for profiler in self.profilers:
+            if self._mode.catching_up:
+                profiler.interrupt()
+            else:
+                profiler.step_begins(self.step)
+
+    def forward_backward(
+        self, compute: Callable[[], torch.Tensor], divisor: float | torch.Tensor | None
+    ) -> torch.Tensor:
         """Call ``compute``, which runs forwards and backwards, unless the trainer was given placeholder batches.
+
+        Args:
+            compute: Returns this rank's summed loss, divided by ``divisor``.
+            divisor: The valid tokens of the group's step. None if a user's trainer does not pass them.
 
         Returns:
             The loss, made finite. The protocol excludes a group whose step is not finite, whereas torchtitan would
@@ -299,6 +324,8 @@ class Session:
         with self.context.computing():
             loss = compute()
         self.context.losses.append(loss.detach().clone())
+        if divisor is not None:
+            self._mode.computed(loss, divisor)
         return torch.nan_to_num(loss, nan=0.0, posinf=0.0, neginf=0.0)
 
     def check_placeholders(self, batches: Sequence[Batch]) -> None:
@@ -323,11 +350,11 @@ class Session:
         """Call the schedulers' ``step`` if the step was applied. With DiLoCo or LocalSGD, also run a sync that is due."""
         self._mode.step_schedulers(step)
 
-    def values_to_log(self, own_loss: float) -> tuple[float, Mapping[str, float]] | None:
-        """Return the run's loss and the fault tolerance metrics, or None if this step must not be logged."""
+    def values_to_log(self, own_loss: float) -> dict[str, float] | None:
+        """Return the run's losses and the fault tolerance metrics, or None if this step must not be logged."""
         if not self.may_validate():
             return None
-        return self._mode.mean_loss(own_loss), self._mode.metrics.take_values()
+        return self._mode.losses_to_log(own_loss) | self._mode.metrics.take_values()
 
     def may_validate(self) -> bool:
         """Return whether the last step was committed and this group holds its result."""
@@ -335,8 +362,10 @@ class Session:
 
     @contextmanager
     def validating(self) -> Generator[None]:
-        """Wrap a validation, so that the other groups do not wait for it, and this one can leave within it."""
+        """Wrap a validation, so that the group does not look hung, and can leave within it."""
         manager = self.manager
+        if self.windowed and self.share.size > 1 and self.step == 1:
+            logger.info("each group validates its own model, with the batches of one group's ranks")
         is_last = self.port.completed_steps >= self.port.total_steps  # Its checkpoint has been written.
         try:
             with (
@@ -346,6 +375,10 @@ class Session:
                 yield
         except Left as left:
             manager._leave(left)  # pyright: ignore[reportPrivateUsage]
+            if left.save:
+                self.validations.report_difference(
+                    f"the job stopped within the validation of step {self.step}"
+                )
             self._save_before_leaving(left)
             raise
         # Without a backward, FSDP2 keeps the last layers unsharded. The model would then list those copies as its
@@ -353,10 +386,6 @@ class Session:
         for module in (module for part in self.port.model_parts for module in part.modules()):
             if isinstance(module, FSDPModule):
                 module.reshard()
-
-    def validation_batch_read(self) -> None:
-        """Call before each batch of a validation is computed."""
-        evaluations_of(self.manager).between_batches()
 
     def _end_out_of_data(self) -> NoReturn:
         """Exit with ``OUT_OF_DATA``. torchtitan would exit with 0, which a launcher cannot distinguish from leaving."""
@@ -376,7 +405,7 @@ class Session:
         if self.relies_on_peers:
             logger.info("other groups hold the state: no checkpoint is read")
             return False
-        with setting_up():
+        with setting_up(), loading_together(self.plugin):
             return self._disk.load(step)
 
     def save_checkpoint(self, step: int, last_step: bool) -> bool:
@@ -386,6 +415,8 @@ class Session:
         return self._mode.may_save() and self._disk.save(step, last_step)
 
     def _save_before_leaving(self, left: Left) -> None:
+        for profiler in self.profilers:
+            profiler.interrupt()
         is_wanted = left.save or self.plugin.fault_tolerance.checkpoint_on_sigterm
         head = self._mode.head()
         if is_wanted and head.step and self.manager.is_participating():
@@ -529,6 +560,7 @@ class Session:
     def training_ended(self) -> None:
         """Call after the last step."""
         self._mode.end_of_training()
+        self._mode.metrics.training_ended()
 
     def close(self) -> None:
         """Leave the run gracefully. Call before the trainer closes its own components."""

@@ -18,11 +18,13 @@ from torchft_plus.manager.job.group.ranks import Layout
 from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.sentinel.ranks import Copy, replicas_of
 from torchft_plus.state.joiner.collective import CheckedContainer
+from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.seam import gradient_reducer
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.experts import ExpertBalance
 from torchft_plus.titan.training.gradients import lay_out_gradient
+from torchft_plus.titan.training.job_losses import JobLosses
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import VirtualGroupReader
@@ -71,6 +73,10 @@ class StepMode(Protocol):
         """Return placeholder batches for torchtitan's ``train_step``, or None if it should get real ones."""
         ...
 
+    def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
+        """Called when the trainer has computed real batches. See ``JobLosses.add_loss``."""
+        ...
+
     def compute_and_vote(self) -> None:
         """See ``Session.compute_and_vote``."""
         ...
@@ -92,8 +98,8 @@ class StepMode(Protocol):
         """Whether this step may be logged, checkpointed and validated."""
         ...
 
-    def mean_loss(self, own: float) -> float:
-        """Return the loss to log, given the loss ``own`` that torchtitan computed."""
+    def losses_to_log(self, own: float) -> dict[str, float]:
+        """Return ``MEAN_LOSS`` and the other losses that replace this group's, given the loss that torchtitan computed."""
         ...
 
     def may_save(self) -> bool:
@@ -143,6 +149,7 @@ class GradientSteps:
         self._state = TrainingState(context.port.schedulers)
         self._experts = ExpertBalance(context.port.model_parts)
         self.metrics = FaultToleranceMetrics(context)
+        self._losses = JobLosses(context)
         self.virtual_groups: int = context.virtual_group.size
         self._options = context.plugin.fault_tolerance.batching
         self._budget: TokenBudget | None = None
@@ -182,6 +189,7 @@ class GradientSteps:
         manager.ranks.declare(compared_layout(parameters, only_replicates))
         self._experts.join(manager, port.optimizers)
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
+        manager._observe(self._losses)  # pyright: ignore[reportPrivateUsage]
         self._join_data()
         if self._options.budget == "tokens":
             step_tokens = self._full_micro_batches * port.accumulation_steps * port.micro_batch_tokens
@@ -200,7 +208,9 @@ class GradientSteps:
         if plan.caught_up:
             self._head = manager.head()
         self.metrics.started(plan.catching_up, time.monotonic())
-        return manager.current_step() + 1
+        step = manager.current_step() + 1
+        self._losses.begin(step)
+        return step
 
     def _start_step(self) -> StepPlan:
         manager = self._context.manager
@@ -232,6 +242,10 @@ class GradientSteps:
         """See ``StepMode``."""
         return self._reader.batches.stand_ins() if self._catching_up else None
 
+    def computed(self, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
+        """See ``StepMode``."""
+        self._losses.add_loss(self._context.virtual_group.index, loss, divisor)
+
     def compute_and_vote(self) -> None:
         """Finish the step with the other groups, and record the outcome."""
         if self._outcome is not None:
@@ -254,6 +268,7 @@ class GradientSteps:
         if self._catching_up:
             return context.manager.finish_step(scalars=self._scalars(()), positions={})
         positions = {self._reader.name: batches.position}
+        self._losses.add_batches(context.virtual_group.index, batches.given)
         # Reading the loss waits for the device, which the metrics count as computing.
         scalars = {"loss": context.rank_loss(context.losses)} | self._scalars(batches.given)
         outcome = context.manager.finish_step(scalars=scalars, positions=positions)
@@ -332,8 +347,14 @@ class GradientSteps:
         """See ``StepMode``."""
         return self._outcome is not None and not self._outcome.refused
 
+    def losses_to_log(self, own: float) -> dict[str, float]:
+        """See ``StepMode``."""
+        return {**self._losses.values, MEAN_LOSS: self.mean_loss(own)}
+
     def mean_loss(self, own: float) -> float:
-        """Return the mean over the groups that contributed."""
+        """Return the mean over the groups that contributed, with the weights of their gradients."""
+        if self._context.plugin.fault_tolerance.weighting == "tokens" and self._losses.values:
+            return self._losses.values[MEAN_LOSS]
         outcome = self._outcome
         if outcome is None or not outcome.contributors or "loss" not in outcome.scalars:
             return own

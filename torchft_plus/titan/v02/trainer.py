@@ -16,9 +16,11 @@ import torchtitan.train as stock
 from torchtitan.distributed import utils as dist_utils
 
 from torchft_plus.config.strict_table import ConfigError, respell
+from torchft_plus.process.patching import replaced
 from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
+from torchft_plus.titan.stock import outputs
 from torchft_plus.titan.stock.mixin import FaultTolerantMixin, LoaderState, without_drawing_weights
 from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.v02.config import job_config
@@ -40,6 +42,18 @@ class FaultTolerantTrainer(FaultTolerantMixin, stock.Trainer):
             parallelize_fn=without_drawing_weights(self, spec.parallelize_fn),
             build_dataloader_fn=None if build is None else partial(self.build_shares, build),
         )
+
+    def train(self) -> None:
+        """Train with profilers that follow the run's steps."""
+        job = self.job_config.job
+        outputs.copy_saved_config(self.plugin, job.dump_folder, job.save_config_file)
+        following = partial(outputs.job_profiler, self.ft_session)
+        with replaced(
+            stock,
+            maybe_enable_profiling=partial(following, stock.maybe_enable_profiling),
+            maybe_enable_memory_snapshot=partial(following, stock.maybe_enable_memory_snapshot),
+        ):
+            super().train()
 
     def tokens_of(self, labels: torch.Tensor) -> int:
         """Count the labels as they come from the dataloader, as torchtitan 0.2 does."""

@@ -21,6 +21,7 @@ from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
+from torchft_plus.titan.stock import outputs
 from torchft_plus.titan.stock.mixin import FaultTolerantMixin, LoaderState, without_drawing_weights
 from torchft_plus.titan.stock.sources import with_shared_sources
 from torchft_plus.titan.v03.config import trainer_config
@@ -34,6 +35,8 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
         parallelize = without_drawing_weights(self, config.model_spec.parallelize_fn)
         config.model_spec = dataclasses.replace(config.model_spec, parallelize_fn=parallelize)
         super().__init__(config)
+        config.profiler = outputs.with_job_profiler(config.profiler, self.ft_session)
+        outputs.copy_saved_config(self.plugin, config.dump_folder, config.debug.save_config_file)
         self._first_step: int | None = None
 
     @property
@@ -123,4 +126,5 @@ def train(config: TitanConfig, settings: Any) -> None:
 
     FaultTolerantTrainer.plugin = config
     entry.ConfigManager = ConfigManager  # pyright: ignore[reportAttributeAccessIssue]
+    outputs.start_structured_log(config, settings)
     entry.main()

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed.checkpoint.stateful import Stateful
 from torchtitan.components.data.loader import DataloaderExhaustedError, GrainDataLoader
 from torchtitan.distributed import utils as dist_utils
@@ -16,6 +17,7 @@ from torchtitan.models.common.aux_loss import AuxLoss
 
 from torchft_plus.manager.manager import Manager
 from torchft_plus.process.patching import replaced
+from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Loader
@@ -47,6 +49,8 @@ class Port(StockPort):
         self._session, self._processor = session, trainer.metrics_processor
         modules = (module for part in self.model_parts for module in part.modules())
         self._aux_losses: list[Any] = [module for module in modules if isinstance(module, AuxLoss)]
+        self._taken_aux: dict[str, torch.Tensor] = {}
+        """The auxiliary losses of the running step, as of the last ``take_loss_metrics``."""
         self._batch_losses = BatchLosses(engine.model_config)
         self.grad_norm: torch.Tensor | None = None
         """The last gradient norm, before it was made finite."""
@@ -108,7 +112,20 @@ class Port(StockPort):
             self._processor.step_last_log = min(self._processor.step_last_log, step - 1)
         for loss in self._aux_losses:  # Only an optimizer step clears them, and a refused step has none.
             loss._reset_accumulators()
+        self._taken_aux = {}
         self._trainer.stock_train_step(batches)
+
+    def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
+        """torchtitan sums an auxiliary loss over its mesh and the pipeline's stages, and averages it over the layers."""
+        totals: dict[str, Any] = {}
+        for loss in self._aux_losses:
+            mesh = self._engine.parallelism_context.get_optional_mesh(loss.reduce_mesh)
+            copies = dist.get_world_size() / self.layout.pp / (1 if mesh is None else mesh.size())
+            layers = AuxLoss._group_counts[loss.reduce_mesh, loss.metric_name]  # pyright: ignore[reportPrivateUsage]
+            name = f"{loss.metric_name}/mean"
+            totals[name] = totals.get(name, 0.0) + local_part(loss.instance_acc) / (copies * layers)
+        before, self._taken_aux = self._taken_aux, totals
+        return {name: total - before.get(name, 0.0) for name, total in totals.items()}
 
     def compute(self, *, microbatch_groups: list[list[Any]], **named: Any) -> Any:
         """Run the ``forward_backward`` of the underlying engine class."""
@@ -119,9 +136,6 @@ class Port(StockPort):
         return self._engine.stock_forward_backward(microbatch_groups=microbatch_groups, **named)
 
     def accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
-        return self._accumulate(batches, counts, valid_tokens).loss
-
-    def _accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> Any:
         """The result must not depend on which other micro-batches this group computes.
 
         The counts of routed tokens and of further objectives are therefore scaled like the valid tokens, and an
@@ -147,7 +161,7 @@ class Port(StockPort):
                 microbatch_groups=[list(batches)],
                 global_loss_token_counts=scaled[: losses.numel()].reshape(losses.shape),
                 global_routing_token_counts=scaled[losses.numel() :].reshape(routed.shape),
-            )
+            ).loss
 
     def results_for(self, placeholder: Any) -> dict[str, Any]:
         """Return the fields of ``ForwardBackwardResult`` besides the loss, for a step that was given placeholders."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 
+from torchft_plus.titan.metrics.combining import is_extreme
 from torchft_plus.titan.stock.port import committed_log
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events
@@ -20,45 +21,41 @@ class Port05(Port):
 
     def __init__(self, session: Session, trainer: Any) -> None:
         super().__init__(session, trainer)
-        self._reduce_op = importlib.import_module("torchtitan.components.loss").loss_metric_reduce_op
-        self._accumulated: list[tuple[Any, float]] = []
-        """The result of each ``accumulate`` of this step, and the number of tokens by which its loss was divided."""
-        self._valid_tokens = 0.0
+        self._combine = importlib.import_module("torchtitan.components.loss").combine_loss_metrics
+        self._loss_metrics: list[dict[str, torch.Tensor]] = []
+        """Those of each batch of the last backward."""
+        self._flops = 0
         self._others_tokens = 0
 
     def run_step(self, step: int, batches: Iterator[Batch]) -> None:
-        self._accumulated.clear()
-        self._valid_tokens = 0.0
+        self._flops = 0
         self._others_tokens = 0
         super().run_step(step, batches)
 
-    def accumulate(self, batches: Sequence[Any], counts: torch.Tensor, valid_tokens: float) -> torch.Tensor:
-        result = self._accumulate(batches, counts, valid_tokens)
-        self._accumulated.append((result, valid_tokens))
-        self._valid_tokens += float(counts[0])
-        return result.loss
+    def compute(self, **named: Any) -> Any:
+        result = super().compute(**named)
+        self._flops += result.num_flops
+        self._loss_metrics = [metrics for group in result.loss_metrics for metrics in group]
+        return result
+
+    def take_loss_metrics(self) -> Mapping[str, torch.Tensor]:
+        own = {
+            name: value if is_extreme(name) else value * self.layout.loss_share
+            for name, value in self._combine(self._loss_metrics).items()
+        }
+        return {**super().take_loss_metrics(), **own}
 
     def count_throughput(self, tokens: int) -> None:
         super().count_throughput(tokens)
         self._others_tokens += tokens
 
     def results_for(self, placeholder: Any) -> dict[str, Any]:
-        """The metrics are those of the micro-batches that this group has computed."""
-        flops = sum(result.num_flops for result, _ in self._accumulated)
+        """The session adds the loss's metrics when the step is logged."""
+        flops = self._flops
         if self._others_tokens:
             batches = self._others_tokens / self._training.num_tokens_per_microbatch_per_dp_rank
             flops += round(batches * self._engine.flops_estimator(placeholder.as_input_dict()))
-        metrics = [
-            [self._scaled(values, divisor / max(1.0, self._valid_tokens)) for values in group]
-            for result, divisor in self._accumulated
-            for group in result.loss_metrics
-        ]
-        return {"loss_metrics": metrics, "num_flops": flops}
-
-    def _scaled(self, metrics: dict[str, torch.Tensor], factor: float) -> dict[str, torch.Tensor]:
-        return {
-            key: value * factor if self._reduce_op(key) == "sum" else value for key, value in metrics.items()
-        }
+        return {"loss_metrics": [], "num_flops": flops}
 
     def _intercept_log(self, events: Events) -> None:
         """torchtitan would emit a step's values during the next step, which a group that leaves does not take."""

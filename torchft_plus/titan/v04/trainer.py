@@ -23,6 +23,7 @@ from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
 from torchft_plus.titan.setup_errors import setting_up
+from torchft_plus.titan.stock import outputs
 from torchft_plus.titan.stock.loggers import curves_for_loggers, with_curves
 from torchft_plus.titan.stock.weights import are_stock, drawing_zeros
 from torchft_plus.titan.training.session import Session
@@ -73,9 +74,8 @@ class FaultTolerantEngine(TrainingEngine):
             results.append(self._ft_port.compute(**named))
             return results[0].loss
 
-        self.loss = self.ft_session.forward_backward(
-            compute
-        )  # optim_step asserts that this attribute is finite.
+        # optim_step asserts that this attribute is finite.
+        self.loss = self.ft_session.forward_backward(compute, named.get("global_loss_token_counts"))
         if not results:  # The stock method would have done these.
             self.garbage_collector.run(self.num_completed_steps + 1)
             self.optim.zero_grad()
@@ -137,6 +137,8 @@ class FaultTolerantTrainer(Trainer):
         refuse_qk_clip(self.plugin, (module for part in self.engine.model_parts for module in part.modules()))
         refuse_unknown_hooks(self.plugin, self.engine.optim.optimizers)
         session.built((Port05 if SINCE_0_5 else Port)(session, self))
+        config.profiler = outputs.with_job_profiler(config.profiler, session)
+        outputs.copy_saved_config(self.plugin, config.dump_folder, config.debug.save_config_file)
 
     @property
     def manager(self) -> Manager:
@@ -227,5 +229,6 @@ def stock_loaders(settings: Any) -> StockLoaders:
 
 def train(config: TitanConfig, settings: Any) -> None:
     """Train with the stock entry point."""
+    outputs.start_structured_log(config, settings)
     with replaced(entry, ConfigLoader=lambda: SimpleNamespace(load=lambda: settings)):
         entry.main()

@@ -1,0 +1,125 @@
+"""The losses that the stock job reduces over all its ranks when it logs a step. Here their terms travel with the commit.
+
+A note's name is ``_PREFIX``, its kind, the place that it is from, and for a metric that metric's name.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+
+from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS, extreme_of, is_extreme
+from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.data import Batch
+
+_PREFIX = "titan "
+
+
+@dataclass(frozen=True, slots=True)
+class _Computed:
+    virtual_group: int
+    divisor: float | torch.Tensor
+    loss: torch.Tensor
+    metrics: Mapping[str, torch.Tensor]
+
+
+class JobLosses(StepObserver):
+    """Gives the maximum loss of a rank, the auxiliary losses and the loss's own metrics, for the steps that are logged."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._port = context.port
+        self._is_logged = False
+        self._computed: list[_Computed] = []
+        self._batches: defaultdict[int, list[Batch]] = defaultdict(list)
+        """By virtual group."""
+        self.values: dict[str, float] = {}
+        """The whole job's metrics in the last step. Empty unless that was applied and is logged."""
+
+    def begin(self, step: int) -> None:
+        """Call before each attempt at a step."""
+        self._is_logged = self._port.is_logged(step)
+        self._computed.clear()
+        self._batches.clear()
+        self.values = {}
+
+    def add_loss(self, virtual_group: int | None, loss: torch.Tensor, divisor: float | torch.Tensor) -> None:
+        """Call after each backward.
+
+        Args:
+            virtual_group: Whose data was computed, or None if it does not count in the step.
+            loss: This rank's summed loss, divided by ``divisor``.
+            divisor: A number of tokens. Of several objectives, the first counts.
+        """
+        if not self._is_logged:
+            return
+        metrics = self._port.take_loss_metrics()
+        if virtual_group is not None:
+            self._computed.append(_Computed(virtual_group, divisor, loss.detach().sum(), metrics))
+
+    def add_batches(self, virtual_group: int, batches: Sequence[Batch]) -> None:
+        """Call with the batches that count in the step."""
+        if self._is_logged:
+            self._batches[virtual_group] += batches
+
+    def notes(self) -> Mapping[str, float]:
+        """See ``StepObserver``."""
+        if not self._computed:
+            return {}
+        layout, rank = self._port.layout, dist.get_rank()
+        has_own_loss = layout.has_loss and rank % layout.tp == 0  # Tensor-parallel ranks hold the same.
+        source = f"{self._context.virtual_group.index}.{rank}"
+        notes: defaultdict[str, float] = defaultdict(float)
+        for index, one in enumerate(self._computed):
+            divisor = float(torch.as_tensor(one.divisor, dtype=torch.float64).reshape(-1)[0])
+            if has_own_loss:
+                notes[f"loss {one.virtual_group}.{rank}"] += float(one.loss) * divisor
+            for name, value in one.metrics.items():
+                if is_extreme(name):
+                    notes[f"extreme {source}.{index} {name}"] = float(value)
+                else:
+                    notes[f"sum all {name}"] += float(value) * divisor
+        for virtual_group, batches in self._batches.items() if has_own_loss else ():
+            counts = (float(self._port.token_counts_of(batch)[0]) for batch in batches)
+            notes[f"tokens {virtual_group}.{rank}"] = sum(counts)
+        return {_PREFIX + name: value for name, value in notes.items()}
+
+    def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
+        """See ``StepObserver``."""
+        if self._is_logged:
+            self.values = _metrics_of(notes, self._port.layout.cp)
+
+
+def _metrics_of(notes: Mapping[str, float], context_degree: int) -> dict[str, float]:
+    losses: dict[str, float] = {}
+    tokens: dict[str, float] = {}
+    sums: dict[str, float] = {}
+    extremes: defaultdict[str, list[float]] = defaultdict(list)
+    for note, value in notes.items():
+        match note.removeprefix(_PREFIX).split(" ", 2) if note.startswith(_PREFIX) else None:
+            case ["loss", place]:
+                losses[place] = value
+            case ["tokens", place] if value:
+                tokens[place] = value
+            case ["sum", _, name]:
+                sums[name] = value
+            case ["extreme", _, name]:
+                extremes[name].append(value)
+            case _:
+                pass
+    if not tokens:
+        return {}
+    # Context-parallel ranks each count the whole batch's tokens. The stock job's maximum divides by that count too.
+    all_tokens = sum(tokens.values()) / context_degree
+    sums[MEAN_LOSS] = sum(losses.values())
+    return {
+        MAX_LOSS: max(losses.get(place, 0.0) / count for place, count in tokens.items()),
+        **{name: total / all_tokens for name, total in sums.items()},
+        **{name: extreme_of(name, values) for name, values in extremes.items()},
+    }

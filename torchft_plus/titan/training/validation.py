@@ -1,0 +1,80 @@
+"""Divides a validation among the groups. Its parts are the virtual groups, so it covers the stock job's batches once."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable
+from dataclasses import asdict
+
+from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.manager.job.exits.evaluation import evaluations_of
+from torchft_plus.manager.job.services import job_of
+from torchft_plus.titan.metrics.combining import Part, combined
+from torchft_plus.titan.training.context import Context
+from torchft_plus.titan.training.data import VirtualGroup
+
+logger = logging.getLogger(__name__)
+
+
+class Validations:
+    """One rank's part in the job's validations.
+
+    Args:
+        context: The rank's context.
+        parts: Returns the number of virtual groups, or 1 if each group validates by itself.
+    """
+
+    def __init__(self, context: Context, parts: Callable[[], int]) -> None:
+        self._context = context
+        self._parts = parts
+        self._reported: set[str] = set()
+        self.identity = context.loaders.identity
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether the stock job has ranks that a single group lacks."""
+        return self._parts() > 1
+
+    def batch_read(self) -> None:
+        """Call before each batch is computed. Raises ``Left`` if the group leaves here."""
+        evaluations_of(self._context.manager).between_batches()
+
+    def share(self, compute: Callable[[VirtualGroup], Part]) -> dict[str, float]:
+        """Return the metrics of the whole validation. Collective, and all groups that hold the state make this call.
+
+        Args:
+            compute: Validates with one virtual group's data. Returns this rank's tokens, and the group's metrics.
+
+        Raises:
+            ValueError: No token counts in the loss.
+        """
+        manager, parts = self._context.manager, self._parts()
+        job = job_of(manager)
+
+        def result_of(index: int) -> str:
+            return json.dumps(asdict(self._of_group(compute(VirtualGroup(index, parts)))))
+
+        if manager.quorum_size() > 1:
+            # A group can leave only between two batches, so one that was asked to must not wait.
+            results = job.share_work("validation", parts, result_of, evaluations_of(manager).is_asked)
+        else:
+            results = [result_of(index) for index in range(parts)]
+        counted = [part for result in results if (part := Part(**json.loads(result))).tokens]
+        if not counted:
+            raise ValueError("all labels of the validation are masked: check its dataset, or raise its steps")
+        return combined(counted)
+
+    def report_difference(self, text: str) -> None:
+        """Give the verdict a reservation, once, because a validation's figures are not the stock job's."""
+        if text not in self._reported:
+            self._reported.add(text)
+            logger.warning("%s", text)
+            self._context.warn(text, Reservation(Code.VALIDATION_DIFFERS, text))
+
+    def _of_group(self, own: Part) -> Part:
+        """Only the last stage of a pipeline has the loss, and only data-parallel ranks have different tokens."""
+        layout = self._context.port.layout
+        answers = job_of(self._context.manager).exchange(asdict(own) if layout.has_loss else None)
+        ranks = [Part(**answer) for answer in answers if answer is not None]
+        return Part(sum(rank.tokens for rank in ranks) / (layout.cp * layout.tp), ranks[0].metrics)
