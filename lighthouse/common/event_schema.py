@@ -179,6 +179,8 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "crashed": {"status": int, "reason": str},
     "announce": {"text": str},
     "loss": {"value": _NUMBER},
+    "metrics": {"step": int, "grad_norm": _NUMBER, "peak_tokens_per_s": _NUMBER | None},
+    "validated": {"step": int, "loss": _NUMBER},
 }
 
 _DECISION: Fields = {"job_id": str, "sentence": str}

@@ -36,6 +36,10 @@ def test_a_step_has_the_expected_order_and_changes_only_registered_tensors(tmp_p
     assert [(one["steps_wanted"], one["steps_per_commit"]) for one in runs.events("replica_0", "plan")] == [
         (2, 1)
     ]
+    assert [(one["step"], one["grad_norm"] > 0) for one in runs.events("replica_0", "metrics")] == [
+        (1, True),
+        (2, True),
+    ]
     ema = ["ema"] if versions.check_installed() >= (0, 4) else []
     update = ["clip", "optimizer", *ema, "schedule"]
     assert step["order"] == ["quorum", *["forward", "backward"] * 2, "vote", *update, "log", "checkpoint"]

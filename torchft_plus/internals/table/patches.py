@@ -590,6 +590,33 @@ SCOPED_PATCHES = (
         checked_by=(Feature.TITAN,),
     ),
     Entry(
+        "TorchTitan's metrics processor gets one more logger, which reads the console's figures by their names. An"
+        " A100's peak speed on another device is taken for TorchTitan's fallback.",
+        if_wrong="The console would lack the gradient norm, the validation loss or the MFU, or show a wrong MFU.",
+        files="titan/stock/event_logger.py",
+        names=(
+            Names(
+                "torchtitan.components.metrics:MetricsProcessor",
+                uses="logger gpu_peak_flops device_memory_monitor",
+                before=(0, 4),
+            ),
+            Names(
+                "torchtitan.observability.metrics:MetricsProcessor",
+                uses="gpu_peak_flops device_memory_monitor",
+                since=(0, 4),
+            ),
+            Names(
+                "torchtitan.observability.metrics:MetricsProcessor",
+                uses="logger",
+                since=(0, 4),
+                before=(0, 5),
+            ),
+            Names("torchtitan.observability.metrics:MetricsProcessor", uses="loggers", since=(0, 5)),
+        ),
+        checked_by=(Feature.TITAN,),
+        marks="log",
+    ),
+    Entry(
         "While a restarted TorchTitan group builds its model, torch's random initializers write zeros.",
         if_wrong="A restart takes longer.",
         files="titan/stock/weights.py",

@@ -22,7 +22,7 @@ from torchft_plus.config.strict_table import ConfigError
 
 _BLOCK_BYTES = 1 << 16
 _NOT_ROUTINE = re.compile(
-    rb'"kind": "(?!(?:commit|digest|checked|loss|phase|audit|top_up|shards_moved|batches_skipped)")'
+    rb'"kind": "(?!(?:commit|digest|checked|loss|metrics|phase|audit|top_up|shards_moved|batches_skipped)")'
 )
 _Lines = Callable[[Path], Iterator[bytes]]
 

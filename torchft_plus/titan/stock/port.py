@@ -14,6 +14,7 @@ from torchft_plus.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
+from torchft_plus.titan.stock.event_logger import add_event_logger
 from torchft_plus.titan.stock.validator import DividedValidator
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Layout, TrainerPort
@@ -129,6 +130,7 @@ class StockPort(TrainerPort):
             self._checkpointer.save = lambda curr_step, last_step=False: events.save_checkpoint(
                 curr_step, last_step
             )
+        add_event_logger(self._trainer.metrics_processor, self, lambda: events.manager.events)
         self._intercept_log(events)
         if hasattr(self._trainer, "validator"):
             validations = self._trainer.ft_session.validations
