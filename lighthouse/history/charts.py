@@ -208,6 +208,11 @@ class Charts:
         """Return the duration of the ``recent`` steps, plus ``idle_s``."""
         return sum(point.seconds for point in self.recent) + self.idle_s(now_s)
 
+    def tokens_per_s(self, now_s: float) -> float | None:
+        """Return the speed of all groups together in the ``recent`` steps, or None if it is not known."""
+        seconds = self.recent_s(now_s)
+        return sum(point.tokens for point in self.recent) / seconds if self.tokens and seconds > 0 else None
+
     def slow(self) -> dict[str, float]:
         """Return the groups that recently delayed the others by more than ``SLOW_SHARE`` of a step, with that share."""
         seconds = sum(point.seconds for point in self.recent)

@@ -151,7 +151,7 @@ def _rates(charts: Charts, now_s: float) -> dict[str, float | None]:
     return {
         "since_commit_s": max(0.0, now_s - recent[-1].time) if recent else None,
         "steps_per_s": _ratio(len(recent), seconds),
-        "tokens_per_s": _ratio(sum(point.tokens for point in recent), seconds) if charts.tokens else None,
+        "tokens_per_s": _finite(charts.tokens_per_s(now_s)),
         "goodput_now": _ratio(sum(point.useful_s for point in recent), seconds),
         "goodput": _ratio(
             charts.account.get(USEFUL, 0.0), sum(charts.account.values()) + charts.idle_s(now_s)

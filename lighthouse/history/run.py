@@ -40,8 +40,8 @@ class RunHistory:
         self._was_alone = False
         """Whether the run has been scaled to one group, which has no other to compare its digests with."""
         self._hosts: dict[str, None] = {}
-        self._plan: Event | None = None
-        """The newest ``plan`` event of a trainer, which is used if there is no launcher."""
+        self._planned_steps = 0
+        """The last step according to a trainer, or 0. A launcher does not know the steps of a recipe."""
         self.spawns: dict[str, Event] = {}
         """The ``spawn`` event of each group's current incarnation."""
 
@@ -56,8 +56,8 @@ class RunHistory:
 
         It comes from the launcher's ``training.steps`` or from a TorchTitan trainer. The time left needs it.
         """
-        source = self.description or self._plan
-        return (source and source.integer("steps_wanted")) or None
+        of_launcher = self.description.integer("steps_wanted") if self.description else 0
+        return of_launcher or self._planned_steps or None
 
     def add(self, event: Event) -> None:
         """Process one event."""
@@ -72,8 +72,8 @@ class RunHistory:
         elif event.kind == "fixed_split":
             self.fixed_split = event.text("reason")
             self.needed_groups = max(self.needed_groups, event.integer("needed_groups"))
-        elif event.kind == "plan" and self.description is None:
-            self._plan = event
+        elif event.kind == "plan":
+            self._planned_steps = event.integer("steps_wanted")
         self.record.add(event)
         self.progress.apply(event)
         self.charts.add(event)
@@ -85,10 +85,7 @@ class RunHistory:
         self.charts.follow(self.progress)
 
     def eta_s(self, now_s: float) -> float | None:
-        """Return the seconds left at the recent speed, or None if the number of steps is unknown or the run is over.
-
-        Without a launcher, the number of steps comes from the ``plan`` event.
-        """
+        """Return the seconds left at the recent speed, or None if the number of steps is unknown or the run is over."""
         seconds = self.charts.recent_s(now_s)
         if self.steps_wanted is None or not seconds or self.end() is not None:
             return None

@@ -116,6 +116,11 @@ class Summary:
     coded_reservations: list[Reservation] = field(default_factory=list[Reservation])
     """``reservations`` with their codes."""
 
+    @property
+    def is_refused_start(self) -> bool:
+        """Whether a trainer has rejected its configuration before the run's first step."""
+        return self.exit_code == ExitCode.REFUSED and self.first_step is None
+
     def set_reservations(self, found: Iterable[Reservation]) -> None:
         """Set both lists of reservations, with those about the model first."""
         self.coded_reservations = sorted(found, key=lambda one: list(Concern).index(one.code.concerns))

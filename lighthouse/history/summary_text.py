@@ -36,6 +36,8 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     lines = [
         f"Run {state}: {unit.steps(summary.steps)}{of} steps committed{syncs}{loss}, {summary.seconds:.1f} s."
     ]
+    if summary.is_refused_start:  # There was nothing to recover, lose or compare.
+        return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
     lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
     lines += [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in summary.total_losses]
     if summary.ignored_checkpoint:

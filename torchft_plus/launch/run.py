@@ -31,6 +31,7 @@ from torchft_plus.config.paths import escape
 from torchft_plus.launch import autosaves
 from torchft_plus.launch.backends.kubernetes import KubernetesRun
 from torchft_plus.launch.check import check
+from torchft_plus.launch.cluster.exit_cause import ends_with_our_message
 from torchft_plus.launch.display.launcher_page import LauncherPage
 from torchft_plus.launch.display.view import View
 from torchft_plus.launch.events.backlog import Backlog
@@ -220,6 +221,8 @@ def supervise(
         text = "every transformers.Trainer and Lightning Trainer of the command is made fault tolerant"
         console.print(Text(text), soft_wrap=True)
         view.echo(folder, run_file.launch.is_local)
+    if run_file.launch.runs_titan:
+        view.name_titan_log(folder, run_file.launch.is_local)
     try:
         with view:
             outcome = supervisor.run()
@@ -229,7 +232,7 @@ def supervise(
     has_succeeded = outcome.summary.exit_code == ExitCode.GOOD
     for line in autosaves.clean_up(run_file, history.record.autosave_folders, has_succeeded):
         console.print(Text(line), soft_wrap=True)
-    _conclude(folder, outcome, console, with_verdict=chaos is None)
+    _conclude(folder, outcome, console, view, with_verdict=chaos is None)
     return outcome.summary
 
 
@@ -241,22 +244,36 @@ def _log_file_bytes(run_file: RunFile) -> int:
     )
 
 
-def _conclude(folder: Path, outcome: RunResult, console: Console, with_verdict: bool) -> None:
+def _conclude(folder: Path, outcome: RunResult, console: Console, view: View, with_verdict: bool) -> None:
     summary = outcome.summary
     try:
         if not outcome.is_handed_over:  # Readers take this file for the end of the run.
             write_summary(folder / "summary.json", summary)
     except OSError as error:
         console.print(Text(f"summary.json cannot be written: {error.strerror}."))
-    for log, lines in outcome.last_lines.items():
+    is_explained = summary.is_refused_start and view.has_shown_refusal(summary.reason)
+    last_lines = _one_for_each_cause(outcome.last_lines) if is_explained else outcome.last_lines
+    for log, lines in last_lines.items():
+        if is_explained and ends_with_our_message(lines):
+            console.print(Text(f"\nfull log of {Path(log).name}: {folder / log}.log"), soft_wrap=True)
+            continue
         console.print(
             Text(f"\nlast lines of {Path(log).name} (full log: {folder / log}.log):"), soft_wrap=True
         )
         for line in lines:
             console.print(Text(f"  {line}"), soft_wrap=True)
     console.print()
-    for line in summary_lines(summary, with_verdict=with_verdict):
+    headline, *rest = summary_lines(summary, with_verdict=with_verdict)
+    for line in rest if is_explained else [headline, *rest]:
         console.print(Text(line), soft_wrap=True)
+
+
+def _one_for_each_cause(last_lines: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Of the logs that end with the same line, keep the first."""
+    logs: dict[str, str] = {}
+    for log, lines in last_lines.items():
+        logs.setdefault("".join(lines[-1:]), log)
+    return {log: last_lines[log] for log in logs.values()}
 
 
 def write_summary(path: Path, summary: Summary) -> None:

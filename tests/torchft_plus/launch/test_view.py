@@ -1,7 +1,10 @@
 from __future__ import annotations
 
 import io
+import json
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from rich.console import Console
@@ -9,7 +12,10 @@ from rich.console import Console
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
+from lighthouse.history.summary import End
 from torchft_plus.launch.display.view import View, message_of
+from torchft_plus.launch.run import _conclude
+from torchft_plus.launch.supervisor import RunResult
 
 
 def event(source: str, kind: str, **fields: Any) -> Event:
@@ -178,3 +184,139 @@ def test_each_absence_that_slows_a_constant_batch_is_reported_once_with_its_fact
 )
 def test_other_changes_of_the_step_time_are_not_blamed_on_an_absence(stage: tuple[int, int, float]) -> None:
     assert not slowdown_messages((1, 4, 0.3), stage, micro_batches=12)
+
+
+def shown(*events: Event, is_local: bool = True) -> list[str]:
+    """Return the messages and the status of a recipe's run with the groups a and b. The last event happens now."""
+    output, history = io.StringIO(), RunHistory()
+    with View(Console(file=output), None) as view, patch("time.time", lambda: events[-1].time):
+        view.name_titan_log(Path("/run"), is_local)
+        for one in (event("launcher", "run", groups=["a", "b"]), *events):
+            history.add(one)
+            view.show_event(one)
+        view.refresh(history)
+    return [line.partition(" s  ")[2] for line in output.getvalue().splitlines()]
+
+
+def commits(groups: str, tokens: str = "data_tokens") -> list[Event]:
+    """Three commits of 8,000 tokens, two seconds apart."""
+    fields = {"contributed": True, "contributors": len(groups), "scalars": {"tokens": 32_000, tokens: 8_000}}
+    return [
+        Event(group, 0, 100.0 + 2 * step, "commit", fields={"step": step, **fields})
+        for step in (1, 2, 3)
+        for group in groups
+    ]
+
+
+@pytest.mark.parametrize(
+    ("peaks", "mfu"),
+    [
+        ({"a": 4e3, "b": 6e3}, "MFU 40.0 %, "),
+        ({"b": 5e3}, "MFU 40.0 %, "),
+        ({"a": None, "b": 5e3}, ""),
+        ({"b": None}, ""),
+    ],
+)
+def test_the_status_of_a_recipe_has_the_figures_of_the_whole_job(peaks: dict[str, Any], mfu: str) -> None:
+    plan = event("b", "plan", steps_wanted=13, steps_per_commit=1)
+    logs = [
+        event(f"{name}.2", "metrics", step=1, grad_norm=1.5, peak_tokens_per_s=peaks[name]) for name in peaks
+    ]
+    assert shown(plan, *logs, *commits("b")) == [
+        f"step 3/13, 1 of 2 groups training, 20.0 s left; 4,000 tokens/s, {mfu}grad norm 1.5 at step 1; a: starting"
+    ]
+
+
+@pytest.mark.parametrize(("steps", "speed"), [(3, "4,000"), (4, "1,000")])
+def test_a_pause_lowers_the_speed_unless_it_follows_the_last_step(steps: int, speed: str) -> None:
+    (status,) = shown(event("a", "plan", steps_wanted=steps), *commits("ab"), Event("a", 0, 118.0, "built"))
+    assert status.endswith(f"; {speed} tokens/s")
+
+
+def test_the_weights_of_another_loop_are_not_shown_as_tokens() -> None:
+    assert shown(*commits("ab", "tokens")) == ["step 3, 2 of 2 groups training"]
+
+
+def test_the_step_goes_back_after_a_total_loss() -> None:
+    loss = event("lighthouse", "announce", cause="total_loss", text="total loss: all")
+    resumed = event("lighthouse", "formed", quorum_id=2, members=["a", "b"], base_step=1)
+    assert shown(*commits("ab"), loss, resumed)[-1].startswith("step 1,")
+
+
+def test_each_validation_is_printed_once_whichever_groups_report_it() -> None:
+    reports = [("a", 4), ("a", 8), ("b", 4), ("b", 8), ("b", 12), ("b", 8), ("a", 8)]
+    lines = shown(*(event(f"{name}.2", "validated", step=step, loss=2.5) for name, step in reports))
+    assert lines == [f"validation loss 2.5000 at step {step}" for step in (4, 8, 12, 8)]
+
+
+def test_figures_between_syncs_name_their_group() -> None:
+    assert shown(
+        event("a", "plan", steps_wanted=13, steps_per_commit=10),
+        event("a", "validated", step=5, loss=2.5),
+        event("b", "validated", step=5, loss=2.75),
+        event("a", "metrics", step=7, grad_norm=float("nan")),
+        *commits("ab"),
+    ) == [
+        "validation loss 2.5000 at step 5 (from a)",
+        "validation loss 2.7500 at step 5 (from b)",
+        "step 30/130, 2 of 2 groups training, 20.0 s left; 4,000 tokens/s, grad norm nan at step 7 (from a),"
+        " validation loss 2.7500 at step 5 (from b)",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("is_local", "places"),
+    [
+        (True, ["/run/logs/a.0.log"]),
+        (False, [f"hosts/{host}/logs/a.0.log in the run folder on {host}" for host in "xz"]),
+    ],
+)
+def test_the_place_of_torchtitans_log_is_named_when_it_changes(is_local: bool, places: list[str]) -> None:
+    adopted = event("launcher", "run", groups=["a", "b"], placed={"a": ["x"]})
+    spawns = [event("launcher", "spawn", replica_id=name, hosts=[host]) for name, host in ("by", "az", "az")]
+    assert [line.partition(": ")[2] for line in shown(adopted, *spawns, is_local=is_local)] == places
+
+
+def test_only_a_group_that_has_trained_is_in_sync_again() -> None:
+    start = [event("launcher", "spawn", replica_id="b", life=1), event("b", "in_sync", step=0)]
+    lines = shown(*start, *commits("ab"), event("b", "in_sync", step=3))
+    assert lines[:2] == ["b is in sync at step 0", "b is in sync again at step 3"]
+
+
+def refused_run(folder: Path, before: list[Event], last_lines: list[str]) -> str:
+    """Return the whole console of a run whose two groups exit with status 2."""
+    output, history = io.StringIO(), RunHistory()
+    console = Console(file=output)
+    exits = [
+        event("launcher", "exit", replica_id=name, status=2, first=True, last_line=cause)
+        for name, cause in (("a", "no tokenizer"), ("b", "rank 1: no tokenizer"))
+    ]
+    with View(console, None) as view:
+        for one in (event("launcher", "run", groups=["a", "b"]), *before, *exits):
+            history.add(one)
+            view.show_event(one)
+    logs = {"logs/a.0": last_lines, "logs/b.0": last_lines}
+    _conclude(folder, RunResult(history.summary(End(False, "", 2)), logs, False), console, view, True)
+    return output.getvalue()
+
+
+@pytest.mark.parametrize(
+    "before", [[], [event(f"a.{n}", "fatal", status=2, reason="no tokenizer") for n in "01"]]
+)
+def test_a_mistake_in_the_configuration_is_printed_once(tmp_path: Path, before: list[Event]) -> None:
+    cause, *rest = refused_run(tmp_path, before, ["torchft-plus: no tokenizer"]).splitlines()
+    assert cause.endswith(": no tokenizer")
+    assert list(filter(None, rest)) == [
+        f"full log of a.0: {tmp_path}/logs/a.0.log",
+        "Exit status 2: the trainer rejected its configuration.",
+    ]
+    assert json.loads((tmp_path / "summary.json").read_text())["reason"] == "no tokenizer"
+
+
+def test_a_scripts_own_refusal_keeps_its_context(tmp_path: Path) -> None:
+    assert refused_run(tmp_path, [], ["usage: train.py", "no tokenizer"]).count("usage: train.py") == 1
+
+
+def test_a_refusal_after_the_first_step_has_the_whole_report(tmp_path: Path) -> None:
+    text = refused_run(tmp_path, commits("ab"), ["torchft-plus: no tokenizer"])
+    assert "NOT FINISHED (no tokenizer)" in text and "Failure 2" in text and "last lines of b.0" in text

@@ -38,6 +38,11 @@ def explaining_lines(lines: Sequence[str], status: int) -> list[str]:
     return [shortened(line) for line in lines[first:found]]
 
 
+def ends_with_our_message(lines: Sequence[str]) -> bool:
+    """Return whether the result of ``explaining_lines`` ends with a message of this package, which needs no context."""
+    return _RANK_PREFIX.sub("", "".join(lines[-1:])).startswith(_OURS)
+
+
 def shortened(text: str) -> str:
     """Return the beginning of a long text, cut between two words."""
     if len(text) <= _MOST_CHARS:

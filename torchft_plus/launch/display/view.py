@@ -27,6 +27,8 @@ from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import duration, percent, transfer
 from torchft_plus.launch.display.echo import Echo
 from torchft_plus.launch.display.launcher_page import LauncherPage
+from torchft_plus.launch.display.refusals import Refusals
+from torchft_plus.launch.display.titan import Figures, LogPlace
 
 _REFRESH_EVERY_S = 0.5
 _PLAIN_LINE_EVERY_S = 5.0
@@ -47,12 +49,13 @@ _STYLES = {
 }
 
 
-def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS) -> str | None:
+def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS, is_new: bool = False) -> str | None:
     """Return the message for an event, or None if the event is not worth showing.
 
     Args:
         event: an event from any log.
         unit: what a commit stands for.
+        is_new: whether the event's group has yet to take its first step in this run.
     """
     event = unit.reworded(event)
     who = event.replica_id
@@ -99,7 +102,7 @@ def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS) -> str | None:
             size = transfer(event.number("size_bytes"), event.number("seconds"))
             return f"{who}.{event.group_rank} fetched the state of {unit.name(event.integer('step'))}: {size}"
         case "in_sync":
-            return f"{who} is in sync again at {unit.name(event.integer('step'))}"
+            return f"{who} is in sync{'' if is_new else ' again'} at {unit.name(event.integer('step'))}"
         case "refused":
             return f"{who} did not commit {unit.name(event.integer('step'))}: {event.text('reason')}"
         case "announce" if who == "lighthouse":
@@ -194,6 +197,11 @@ class View:
         self._unit = StepUnit(steps_per_commit)
         self.page: LauncherPage | None = None
         self._echo: Echo | None = None
+        self._log_place: LogPlace | None = None
+        self._figures = Figures()
+        self._refusals = Refusals()
+        self._new_groups: set[str] = set()
+        """The groups that have been started, and have not yet done their part in a step."""
         self._console = console
         self._printer = Spool("view")
         self._dropped = 0
@@ -231,6 +239,14 @@ class View:
         """Also show the script's own output, from the logs in this run folder."""
         self._echo = Echo(folder, is_local, self.say)
 
+    def name_titan_log(self, folder: Path, is_local: bool) -> None:
+        """Also say where in this run folder TorchTitan's log is, once the groups have their hosts."""
+        self._log_place = LogPlace(folder, is_local)
+
+    def has_shown_refusal(self, reason: str) -> bool:
+        """Return whether a message has said that a trainer rejects its configuration for this reason."""
+        return reason in self._refusals
+
     def say(self, text: str) -> None:
         """Print a message with the time since the start."""
         self._print(time.time(), text)
@@ -240,7 +256,17 @@ class View:
         if self._echo is not None:
             self._echo.feed(event)
         self._unit = self._unit.after(event)
-        text = message_of(event, self._unit)
+        if self._log_place is not None and (place := self._log_place.add(event)):
+            self._print(event.time, place)
+        if event.kind == "spawn" and event.integer("life") == 1:
+            self._new_groups.add(event.subject)
+        elif event.kind == "commit" and event.did_its_part:
+            self._new_groups.discard(event.replica_id)
+        text = message_of(event, self._unit, is_new=event.replica_id in self._new_groups)
+        if self._refusals.is_repeated_by(event):
+            text = None
+        self._refusals.add(event)
+        text = self._figures.add(event, self._unit) or text
         text = self._slowdown.add(event) or self._programs.add(event) or text
         if event.kind == "batches_skipped":
             if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
@@ -279,13 +305,15 @@ class View:
             self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
 
     def _status(self, history: RunHistory) -> list[Text]:
-        """Return one line for the run, and one for each state in which groups differ from it."""
+        """Return one line for the run, one for TorchTitan's figures, and one for each state in which groups differ."""
         progress = history.progress
         training = [group for group in progress.replicas.values() if not self._difference(group, progress)]
         steps = self._steps
-        if self._unit.is_sync and history.steps_wanted:
+        if history.steps_wanted and (self._unit.is_sync or not steps):
             steps = self._unit.steps(history.steps_wanted)
-        parts = [f"step {self._unit.steps(progress.step)}" + (f"/{steps}" if steps else "")]
+        # Only the record's step goes back.
+        step = history.record.step if history.record.total_losses else progress.step
+        parts = [f"step {self._unit.steps(step)}" + (f"/{steps}" if steps else "")]
         if losses := [group.loss for group in training if group.loss is not None]:
             parts.append(f"loss {sum(losses) / len(losses):.4f}")
         parts.append(f"{len(training)} of {len(progress.included)} groups training")
@@ -293,8 +321,10 @@ class View:
         for replica in progress.included.values():
             if state := self._difference(replica, progress):
                 others.setdefault((replica.state, state), []).append(replica.replica_id)
+        figures = self._figures.line(history, time.time())
         return [
             Text(", ".join(parts + _notes(history))),
+            *([Text(figures)] if figures else []),
             *(
                 Text(f"{_some(names)}: {state}", style=_STYLES.get(activity, "yellow"))
                 for (activity, state), names in others.items()
