@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+
+import pytest
 import torch
 from fake_cuda.control import Fake
 from rank_processes import Rank, run_ranks
@@ -29,6 +32,24 @@ def _pin_and_copy(_: Rank) -> None:
     del pinned
     torch.accelerator.empty_host_cache()
     assert (fake["pinned_bytes"], fake["pinned_bytes_held"]) == (MB, 0)
+
+
+def _time_a_held_stream(_: Rank) -> None:
+    start = torch.Event(enable_timing=True)
+    end = torch.Event(enable_timing=True)
+    began = time.monotonic()
+    start.record()
+    with Fake().holding(0):
+        end.record()
+        with pytest.raises(RuntimeError, match="completed"):
+            start.elapsed_time(end)
+        time.sleep(0.05)
+    end.synchronize()
+    assert 50 <= start.elapsed_time(end) <= 1000 * (time.monotonic() - began)
+
+
+def test_an_event_has_the_time_at_which_its_stream_passed_it() -> None:
+    run_ranks(_time_a_held_stream, 1)
 
 
 def test_new_pinned_memory_and_copies_are_counted_and_charged() -> None:

@@ -114,6 +114,8 @@ struct CUevent_st {
   cudaStream_t stream = nullptr;
   uint64_t place = 0;
   bool spins = false;
+  bool is_timed = false;
+  std::shared_ptr<fake::Clock::time_point> passed_at;  // Shared with the stream, which may pass a destroyed event.
 };
 
 namespace {
@@ -529,8 +531,8 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 
 // --- events ---
 
-cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
-  *event = new CUevent_st{current};
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned flags) {
+  *event = new CUevent_st{.device = current, .is_timed = !(flags & cudaEventDisableTiming)};
   return enter();
 }
 
@@ -543,13 +545,25 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   stream = resolve(stream);
   if (stream->device != event->device) return cudaErrorInvalidResourceHandle;
   auto held = context(stream->device);
-  *event = {event->device, stream, stream->end(), event->spins};
+  if (event->is_timed) {
+    event->passed_at = std::make_shared<fake::Clock::time_point>(fake::Clock::now());
+    // An idle stream passes the event at once.
+    if (!stream->has_passed(stream->end())) stream->push([time = event->passed_at] { *time = fake::Clock::now(); });
+  }
+  event->stream = stream;
+  event->place = stream->end();
   return enter();
 }
 
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) { return cudaEventRecord(event, stream); }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { return block_on(event->stream, event->place, "cudaEventSynchronize"); }
-cudaError_t cudaEventElapsedTime(float* ms, cudaEvent_t, cudaEvent_t) { return answer(ms, 0); }
+
+// The errors are those that cuda_runtime_api.h documents.
+cudaError_t cudaEventElapsedTime(float* ms, cudaEvent_t start, cudaEvent_t end) {
+  if (!start->passed_at || !end->passed_at) return cudaErrorInvalidResourceHandle;
+  if (!start->stream->has_passed(start->place) || !end->stream->has_passed(end->place)) return cudaErrorNotReady;
+  return answer(ms, std::chrono::duration<float, std::milli>(*end->passed_at - *start->passed_at).count());
+}
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
   auto held = context(event->device);
