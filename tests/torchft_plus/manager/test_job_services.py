@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 import torch
+from torch.testing._internal.two_tensor import TwoTensor
 
 from lighthouse.common.formats import FormatError
 from lighthouse.common.security import Security
@@ -15,8 +16,10 @@ from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
+from torchft_plus.manager.job.member import Member
 from torchft_plus.manager.job.peers import meetings
 from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.manager.job.resuming.named_start import _checksums
 from torchft_plus.manager.job.saves.storage_errors import is_storage_error
 from torchft_plus.manager.job.services import job_of
 
@@ -274,6 +277,16 @@ def test_a_periodic_save_is_not_taken_over_with_other_weights(two_groups, tmp_pa
     _, written, _ = one_save(two_groups, die, in_other=lambda loop: loop.model.bias.data.zero_())
     (failure,) = events(tmp_path, "not_saved")
     assert not written and "has changed" in failure["text"]
+
+
+def test_a_change_shows_in_a_weight_that_wraps_other_tensors(manager, monkeypatch):
+    weight = TwoTensor(torch.ones(2), torch.ones(2))
+    monkeypatch.setattr(Member, "weights", lambda _: [weight])
+    has_changed = job_of(manager).watch_weights()
+    before = _checksums([weight])
+    assert not has_changed() and _checksums([weight]) == before
+    weight.b.zero_()
+    assert has_changed() and _checksums([weight]) != before
 
 
 def test_a_weight_that_is_only_frozen_has_not_changed(manager):

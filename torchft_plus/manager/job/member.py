@@ -20,7 +20,7 @@ from torchft_plus.manager.job.saves.moment import Moment
 from torchft_plus.manager.job.status import RankStatus
 from torchft_plus.manager.runtime import Runtime
 from torchft_plus.manager.training.outcome import ManagerError
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.state.model.composite import leaves
 
 _PROBED_TENSORS = 16
 _PROBED_VALUES = 256
@@ -179,4 +179,6 @@ class Member:
     @torch.no_grad()
     def _sample(self, indices: set[int]) -> str:
         chosen = [tensor for index, tensor in enumerate(self.weights()) if index in indices]
-        return repr([local_part(tensor).flatten()[:_PROBED_VALUES].tolist() for tensor in chosen])
+        return repr(
+            [leaf.flatten()[:_PROBED_VALUES].tolist() for tensor in chosen for leaf in leaves(tensor)]
+        )

@@ -29,7 +29,7 @@ from torchft_plus.manager.job.saves.storage_errors import is_failure
 from torchft_plus.manager.job.services import JobServices
 from torchft_plus.manager.training.outcome import StepPlan
 from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, run_name
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.state.model.composite import leaves
 from torchft_plus.state.model.registry import StateRegistry
 from torchft_plus.state.model.sources import OptimizerSource
 
@@ -217,7 +217,7 @@ def named_start_of(manager: Any) -> NamedStart:
 
 
 def _checksums(weights: list[torch.Tensor]) -> dict[str, str]:
-    parts = (local_part(weight.detach()) for weight in weights)
+    parts = (leaf.detach() for weight in weights for leaf in leaves(weight))
     return checksums({str(index): part for index, part in enumerate(parts) if part.numel()})
 
 
