@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import importlib
 import io
@@ -20,6 +21,7 @@ import numpy as np
 import torch
 import yaml
 
+from torchft_plus.state.model.composite import leaves
 from torchft_plus.verify.chunk_names import chunk_names
 from torchft_plus.verify.compare import Contents
 
@@ -169,10 +171,21 @@ def _distributed(path: Path) -> Contents:
             end = found + _ZIP_END_BYTES
         # Archives without storage hold pickled objects, such as a data loader's state.
         if data.find(b"/data/0", start, end) >= 0:
-            loaded = torch.load(io.BytesIO(data[start:end]), map_location="cpu", weights_only=True)
+            loaded = _chunk(data[start:end])
             values |= _flatten(loaded, names.get(start, f"tensor {len(values)}"))
         start = end
     return Contents(values)
+
+
+def _chunk(archive: bytes) -> object:
+    """Load one archive. If FSDP gathers a weight in Float8, it is saved within a subclass of torchao's."""
+    if b"torchao.float8" in archive:
+        with contextlib.suppress(ImportError):
+            importlib.import_module("torchao.float8")  # It declares its classes safe for weights_only.
+    loaded = torch.load(io.BytesIO(archive), map_location="cpu", weights_only=True)
+    is_float8_weight = type(loaded).__name__ == "WeightWithDynamicFloat8CastTensor"
+    # A further leaf would be a scale that was computed from the weight.
+    return leaves(loaded)[0] if is_float8_weight else loaded
 
 
 def _numpy(path: Path) -> Contents:
