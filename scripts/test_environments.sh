@@ -20,6 +20,9 @@ make_other_titans() {
     make_environment .venv-022 0.2.2 titan02 dev
     [[ -d .venv-030/lib/python3.13 ]] || new_environment .venv-030 "$PYTHON_3_13"
     make_environment .venv-030 0.3.0 titan03 dev
+    # Their Float8 layers are torchao's.
+    install_into .venv-022 -c "$CONSTRAINTS" torchao
+    install_into .venv-030 -c "$CONSTRAINTS" torchao
     make_layer .venv-050 .venv tests/constraints-titan05.txt
     # 0.5 runs without attn-gym, but not with the older one in .venv.
     echo 'raise ModuleNotFoundError("No module named attn_gym", name="attn_gym")' >"$(site_packages .venv-050)/attn_gym.py"

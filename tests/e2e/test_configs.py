@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 from pathlib import Path
 
-import forks
 import pytest
-from cluster import ROOT, Event, until
-from event_logs import events_in
+from cluster import ROOT, Event
+from titan_kill import stop_after_the_return
 
 from torchft_plus.titan import assets
 
@@ -17,13 +15,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(900)]
 
 
 def run_through_the_kill(file: Path, tmp_path: Path, more: str = "") -> tuple[Event, list[str], str]:
-    """Run two groups until the killed one contributes again.
-
-    Returns:
-        The summary, how each restart began, and the launcher's output.
-    """
+    """Run a shipped file with two groups. See ``stop_after_the_return``."""
     assets.make(tmp_path, count=400)
-    folder, output = tmp_path / "run", tmp_path / "output"
     settings = {
         "job.dump_folder": tmp_path / "dump",
         "model.hf_assets_path": tmp_path / "tokenizer",
@@ -31,37 +24,9 @@ def run_through_the_kill(file: Path, tmp_path: Path, more: str = "") -> tuple[Ev
         "training.seq_len": 16,
         "training.steps": 1_000,
         "launch.replicas": 2,
-        "launch.folder": folder,
     }
     flags = [f"--{key}={value}" for key, value in settings.items()] + more.split()
-    launcher = forks.Forked([forks.LAUNCHER, "run", str(file), *flags], os.environ, output, forks.TITAN)
-
-    def restarts() -> list[Event]:
-        events = events_in(folder / "events/launcher.jsonl")
-        return [one for one in events if one["kind"] == "spawn" and one.get("life", 1) > 1]
-
-    def has_returned() -> bool:
-        assert launcher.poll() is None
-        for spawn in restarts():
-            events = events_in(folder / f"events/{spawn['replica_id']}.0.jsonl")
-            commits = [one for one in events if one["kind"] == "commit" and one["time"] > spawn["time"]]
-            return sum(one["contributed"] for one in commits) >= 2
-        return False
-
-    try:
-        until(has_returned, 600, "no group was killed and returned")
-        stop = ["python", forks.LAUNCHER, "stop", "--address", str(folder), "--yes"]
-        forks.run(stop, preload=forks.TITAN, check=True, timeout=60)
-        assert launcher.wait(180) == 1
-    finally:
-        launcher.kill()
-        launcher.wait()
-        print(output.read_text()[-9000:])
-    summary = json.loads((folder / "summary.json").read_text())
-    assert "operator" in summary["reason"] and summary["lost_steps"] == []
-    assert summary["digests"]["compared"] >= 2 and summary["digests"]["unequal"] == 0
-    assert [failure["healed"] for failure in summary["failures"]] == [True]
-    return summary, [one["start"] for one in restarts()], output.read_text()
+    return stop_after_the_return(file, tmp_path, flags, os.environ)
 
 
 @pytest.mark.smoke
