@@ -490,7 +490,11 @@ class Session:
 
     def _load_stock_head(self, step: int, restarts_data: bool) -> None:
         """Continue from a checkpoint of the stock trainer, each of whose ranks has read the same number of batches."""
-        ranks = data_ranks_of(self._disk.source) if self._disk.source and not restarts_data else 0
+        stock_ranks = data_ranks_of(self._disk.source) if self._disk.source else 0
+        # The log sums the counts of one group's ranks, so these also count the tokens of all other groups.
+        group_ranks = self.port.layout.dp_replicate * self.port.layout.dp_shard
+        self.port.tokens = self.port.tokens * (stock_ranks or self._virtual_ranks) // group_ranks
+        ranks = 0 if restarts_data else stock_ranks
         self._follow_checkpoint(ranks)
         # A dataloader that does not name its ranks is taken to match, unless this run has to split its data further.
         is_same_split = ranks == self._virtual_ranks or (not ranks and self._mode.virtual_groups == 1)
