@@ -44,7 +44,9 @@ def read_mission():
 def _exists(function):
     file, _, name = function.partition("::")
     path = TESTS / file
-    return path.exists() and f"def {name}(" in path.read_text()
+    return path.exists() and re.search(
+        rf"^(def )?{name.partition('::')[0]}\b", path.read_text(), re.MULTILINE
+    )
 
 
 def _grouped(rows, key):
