@@ -42,6 +42,7 @@ def plain(seq_len: int = 16, parallelism: Any = None) -> Any:
     from tiny_llama import narrow_layers, narrow_rest
     from torchtitan.components import data
     from torchtitan.components.data.text_datasets import TextProcessor
+    from torchtitan.components.validator import Validator
     from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
     with narrow_layers():
@@ -54,6 +55,7 @@ def plain(seq_len: int = 16, parallelism: Any = None) -> Any:
     texts = data.SingleDatasetConfig(source=source, processor=TextProcessor.Config())
     config.dataloader.dataset = data.ConcatThenSplitPackingConfig(dataset=texts)
     config.training.num_tokens_per_microbatch_per_dp_rank = seq_len
+    config.validator = Validator.Config(freq=4, steps=1, dataloader=config.dataloader)
     return config
 
 

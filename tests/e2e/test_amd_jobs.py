@@ -15,6 +15,7 @@ from typing import Any
 import forks
 import pytest
 import torch
+from differential import outputs
 from fake_cuda import build
 from fake_cuda.control import PRIMUS
 from ports import free_port
@@ -37,12 +38,16 @@ quantize.linear.float8.emulate = true
 quantize.linear.float8.enable_fsdp_float8_all_gather = true
 quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp = true
 quantize.linear.float8.filter_fqns = ["output"]
+validation = {{ enable = true, freq = 1000, steps = 1, dataset_path = "./text", dataset = "c4_test", seq_len = 16 }}
+profiling = {{ enable_profiling = true, profile_freq = 2, profiler_warmup = 1 }}
 """
 FLOAT8_ON_0_3 = """
 run = "amd_jobs:float8"
 dump_folder = "{dump}"
 hf_assets_path = "tokenizer"
 dataloader.dataset_path = "./text"
+validator = {{ enable = true, freq = 4, steps = 1, dataloader = {{ dataset = "c4_test", dataset_path = "./text" }} }}
+profiler = {{ enable_profiling = true, profile_freq = 2, profiler_warmup = 1, profiler_repeat = 1 }}
 """
 BEFORE_0_4 = """
 training.local_batch_size = 1
@@ -64,6 +69,7 @@ training.steps = {steps}
 parallelism.data_parallel_shard_degree = 2
 comm.trace_buf_size = 0
 metrics.log_freq = 1
+metrics.enable_tensorboard = true
 debug.seed = 1
 """
 WITH_A_KILL = """
@@ -81,6 +87,12 @@ def saved_tensors(dump: Path) -> dict[str, torch.Tensor]:
     dcp_to_torch_save(metadata.parent, dump / "whole.pt")
     state = torch.load(dump / "whole.pt", weights_only=False)
     return {name: value for name, value in (state | state["optimizer"]).items() if torch.is_tensor(value)}
+
+
+def losses_before(last_step: int, dump: Path) -> dict[tuple[str, int], float]:
+    """The stop may interrupt the last step's validation."""
+    points = outputs.curves(dump).items()
+    return {(tag, step): value for (tag, step), value in points if "loss" in tag and step < last_step}
 
 
 def run_stock(folder: Path, variables: Mapping[str, str], **options: Any) -> None:
@@ -116,6 +128,8 @@ def compare_with_stock(
     assert "norm.weight" in ours and any("exp_avg" in name for name in ours)
     # A sum of two gradients is the same in either order, so not even the rounding may differ.
     torch.testing.assert_close(ours, saved_tensors(folder / "stock"), rtol=0, atol=0)
+    curves, stock_curves = (losses_before(summary["steps"], folder / name) for name in ("ours", "stock"))
+    assert ("validation_metrics/loss", 1) in curves and curves == pytest.approx(stock_curves, rel=1e-5)
     return (folder / "run/logs/replica_1.0.log").read_text()
 
 
@@ -124,6 +138,11 @@ def test_float8_layers_end_as_in_the_stock_job(tmp_path: Path) -> None:
     preload = (*forks.TITAN, "torchao.float8")
     log = compare_with_stock(job + BEFORE_0_4, tmp_path, [], os.environ, preload=preload)
     assert "layers.0.feed_forward.w1 is a Float8Linear" in log
+    traces, stock_traces = (
+        {name for name in outputs.dumped_names(tmp_path / dump) if "iteration_2/" in name}
+        for dump in ("ours", "stock")
+    )
+    assert traces == stock_traces and len(traces) == 4
 
 
 def test_a_job_on_rccl_ends_as_the_stock_job(tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ from torch.distributed.fsdp import FSDPModule
 from lighthouse.common import exit_status
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.agent.system import SYSTEM
+from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.resuming.loading import peers_hold_state
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.training.outcome import Ended
@@ -100,14 +101,26 @@ def test_a_step_that_is_not_finite_consumes_its_batches_and_updates_nothing(job,
     assert math.isnan(group.curve("loss")[1]) == bool(batch)
 
 
-def test_the_tokens_and_the_loss_are_those_of_all_groups(job):
-    flags = ("--fault_tolerance.lr_scale=linear", "--fault_tolerance.weighting=tokens", micro_batches(4))
-    group = with_peer(job.build(2, *flags, groups=2, replica=1), loss=20.0, tokens=100.0).train()
+@pytest.mark.parametrize(
+    ("weighting", "own_weight", "peers_weight"), [("equal", 1, 1), ("tokens", 2 * TOKENS, 100)]
+)
+def test_the_tokens_and_the_loss_are_those_of_all_groups(job, weighting, own_weight, peers_weight):
+    flags = (
+        "--fault_tolerance.lr_scale=linear",
+        f"--fault_tolerance.weighting={weighting}",
+        micro_batches(4),
+    )
+    group = with_peer(job.build(2, *flags, groups=2, replica=1), loss=20.0, tokens=100.0)
+    peer = StepObserver()
+    peer.notes = lambda: {"titan loss 0.0": 20.0 * 100, "titan tokens 0.0": 100.0}
+    group.manager._observe(peer)
+    group.train()
     own = [one.outcome.scalars["loss"] for one in group.attempts]
-    assert group.curve("loss") == [(loss + 20) / 2 for loss in own]
+    means = [(loss * own_weight + 20 * peers_weight) / (own_weight + peers_weight) for loss in own]
+    assert group.curve("loss") == pytest.approx(means) and group.curve("largest") == [20, 20]
     assert group.curve("n_tokens_seen") == [2 * TOKENS + 100, 4 * TOKENS + 200]
     assert group.manager.positions == {"1": 4} and not group.reservations()
-    assert [one.outcome.total_weight for one in group.attempts] == [2 * TOKENS] * 2
+    assert [one.outcome.total_weight for one in group.attempts] == [own_weight] * 2
     assert group.state.weights == job.train(2, micro_batches(4), groups=2, replica=1).state.weights
 
 
