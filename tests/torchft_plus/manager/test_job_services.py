@@ -4,12 +4,14 @@ import errno
 import json
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 import torch
 from torch.testing._internal.two_tensor import TwoTensor
 
+from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
@@ -338,6 +340,45 @@ def test_a_save_that_decides_the_output_is_taken_over_after_the_next_commit_too(
 
     asked, written, _ = one_save(two_groups, die_once_left_out, decides_output=True)
     assert written == [asked]
+
+
+@pytest.mark.parametrize("fate", ["lives", "fails", pytest.param("dies", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("in_background", [False, True])
+def test_groups_that_leave_during_a_save_stay_until_it_is_written_once(
+    two_groups, monkeypatch, in_background, fate
+):
+    monkeypatch.setattr(deadlines, "OTHER_LEAVERS", replace(deadlines.OTHER_LEAVERS, s=1.0))
+    written, is_awaited, is_repeated = [], threading.Event(), threading.Event()
+
+    def end_write():
+        if fate != "lives":
+            raise FULL if fate == "fails" else Killed
+        written.append(0)
+
+    def first_write(save):
+        assert is_awaited.wait(60)
+        save.background = Future() if in_background else end_write()
+
+    def script(manager, index):
+        train(manager)
+        job = job_of(manager)
+        upload = job.run_save("", first_write).background
+        assert job.meet_leavers(True)
+        if index == 1:
+            meetings = job._meetings
+            ask, wait = meetings._ask_until, meetings._wait
+            meetings._ask_until = lambda *given: is_awaited.set() or ask(*given)
+            meetings._wait = lambda *given: is_repeated.set() or wait(*given)
+        elif in_background:
+            assert is_repeated.wait(60)
+            threading.Event().wait(0.1)
+            upload.set_exception(FULL) if fate == "fails" else upload.set_result(end_write())
+        job.checkpoints.await_background()
+        if job.checkpoints.must_repeat("", 2):
+            job.run_save("", lambda save: written.append(1) if index else end_write())
+        return list(written)
+
+    assert two_groups(script)[1] == written == [0 if fate == "lives" else 1]
 
 
 def test_a_last_save_that_fails_everywhere_raises_in_the_last_group_to_try(two_groups, tmp_path):

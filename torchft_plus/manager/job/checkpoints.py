@@ -20,7 +20,7 @@ from typing import Any
 from lighthouse.common.messages import Head
 from lighthouse.core.board import Verdict
 from torchft_plus.manager.job.member import Member
-from torchft_plus.manager.job.peers.meetings import Meetings
+from torchft_plus.manager.job.peers.meetings import Meetings, key_of_call
 from torchft_plus.manager.job.saves.backlog import Backlog
 from torchft_plus.manager.job.saves.moment import Moment
 from torchft_plus.manager.job.saves.saved_files import SavedFiles
@@ -111,6 +111,10 @@ class _Call:
     head: Head
     key: str
     """Identifies the save at the board."""
+    is_among_leavers: bool
+    """The group had left when it made the call. The keys start over there."""
+    is_own: bool = False
+    """It has been this group's turn to write."""
     failure: str = ""
     error: BaseException | None = None
     logged_as_saved: bool = False
@@ -159,6 +163,8 @@ class Checkpoints:
         """The last commit has elected another writer, and this group could replace it. Equal on all ranks."""
         self._pending: list[_Pending] = []
         """The saves since that commit."""
+        self._calls: dict[tuple[str, int], _Call] = {}
+        """The newest call for each name and step since that commit."""
         self._in_background: list[_Call] = []
         self._backlog = Backlog(member.settings.busy_timeout_ms / 4000)
         self.any_written = False
@@ -203,6 +209,7 @@ class Checkpoints:
         # The earlier saves are not the final ones, and their callbacks may hold much memory.
         self._repeatable = [save for save in self._repeatable if save.call.head == role.head]
         self._skipped = [save for save in self._skipped if save.call.head == role.head]
+        self._calls = {which: call for which, call in self._calls.items() if call.head == role.head}
         is_new_writer = self.stands_by and role.is_writer_group and not role.was_outbid
         self.stands_by = role.holds_state and not role.is_writer_group and not self._member.has_windows
         if not is_new_writer:
@@ -256,7 +263,29 @@ class Checkpoints:
                 with self._member.busy("saving"):
                     if not call.reported.wait(self._member.settings.busy_timeout_ms / 1000):
                         self._report(call, "the write did not end within busy_timeout_ms", None)
-            self._mark(call, "failed" if call.failure else "written")
+            if call.is_among_leavers == self._role.is_leaving:
+                self._mark(call, "failed" if call.failure else "written")
+
+    def must_repeat(self, name: str, step: int) -> bool:
+        """Return whether a group that has left must ask again for a save that was due after its last commit.
+
+        For a format that is overwritten in place, where a complete save is not written twice. Call on all ranks, after
+        ``await_background``. The group that then gets its turn is the only one that writes.
+        """
+        call = self._calls.get((name, step))
+        first_key = key_of_call(name, 1)
+        is_last_holder = self._role.is_leaving and self._role.holds_state
+
+        def decide() -> bool:
+            if call is None or not call.is_own:
+                return is_last_holder and self._meetings.is_left_to_leavers(call.key if call else first_key)
+            if call.failure or not call.logged_as_saved:
+                return True
+            if is_last_holder:  # The others may not know of its end, and wait in their repetition.
+                self._meetings.mark(first_key, "written")
+            return False
+
+        return self._member.from_leader(decide)
 
     def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
         request, member = call.request, self._member
@@ -313,7 +342,10 @@ class Checkpoints:
         self._in_background = [
             call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
         ]
-        return _Call(request, self._role.head or Head(), self._meetings.key_of(request.name))
+        key = self._meetings.key_of(request.name)
+        call = _Call(request, self._role.head or Head(), key, self._role.is_leaving)
+        self._calls[request.name, self._step(call)] = call
+        return call
 
     @contextlib.contextmanager
     def _saving(self, call: _Call) -> Generator[RunningSave]:
@@ -345,6 +377,7 @@ class Checkpoints:
         save.moment = moment
         save.committed = lambda: self._log_as_saved(call, save)
         call.failure, call.error, call.logged_as_saved = "", None, False
+        call.is_own = True
         self._emit("saving", call)
         self._mark(call, "reached")
         with member.busy("saving"):

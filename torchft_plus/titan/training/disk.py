@@ -48,8 +48,6 @@ class Disk:
         self._has_staged = False
         self._own: OwnSaves | None = None
         """On rank 0, the saves that replace the checkpoint of ``load_step``."""
-        self._unwritten_step: int | None = None
-        """The step of the last save, if this group has skipped it or has failed to write it in the foreground."""
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
         self.source: str | None = None
@@ -185,12 +183,10 @@ class Disk:
             with self._context.manager.phase("pinning a checkpoint's memory"):
                 port.wait_for_staging()
             self._has_staged = True
-        has_failed = save.is_writer_group and not save.written
-        self._unwritten_step = step if save.skipped or has_failed else None
         return save.written
 
     def save_before_leaving(self, step: int) -> None:
-        """Write a checkpoint, unless it was written anyway or another leaving group has started to write it."""
+        """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it."""
         context, port = self._context, self._context.port.checkpoints
         if port is None or port.load_only:
             reason = "checkpoints are not enabled" if port is None else "checkpoint.load_only is true"
@@ -201,10 +197,10 @@ class Disk:
         job = job_of(context.manager)
         with context.manager.busy("saving"):
             job.checkpoints.await_background()  # A failed write is removed before it is repeated.
-            upload_failed = any(job.exchange(not self._await_upload(port))) and job.is_writer_group
+            self._await_upload(port)
             # The checkpoint process may be dead, and a group that takes over would have to pin its memory first.
             port.stop_writing_in_background()
-            is_missing = upload_failed or step == self._unwritten_step or not port.is_due(step, False)
+            is_missing = not port.is_due(step, False) or job.checkpoints.must_repeat("", step)
             if is_missing and job.role.is_leaving:
                 with port.made_due():
                     self.save(step, False)
@@ -221,16 +217,11 @@ class Disk:
             return True
         return not os.path.exists(path)  # Saving will then fail too, and report why.
 
-    def _await_upload(self, port: CheckpointPort) -> bool:
-        """Wait for an asynchronous save, and return False if it has failed.
-
-        It is cleared, since torchtitan would raise its failure again in every later save.
-        """
-        if (upload := port.upload()) is None:
-            return True
-        error = upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
-        port.upload(forget=True)
-        return error is None
+    def _await_upload(self, port: CheckpointPort) -> None:
+        """Wait for an asynchronous save. ``Checkpoints`` reports how it has ended."""
+        if (upload := port.upload()) is not None:
+            upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
+            port.upload(forget=True)
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:

@@ -48,6 +48,11 @@ _LONG_LOAD_S = 5.0
 """After a shorter load, the Lighthouse's own wait for the other groups is enough."""
 
 
+def key_of_call(name: str, number: int) -> str:
+    """Return the board's key for a call. Those with the same name are numbered from 1 after each commit."""
+    return f"{xxhash.xxh3_64(name.encode(errors='replace')).hexdigest()} {number}"
+
+
 class Meetings:
     """One rank's part in barriers and final saves. Only rank 0 talks to the board; ``share`` informs the others.
 
@@ -131,7 +136,7 @@ class Meetings:
         """Return the key of the next save called ``name``. All groups that make the same calls get the same keys."""
         self._follow_head()
         self._calls[name] += 1
-        return f"{xxhash.xxh3_64(name.encode(errors='replace')).hexdigest()} {self._calls[name]}"
+        return key_of_call(name, self._calls[name])
 
     def mark(self, key: str, state: str) -> None:
         """Tell the board that this group has "reached", "written" or "failed" a save. Does not wait."""
@@ -177,6 +182,36 @@ class Meetings:
             while (answer := link.ask(*patience_s, **question)) is not None:
                 if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
                     return answer.verdict is Verdict.WRITE
+                time.sleep(_POLL_S[1])
+            return False
+        finally:
+            link.update(**self._state())
+
+    def is_left_to_leavers(self, key: str) -> bool:
+        """Return whether the groups that have left must see to a save of their head. False if the board is silent.
+
+        A group that is writing it, and has not left, is waited for.
+        """
+        link, role = self._link, self._role
+        if link is None:
+            return False
+        question = self._state() | {"head": role.head, "writer": "", "term": 0, "waits_for": OVERDUE + key}
+        end_s = time.monotonic() + self._settings.busy_timeout_ms / 1000
+        limit_s = deadlines.OTHER_LEAVERS.s
+        author = ""
+        try:
+            while (answer := link.ask(limit_s, limit_s, **question)) is not None:
+                if answer.verdict is Verdict.WRITE and author:
+                    # It may only have left, and still write in the background. So it gets back the role that it has
+                    # lost by leaving late. If it is dead, the role moves on.
+                    role.writer = author
+                    role.term += 1
+                if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is not Verdict.CONTINUE
+                author = answer.awaited[0]
+                among_leavers = self._ask_until(BARRIER, 0.0)
+                if among_leavers is not None and among_leavers.verdict is Verdict.RELIEVED:
+                    break
                 time.sleep(_POLL_S[1])
             return False
         finally:
