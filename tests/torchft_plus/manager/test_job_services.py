@@ -24,6 +24,7 @@ from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest
 from torchft_plus.manager.job.resuming.named_start import _checksums
 from torchft_plus.manager.job.saves.storage_errors import is_storage_error
 from torchft_plus.manager.job.services import job_of
+from torchft_plus.manager.training.outcome import ManagerError
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 SECURITY = Security(token="0123456789abcdef" * 4)
@@ -163,7 +164,7 @@ def test_a_final_save_that_the_live_writer_does_not_ask_for_is_not_due(two_group
         (False, {3, 6, 9}, [[3, 9], [6, 12]]),
     ],
 )
-def test_a_writer_whose_save_fails_passes_the_role_on(two_groups, in_background, failing, tried):
+def test_a_writer_whose_save_fails_passes_the_role_on(two_groups, tmp_path, in_background, failing, tried):
     def script(manager, index):
         def write(save):
             steps.append(step)
@@ -190,6 +191,7 @@ def test_a_writer_whose_save_fails_passes_the_role_on(two_groups, in_background,
     (first, first_roles), (second, second_roles) = two_groups(script)
     assert [first, second] == tried
     assert first_roles == [not role for role in second_roles]
+    assert sum("in every group" in one["text"] for one in events(tmp_path, "warning")) == len(failing) - 1
 
 
 class Drifting(torch.nn.Linear):
@@ -470,6 +472,30 @@ def test_a_background_save_counts_only_when_it_has_ended(manager, tmp_path, monk
     upload.set_exception(error) if error else upload.set_result(None)
     assert on_disk == ([] if error else [manager.head()])
     assert len(events(tmp_path, "not_saved" if error else "saved")) == 1
+
+
+def test_an_automatic_save_survives_any_error_but_a_refusal_or_the_loss_of_a_rank(
+    manager, tmp_path, monkeypatch
+):
+    train(manager)
+    job = job_of(manager)
+    with job.saving(automatic=True) as save:
+        raise TypeError("cannot pickle")
+    assert not save.written and "cannot pickle" in events(tmp_path, "not_saved")[0]["text"]
+    lost = RuntimeError("[../third_party/gloo/gloo/transport/tcp/pair.cc:534] Connection closed by peer")
+    for error in (lost, ManagerError(), SettingsError(), SystemExit()):
+        with pytest.raises(type(error)), job.saving(automatic=True):
+            raise error
+
+    def in_collective(value, timeout_ms):
+        assert timeout_ms == job.settings.timeouts.timeout_ms
+        raise ManagerError("rank 1 is silent")
+
+    for other_rank in (in_collective, lambda value, timeout_ms: [value, [None, None]]):
+        with monkeypatch.context() as patch:
+            patch.setattr(job._member, "exchange", other_rank)
+            with pytest.raises(ManagerError, match="cannot pickle"), job.saving(automatic=True):
+                raise TypeError("cannot pickle")
 
 
 def test_a_full_disk_is_recognized_behind_the_errors_of_torch():

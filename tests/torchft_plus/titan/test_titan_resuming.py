@@ -169,6 +169,12 @@ def test_a_full_disk_costs_one_checkpoint_and_not_the_run(job, mode):
     assert saved_steps() == [4] and unfinished.exists() and not full.exists()
 
 
+def test_a_save_that_always_raises_costs_only_its_checkpoints(job, monkeypatch):
+    monkeypatch.setattr("torch.distributed.checkpoint.async_save", lambda *_, **__: 1 / 0)
+    group = job.train(3, saving(1), "--checkpointer.async_mode=async")
+    assert [one["step"] for one in group.events("not_saved")] == [1, 2] and saved_steps() == [3]
+
+
 def test_the_entry_point_trains_and_turns_a_failed_set_up_into_status_2(job, monkeypatch, capsys):
     monkeypatch.setattr("torchtitan.train.init_logger", lambda: None)
     monkeypatch.setenv("TORCHFT_LIGHTHOUSE", job.address)

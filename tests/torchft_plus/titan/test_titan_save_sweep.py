@@ -7,7 +7,7 @@ import signal
 import subprocess
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
@@ -185,6 +185,23 @@ def disk_of(writer, port):
         plugin=SimpleNamespace(fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000)),
     )
     return Disk(context, CommittedCheckpoints(port))
+
+
+def test_torchtitan_never_raises_the_error_of_a_background_save(tmp_path, writer):
+    def save(step, last_step):
+        stock.staging = True
+        stock.staging_future = stock.save_future = Future()
+        stock.save_future.set_exception(MemoryError())
+
+    stock = stock_checkpointer(
+        tmp_path, torch.nn.Linear(4, 1), torch.zeros(4), async_mode="async_with_pinned_mem"
+    )
+    stock.save = save
+    port = StockCheckpoints(stock, write_timeout_s=60)
+    disk_of(writer, port).save(1, False)
+    stock.maybe_wait_for_staging()
+    stock.close()
+    assert isinstance(port.upload().exception(), MemoryError)
 
 
 @pytest.mark.long

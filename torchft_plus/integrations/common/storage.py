@@ -76,6 +76,7 @@ class Storage:
 
         if last is None and not services.finished:
             return services.save(str(name), write_within_group, **options)
+        options["automatic"] = last is False
         return services.run_save(str(name), write_within_group, last=last is not False, **options).written
 
     def save_staged(
@@ -144,6 +145,8 @@ class Storage:
         except BaseException as error:
             if counts(error):
                 self._services.exchange(cause_of(error))
+            else:
+                self._services.checkpoints.share_error(error)
             raise
         if cause := next(filter(None, self._services.exchange("")), ""):
             raise OSError(f"another rank has failed: {cause}")

@@ -19,19 +19,30 @@ from typing import Any
 
 from lighthouse.common.messages import Head
 from lighthouse.core.board import Verdict
+from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.job.member import Member
 from torchft_plus.manager.job.peers.meetings import Meetings, key_of_call
 from torchft_plus.manager.job.saves.backlog import Backlog
 from torchft_plus.manager.job.saves.moment import Moment
 from torchft_plus.manager.job.saves.saved_files import SavedFiles
-from torchft_plus.manager.job.saves.storage_errors import SaveDeclined, cause_of, is_storage_error
+from torchft_plus.manager.job.saves.storage_errors import (
+    SaveDeclined,
+    cause_of,
+    is_collective_error,
+    is_storage_error,
+)
 from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.process.settings_error import SettingsError
 from torchft_plus.state.errors import DisplacedError, StateError
 
 logger = logging.getLogger(__name__)
 
 _MAX_NAME = 300
 _SKIPPED = "a checkpoint was skipped, because the storage is too slow or does not answer"
+_FAILED_EVERYWHERE = (
+    "saving has now failed in every group. Training continues, but until a save succeeds, a stop or the loss of all"
+    " groups may cost every step since the last checkpoint"
+)
 
 
 class Save:
@@ -90,6 +101,9 @@ class Request:
     """Every group that holds the state writes."""
     strict: bool = False
     """A failed write raises ``OSError`` at once."""
+    automatic: bool = False
+    """A trainer's loop or the Manager asks for it, so no script expects an exception. An error of any type is then
+    treated like a failure of the storage."""
     has_strict_option: bool = False
     """The script could have asked for that, which the report of a failure then says."""
     periodic: bool = False
@@ -145,6 +159,12 @@ class _Pending:
     """None if the state could not be read."""
 
 
+def _is_survivable(request: Request, error: BaseException) -> bool:
+    """Return whether an error of another kind than the storage's costs only the save. A refusal or a lost rank does not."""
+    ends_group = isinstance(error, ManagerError | ConfigError | SettingsError) or is_collective_error(error)
+    return request.automatic and isinstance(error, Exception) and not ends_group
+
+
 class Checkpoints:
     """Runs the saves of one rank. Unless a request is ``local``, all ranks of a group make the same calls."""
 
@@ -167,6 +187,8 @@ class Checkpoints:
         """The newest call for each name and step since that commit."""
         self._in_background: list[_Call] = []
         self._backlog = Backlog(member.settings.busy_timeout_ms / 4000)
+        self._running: Request | None = None
+        """The save whose block is running."""
         self.any_written = False
         """Whether this process has completed a save."""
 
@@ -287,13 +309,45 @@ class Checkpoints:
 
         return self._member.from_leader(decide)
 
+    def share_error(self, error: BaseException) -> None:
+        """Call in place of an exchange of causes within a save, if an error that is not the storage's has come first."""
+        if self._running is not None and _is_survivable(self._running, error):
+            self._exchange_after(error, cause_of(error))
+
+    def _exchange_after(self, error: BaseException | None, value: object) -> list[Any]:
+        """An unforeseen error may have left the other ranks in a collective. Only the end of the group frees them."""
+        if error is None or is_storage_error(error):
+            return self._member.exchange(value)
+        try:
+            return self._member.exchange(value, self._member.settings.timeouts.timeout_ms)
+        except ManagerError as silence:
+            raise ManagerError(
+                f"a save has failed on this rank ({cause_of(error)}), and {silence}"
+            ) from error
+
+    def _cause_in_group(self, call: _Call) -> str:
+        """Return why the block has failed on any rank, or an empty string."""
+        own = "" if call.error is None else cause_of(call.error)
+        if call.request.local:
+            return own
+        replies = self._exchange_after(call.error, {"cause": own})
+        # Any other reply is from an exchange within the block, which this rank has skipped.
+        if not all(isinstance(reply, dict) and "cause" in reply for reply in replies):
+            raise ManagerError(
+                f"this rank has ended a save in which the others still wait for it. {own}"
+            ) from call.error
+        return next((reply["cause"] for reply in replies if reply["cause"]), "")
+
     def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
         request, member = call.request, self._member
         is_left_to_writer = self.stands_by and not (member.is_writer_group or request.every_group)
         if is_left_to_writer and not request.last:
             moment = None
-            with contextlib.suppress(StateError):
+            try:
                 moment = member.moment(request.omits)
+            except Exception as error:
+                if not (isinstance(error, StateError) or _is_survivable(request, error)):
+                    raise
             self._pending.append(_Pending(call, write, member.watch_weights(), moment))
         with self._saving(call) as save:
             if save.is_writer_group:
@@ -364,9 +418,11 @@ class Checkpoints:
             yield save
         if call.failure and (request.strict or (request.last and not final)):
             raise OSError(call.failure) from call.error
-        if final and (error := self._error_after(call, self._await(call))) is not None and request.last:
-            self.lost_last_save = error
-            raise error
+        if final and (error := self._error_after(call, self._await(call))) is not None:
+            if request.last:
+                self.lost_last_save = error
+                raise error
+            self._warn(call, "no group could write a checkpoint before leaving")
 
     @contextlib.contextmanager
     def _writing(self, call: _Call, moment: Moment | None = None) -> Generator[RunningSave]:
@@ -387,6 +443,8 @@ class Checkpoints:
                 yield self._skip(call)
                 return
             self._files.restore()
+            outer = self._running
+            self._running = request
             try:
                 yield save
                 if request.last and save.background is not None:
@@ -394,10 +452,13 @@ class Checkpoints:
                     save.background = None
             except BaseException as error:
                 if not is_storage_error(error):
-                    raise
+                    if not _is_survivable(request, error):
+                        raise
+                    logger.exception("step %d: a save has raised an error", self._step(call))
                 call.error = error
-            own = "" if call.error is None else cause_of(call.error)
-            cause = own if request.local else next(filter(None, member.exchange(own)), "")
+            finally:
+                self._running = outer
+            cause = self._cause_in_group(call)
             if save.background is None or cause:
                 self._report(call, cause, save)
                 self._mark(call, "failed" if cause else "written")
@@ -437,6 +498,8 @@ class Checkpoints:
             self._emit("not_saved", call, text=text)
             if not (call.is_taken_over or isinstance(call.error, SaveDeclined)):
                 self._role.save_failed(call.head.step)
+                if self._role.all_others_have_failed and not (call.request.last or self._role.is_leaving):
+                    self._warn(call, _FAILED_EVERYWHERE)
             if (
                 save is not None
                 and call.request.discard is not None
@@ -483,6 +546,10 @@ class Checkpoints:
 
     def _step(self, call: _Call) -> int:
         return call.head.step if call.request.step is None else call.request.step
+
+    def _warn(self, call: _Call, text: str) -> None:
+        logger.error("step %d: %s", self._step(call), text)
+        self._member.warn(text)
 
     def _emit(self, kind: str, call: _Call, **fields: Any) -> None:
         if self._member.settings.group_rank == 0:

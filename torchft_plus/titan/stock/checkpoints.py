@@ -43,6 +43,7 @@ class StockCheckpoints:
         self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)
         self._saving = 0
+        self._upload: Future[Any] | None = None
         self._files_before: list[Any] = []
         """On rank 0, what the folder of the running save held before it."""
         self._unfinished_since: dict[str, float] = {}
@@ -66,6 +67,17 @@ class StockCheckpoints:
             return False  # A crashed run may have left it, and this run will write it again.
         now = time.monotonic()
         return now - self._unfinished_since.setdefault(path, now) > self._write_timeout_s
+
+    def _take_futures(self) -> None:
+        """Keep the errors of a background save from torchtitan, which would raise them in its next step or in ``close``.
+
+        If the staging fails, so does the upload.
+        """
+        self._upload = getattr(self._checkpointer, "save_future", None)
+        if self._upload is not None:
+            self._checkpointer.save_future = _end_of(self._upload)
+        if (staging := getattr(self._checkpointer, "staging_future", None)) is not None:
+            self._checkpointer.staging_future = _end_of(staging)
 
     def _is_complete(self, path: str) -> bool:
         # Each checkpoint manager of 0.4 has its own completion markers.
@@ -152,7 +164,10 @@ class StockCheckpoints:
         url_to_fs(self.folder)[0].invalidate_cache()  # Other groups may have written since.
         is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
         self._files_before = self._files_in(self.path_of(step, last_step)) if is_first_rank else []
-        return bool(self._save(step, last_step=last_step))
+        try:
+            return bool(self._save(step, last_step=last_step))
+        finally:
+            self._take_futures()
 
     def is_asynchronous(self) -> bool:
         # Not every checkpoint manager of 0.4 has a mode.
@@ -164,7 +179,15 @@ class StockCheckpoints:
         self._checkpointer.maybe_wait_for_staging()
 
     def upload(self, *, forget: bool = False) -> Future[Any] | None:
-        future = getattr(self._checkpointer, "save_future", None)
+        future = self._upload
         if forget:
+            self._upload = None
             self._checkpointer.save_future = None
         return future
+
+
+def _end_of(future: Future[Any]) -> Future[None]:
+    """Return a future that succeeds when ``future`` ends in any way."""
+    end = Future[None]()
+    future.add_done_callback(lambda _: end.set_result(None))
+    return end

@@ -148,13 +148,20 @@ class Disk:
         if self._own is not None:
             self._own.add(port.path_of(step), self._context.manager.head())
         may_take_over = job.checkpoints.stands_by and not last_step
-        as_requested = port.keep_train_state() if may_take_over else contextlib.nullcontext()
+        as_requested = None
+        if may_take_over:
+            with contextlib.suppress(Exception):  # The writer reports a state that cannot be saved.
+                as_requested = port.keep_train_state()
 
         def write(save: RunningSave) -> None:
             self._await_upload(port)
             if port.is_asynchronous():
                 save_process.replace_if_dead(job.exchange)
             if save.moment is not None:
+                if any(job.exchange(as_requested is None)) or as_requested is None:
+                    raise OSError(
+                        "its writer is gone, and the other groups could not copy the trainer's state"
+                    )
                 # A save that was made due is taken over after that block has ended.
                 due = contextlib.nullcontext() if port.is_due(step, last_step) else port.made_due()
                 with due, as_requested, save.moment.objects_restored():
@@ -171,6 +178,7 @@ class Disk:
             write,
             step=step,
             last=last_step,
+            automatic=True,
             every_group=every_group,
             periodic=port.is_asynchronous() and not every_group,
             probe=port.list_folder,  # torchtitan looks for old checkpoints on the training thread.

@@ -420,7 +420,7 @@ class Autosave(StepObserver):
 
     def _save(self, within_step: bool, background: bool) -> None:
         job, began_s = self._job, time.monotonic()
-        with job.saving(_NAME, periodic=background) as save, ExitStack() as views:
+        with job.saving(_NAME, periodic=background, automatic=True) as save, ExitStack() as views:
             if not save.is_writer_group:
                 return
             self._claim.follow(self._runtime.loop.core.head.quorum_id)

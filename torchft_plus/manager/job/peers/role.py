@@ -47,6 +47,8 @@ class Role:
         """The writer before ``head`` has lost the role to a lower bid, so it was alive and has made its own saves."""
         self._failed_step = 0
         self._winning_bid = 0
+        self._last_bids: dict[str, int] = {}
+        """The newest bid of each of ``members`` that has made one."""
 
     @property
     def is_writer_group(self) -> bool:
@@ -68,6 +70,12 @@ class Role:
         is_elected_by_order = self.members[:1] == (self._own,) and not self._failed_step
         return None if is_elected_by_order else self._failed_step
 
+    @property
+    def all_others_have_failed(self) -> bool:
+        """Whether the quorum has other groups, and each of them has told of a failed save."""
+        others = [name for name in self.members if name != self._own]
+        return bool(others) and all(map(self._last_bids.get, others))
+
     def save_failed(self, step: int) -> None:
         """Record that this group could not write a save of ``step``. Any thread may call this."""
         self._failed_step = step
@@ -87,6 +95,9 @@ class Role:
         self.writer = min(candidates, key=lambda name: bids.get(name, 0), default="")
         self.was_outbid = previous in bids and previous != self.writer
         self._winning_bid = bids.get(self.writer, 0)
+        self._last_bids = {
+            name: bid for name, bid in {**self._last_bids, **bids}.items() if name in self.members
+        }
         self.head, self.committed, self.term = Head(head.step, head.quorum_id), committed, 0
         # The board knows one process for each name, so a successor leaves all writing to the others.
         self.holds_state = holds_state and not (quorum is not None and quorum.successor)

@@ -166,7 +166,7 @@ class ScriptCheckpoints(StepObserver):
             order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
             self._write(order, save)
 
-        self._job.run_save(folder.name, write, every_group=every_group)
+        self._job.run_save(folder.name, write, every_group=every_group, automatic=True)
 
     def before_shutdown(self) -> None:
         """A run that has resumed from its last step commits nothing, but may still lack its copy in another folder."""

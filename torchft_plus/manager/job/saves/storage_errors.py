@@ -9,6 +9,7 @@ from collections.abc import Iterator
 _WRITER_MESSAGES = re.compile(
     r"PytorchStreamWriter|iostream error|enforce fail at inline_container|\(os error \d+\)|cannot be opened"
 )
+_COLLECTIVE_MESSAGES = re.compile(r"gloo[/\\]|NCCL (error|communicator)|nccl\w+Error")
 _STORAGE_PACKAGES = ("botocore", "aiobotocore", "aiohttp", "gcsfs", "azure")
 
 
@@ -27,6 +28,14 @@ def is_storage_error(error: BaseException) -> bool:
         isinstance(link, OSError | _checkpoint_exception())
         or type(link).__module__.partition(".")[0] in _STORAGE_PACKAGES
         or _WRITER_MESSAGES.search(str(link))
+        for link in _chain(error, follow_context=False)
+    )
+
+
+def is_collective_error(error: BaseException) -> bool:
+    """Return whether a collective has failed, after which the ranks of the group cannot go on together."""
+    return any(
+        isinstance(link, RuntimeError) and _COLLECTIVE_MESSAGES.search(str(link))
         for link in _chain(error, follow_context=False)
     )
 
