@@ -156,6 +156,26 @@ def test_the_save_on_leaving_removes_no_checkpoint(sweep):
     assert port.complete_steps() == [NEW, OLD, OLDEST]
 
 
+def test_what_a_dead_writer_has_left_is_not_among_the_checkpoints_to_keep(sweep):
+    sweep.save(1, 1)
+    (sweep.root / "step-2").mkdir()
+    for step, kept in ((3, [3, 1]), (4, [4, 3])):
+        sweep.save(step, step)
+        assert sweep._disk._context.port.checkpoints.complete_steps() == kept
+
+
+@pytest.mark.torchtitan("0.4", "0.5")
+def test_a_longer_run_skips_an_export_and_keeps_it_if_a_save_of_its_step_fails(sweep, monkeypatch):
+    (index := sweep.root / f"step-{NEW}/model.safetensors.index.json").parent.mkdir()
+    index.touch()
+    assert sweep.resume() is None
+    with pytest.raises(ConfigError):
+        sweep._disk.load(NEW)
+    sweep.save(OLD, OLD)
+    monkeypatch.setattr(FileSystemWriter, "finish", lambda *_, **__: 1 / 0)
+    assert not sweep.save(NEW) and index.exists() and sweep.resume() == OLD
+
+
 def test_a_save_that_fails_before_it_writes_leaves_the_earlier_checkpoint_of_its_step(sweep, monkeypatch):
     def refuse(*arguments):
         raise PermissionError

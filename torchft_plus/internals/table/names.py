@@ -280,7 +280,7 @@ PRIVATE_NAMES = (
             ),
             Names(
                 "torchtitan.components.checkpointer:BaseCheckpointManager",
-                has="_should_save _is_valid_checkpoint",
+                has="_should_save _is_valid_checkpoint _is_resumable_checkpoint",
                 since=(0, 4),
             ),
             Names(

@@ -61,12 +61,20 @@ class StockCheckpoints:
         torchtitan assumes that it is the only writer, and offers such a folder for deletion at every save. The age is
         measured from the first offer, so the storage's clock does not matter.
         """
+        match = re.search(r"step-(\d+)/?$", path)
         if self._is_complete(path):
-            return True
-        if (match := re.search(r"step-(\d+)/?$", path)) and int(match[1]) > self._saving:
+            return match is None or self._is_superseded(int(match[1]))
+        if match and int(match[1]) > self._saving:
             return False  # A crashed run may have left it, and this run will write it again.
         now = time.monotonic()
         return now - self._unfinished_since.setdefault(path, now) > self._write_timeout_s
+
+    def _is_superseded(self, step: int) -> bool:
+        """Before 0.4, torchtitan counts what a dead writer has left among the checkpoints that it keeps."""
+        needed = getattr(self._checkpointer, "keep_latest_k", 0) - 1
+        if needed <= 0 or hasattr(self._checkpointer, "_is_valid_checkpoint"):
+            return True
+        return sum(other > step and other != self._saving for other in self.complete_steps()) >= needed
 
     def _take_futures(self) -> None:
         """Keep the errors of a background save from torchtitan, which would raise them in its next step or in ``close``.
@@ -103,7 +111,8 @@ class StockCheckpoints:
     def complete_steps(self) -> list[int]:
         names = self.list_folder()
         steps = {int(match[1]) for name in names if (match := re.fullmatch(r"step-(\d+)", name))}
-        return sorted((step for step in steps if self._is_complete(self.path_of(step))), reverse=True)
+        is_candidate = getattr(self._checkpointer, "_is_resumable_checkpoint", self._is_complete)
+        return sorted((step for step in steps if is_candidate(self.path_of(step))), reverse=True)
 
     def path_of(self, step: int, last_step: bool = False) -> str:
         if last_step and hasattr(self._checkpointer, "_create_last_step_id"):
@@ -119,6 +128,8 @@ class StockCheckpoints:
         with contextlib.suppress(Exception):  # Each library behind fsspec has its own exceptions.
             files, folder = url_to_fs(path)
             files.invalidate_cache()
+            if not last_step and self.is_export(step):
+                return  # A shorter run has ended with it, and its files have other names than this save's.
             # torchtitan overwrites in place, so an earlier checkpoint is intact only if the save has not touched it.
             is_untouched = step > self._saving or self._files_in(path) == self._files_before
             if not (is_untouched and self._is_complete(path)):

@@ -72,7 +72,7 @@ class Disk:
         if dist.get_rank() == 0:
             self.warnings += restore_without_manager()
         steps: list[int] = by_leader(lambda: port.complete_steps()[:_MAX_TRIES], self._context.port.device)
-        if not steps:
+        if not steps and (step == -1 or not port.is_export(step)):
             self.source = port.initial_path
             try:
                 return self._checkpoints.load(step, port.excluded)

@@ -56,7 +56,7 @@ class CheckpointPort(Protocol):
     """The user's ``exclude_from_loading``."""
 
     def complete_steps(self) -> list[int]:
-        """Return the steps of the completely written checkpoints, newest first."""
+        """Return the steps of the complete checkpoints, newest first. Since 0.4, exports for Hugging Face are left out."""
         ...
 
     def path_of(self, step: int, last_step: bool = False) -> str:
