@@ -7,6 +7,9 @@ from enum import Enum, IntEnum, auto
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
 
+SEED_CHECKPOINT = "seed checkpoint"
+"""The name of the only save of a job that does not train. No Manager makes it, so its events have no ``commit``."""
+
 
 def writer_failed(writer: str) -> str:
     """Return why the output may be missing if the final writer has failed."""
@@ -43,6 +46,8 @@ class Output:
         self.claim = Claim.NONE
         self.is_saved = False
         """The checkpoint of the last step has been written."""
+        self.is_seed = False
+        """The job only creates a seed checkpoint, which ``is_saved`` then refers to."""
         self._named = ""
         self._step = 0
         """The step of ``claim``."""
@@ -98,6 +103,12 @@ class Output:
                 self._failed.add(event.subject)
             case "host" if event.text("state") == "lost":
                 self._failed.add(event.subject)
+            case "save_due" | "saving" if (
+                event.text("name") == SEED_CHECKPOINT and "commit" not in event.fields
+            ):
+                self.is_seed = True
+                if event.kind == "saving":  # A restarted writer overwrites it in place.
+                    self.is_saved = False
             case "saved" if event.fields.get("last"):
                 self.is_saved = True
             case "announce" if event.text("cause") == "total_loss":
@@ -122,6 +133,7 @@ class Output:
         return self._first_group if claim is Claim.FIRST_GROUP else named
 
     def _started(self, group: str) -> None:
+        self.is_seed = False
         self._views.pop(group, None)
         self._arrivals.pop(group, None)
         self._failed.discard(group)

@@ -123,6 +123,7 @@ class RunHistory:
     def summary(self, end: End | None = None, signal: int = 0) -> Summary:
         """Return the summary and verdict. ``end`` defaults to the end that the events show."""
         has_digests = bool(self.description and self.description.fields.get("digests_expected"))
+        has_digests = has_digests and not self.record.output.is_seed
         summary = summarise(
             self.record,
             end or self.end() or End(False, NO_END if self.record.has_launcher else NO_END_WITHOUT_LAUNCHER),

@@ -62,6 +62,7 @@ class JobEnd:
         self._last_writer = ""
         """The writer at the last ``poll``."""
         self._notice_at_s: float | None = None
+        self._has_announced_seed = False
 
     @property
     def writer(self) -> str:
@@ -70,6 +71,11 @@ class JobEnd:
 
     def poll(self, current: Mapping[str, Incarnation]) -> list[Finishing]:
         """Return the changes since the last call. Completions come last, since they stop the groups that are not at their end."""
+        if self._history.record.output.is_seed:
+            # No group has a step to take. The first to exit must not stop the writer, which may still be starting.
+            new = [Finishing(name) for name, running in current.items() if running.id not in self._stages]
+            self._stages = {running.id: Stage.AT_END for running in current.values()}
+            return new
         replicas = self._history.progress.replicas
         is_reached = self._steps is not None and self._history.record.step >= self._steps
         if not (self._stages or is_reached or any(replica.done for replica in replicas.values())):
@@ -110,7 +116,7 @@ class JobEnd:
     def is_done(self, incarnation: Incarnation) -> bool:
         """Return whether an exit with status 0 means that the group finished its work, rather than that it was made to leave."""
         replica = self._history.progress.replicas[incarnation.replica_id]
-        if self._stages.get(incarnation.id) is Stage.COMPLETED:
+        if self._stages.get(incarnation.id) is Stage.COMPLETED or self._history.record.output.is_seed:
             return True
         if self._steps is not None:
             return replica.step >= self._steps
@@ -125,6 +131,9 @@ class JobEnd:
 
     def notice(self, now_s: float) -> str:
         """Return the message that says what the launcher is waiting for, if one is due."""
+        if self._history.record.output.is_seed and not self._has_announced_seed:
+            self._has_announced_seed = True
+            return "This run takes no step: its first group writes a seed checkpoint."
         awaited = [
             group
             for group in self._groups.values()
@@ -151,6 +160,8 @@ class JobEnd:
         progress = self._history.progress
         if not end.finished:
             return end
+        if (output := self._history.record.output).is_seed:
+            return replace(end, lost_output="" if output.is_saved else "the seed checkpoint was not written")
         if not progress.step:
             advice = UNPATCHED if self._is_patched else "does it create a Manager?"
             return End(False, f"the program ended without a committed step: {advice}")
@@ -184,6 +195,8 @@ class JobEnd:
 
     def _any_has_written(self) -> bool:
         output = self._history.record.output
+        if output.is_seed:
+            return output.is_saved
         return output.is_saved or any(
             self._has_written(group) and not output.has_arrived_late(name)
             for name, group in self._groups.items()

@@ -3,12 +3,18 @@
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
+from event_logs import events_in
 from in_process import CONSTANT, DILOCO, EMA, STOCK, TOKENS, micro_batches, saved_steps, saving
 
+from lighthouse.history.event import Event
+from lighthouse.history.run import RunHistory
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.launch.job_end import JobEnd
+from torchft_plus.launch.policy.interface import End, Finishing
 from torchft_plus.titan import export
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.training.checkpoint_origin import saved_head_in
@@ -143,6 +149,27 @@ def test_a_checkpoint_that_cannot_be_resumed_is_refused_with_the_setting_to_chan
     start = f"--checkpointer.initial_load_path={FOLDER.absolute()}/step-1 --checkpointer.initial_load_model_only=false"
     with pytest.raises(ConfigError, match="initial_load_path"):
         loaded(job, 2, saving(1, "new"), start)
+
+
+def test_the_first_group_of_a_launch_writes_the_seed_checkpoint_and_the_verdict_depends_on_it(
+    job, monkeypatch
+):
+    history = RunHistory()
+    names = ["replica_0", "replica_1"]
+    history.add(Event("launcher", 0, 0, "run", fields={"groups": names, "digests_expected": True}))
+    end = JobEnd(history, {}, 10, 60)
+    current = {name: SimpleNamespace(id=name, replica_id=name) for name in names}
+    for replica, awaited, status, steps in ((1, names, 8, []), (0, [], 0, [0])):
+        group = job.build(10, saving(1), "--create_seed_checkpoint", groups=2, replica=replica)
+        with monkeypatch.context() as patch:
+            patch.setenv("TORCHFT_PLUS_LAUNCHED", "1")
+            group.engine.save_checkpoint(last_step=True)
+        (log,) = Path("events").glob("*.jsonl")
+        for row in events_in(log):
+            history.add(Event(names[replica], 0, 0, row["kind"], fields=row))
+        assert end.poll(current) == [*map(Finishing, awaited)] and end.is_done(current[names[replica]])
+        summary = history.summary(end.judge(End(True, "")))
+        assert (summary.exit_code, bool(summary.reservations), saved_steps()) == (status, bool(status), steps)
 
 
 def test_a_seed_checkpoint_needs_no_lighthouse_and_is_no_fallback_for_a_damaged_one(job):

@@ -13,7 +13,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
+from lighthouse.common.events import EventLog
 from lighthouse.common.formats import FormatError
+from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.manager.job.checkpoints import RunningSave
 from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
@@ -192,6 +194,22 @@ class Disk:
                 port.wait_for_staging()
             self._has_staged = True
         return save.written
+
+    def save_seed(self, step: int, last_step: bool) -> bool:
+        """Write a seed checkpoint, for which there is no Manager. Of a launcher's groups, only the first one writes."""
+        port, plugin = self._context.port.checkpoints, self._context.plugin
+        if port is None:
+            return False
+        process = f"{plugin.replica_name}.{dist.get_rank()}"
+        with contextlib.closing(EventLog.from_environment(process, process)) as events:
+            is_left_to_first = plugin.replica_index > 0 and bool(os.environ.get("TORCHFT_PLUS_LAUNCHED"))
+            if is_left_to_first or not port.is_due(step, last_step):
+                events.emit("save_due", step=step, last=True, name=SEED_CHECKPOINT, writer="")
+                return False
+            events.emit("saving", step=step, last=True, name=SEED_CHECKPOINT)
+            port.save(step, last_step)
+            events.emit("saved", step=step, last=True, name=SEED_CHECKPOINT, resumable=False)
+        return True
 
     def save_before_leaving(self, step: int) -> None:
         """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it."""

@@ -87,6 +87,7 @@ class Session:
         self._data_rank: int | None = None
         """This rank's place among the data-parallel ranks of its group, if the config has built the loader."""
         self._loaders: VirtualGroupLoaders | None = None
+        self._trains = True
         self.relies_on_peers = False
         """Whether other groups hold the state, so that this one reads no checkpoint."""
         self._connect = connect_manager or (lambda: connect(plugin))
@@ -118,6 +119,7 @@ class Session:
             pipeline_degree: The number of ranks in a pipeline.
             may_warm_up: False if the trainer's step may need the Manager. Only a waiting standby warms up then.
         """
+        self._trains = trains
         self._place = GroupPlace(dist.get_rank(), dist.get_world_size(), pipeline_degree)
         if (
             device.type != "cpu"
@@ -410,7 +412,9 @@ class Session:
 
     def save_checkpoint(self, step: int, last_step: bool) -> bool:
         """Write a checkpoint if one is due and this group is the writer."""
-        if self.context.joined is None:  # a seed checkpoint: nothing is trained
+        if self.context.joined is None:
+            if not self._trains:
+                return self._disk.save_seed(step, last_step)
             return self.port.checkpoints is not None and self.port.checkpoints.save(step, last_step)
         return self._mode.may_save() and self._disk.save(step, last_step)
 
