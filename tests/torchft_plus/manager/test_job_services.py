@@ -374,6 +374,8 @@ def test_groups_that_leave_during_a_save_stay_until_it_is_written_once(
         elif in_background:
             assert is_repeated.wait(60)
             threading.Event().wait(0.1)
+            if fate == "dies":  # The fixture's clean-up would wait for the write.
+                job.checkpoints._in_background.clear()
             upload.set_exception(FULL) if fate == "fails" else upload.set_result(end_write())
         job.checkpoints.await_background()
         if job.checkpoints.must_repeat("", 2):

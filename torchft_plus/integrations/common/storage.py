@@ -76,7 +76,6 @@ class Storage:
 
         if last is None and not services.finished:
             return services.save(str(name), write_within_group, **options)
-        options["automatic"] = last is False
         return services.run_save(str(name), write_within_group, last=last is not False, **options).written
 
     def save_staged(
@@ -123,6 +122,7 @@ class Storage:
             for old in surplus():
                 staging.delete(old)
 
+        options["automatic"] = last is False and self._manager.started
         written = self.save(name, write, last, discard=staging and staging.discard, **options)
         may_sample = resumes_by_itself and not (self._manager.in_step or options.get("local"))
         if written and may_sample and (autosave := autosave_of(self._manager)):
