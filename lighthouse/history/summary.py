@@ -219,7 +219,7 @@ def _of_the_end(summary: Summary, record: RunRecord) -> Iterator[Reservation]:
     is_whole = _last_batch_was_whole(record)
     if summary.finished and summary.steps and record.last_commit is None and not record.unseen_events:
         yield Reservation(Code.NO_STEP_TAKEN, "it took no step, since it resumed from its last one")
-    elif absent := record.absences.absent:
+    elif (absent := record.absences.absent) and not record.output.is_seed:
         code = Code.GROUP_ABSENT if is_whole else Code.ENDED_SHORT
         yield Reservation(code, f"it ended without {', '.join(absent)}")
     for reason in sorted(set(record.kept_out.values())):
