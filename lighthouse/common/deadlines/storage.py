@@ -14,13 +14,6 @@ OTHER_RANKS = Configured(
     "The rank raises an error.",
     Cost.STATE,
 )
-RANKS_AFTER_ERROR = Configured(
-    "`timeout_ms`",
-    60,
-    "The other ranks of the group, after an error in a save that is not the storage's",
-    "The rank raises an error.",
-    Cost.STATE,
-)
 LEADERS_DECISION = Configured(
     "2 x `busy_timeout_ms` + 7 x `timeout_ms`",
     4020,

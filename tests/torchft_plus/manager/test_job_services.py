@@ -489,15 +489,10 @@ def test_an_automatic_save_survives_any_error_but_a_refusal_or_the_loss_of_a_ran
         with pytest.raises(type(error)), job.saving(automatic=True):
             raise error
 
-    def in_collective(value, timeout_ms):
-        assert timeout_ms == job.settings.timeouts.timeout_ms
-        raise ManagerError("rank 1 is silent")
-
-    for other_rank in (in_collective, lambda value, timeout_ms: [value, [None, None]]):
-        with monkeypatch.context() as patch:
-            patch.setattr(job._member, "exchange", other_rank)
-            with pytest.raises(ManagerError, match="cannot pickle"), job.saving(automatic=True):
-                raise TypeError("cannot pickle")
+    with monkeypatch.context() as patch:  # Another rank is still in an exchange within the save.
+        patch.setattr(job._member, "exchange", lambda value: [value, [None, None]])
+        with pytest.raises(ManagerError, match="cannot pickle"), job.saving(automatic=True):
+            raise TypeError("cannot pickle")
 
 
 def test_a_full_disk_is_recognized_behind_the_errors_of_torch():

@@ -143,10 +143,8 @@ class Storage:
         try:
             yield
         except BaseException as error:
-            if counts(error):
+            if counts(error) or self._services.checkpoints.survives(error):
                 self._services.exchange(cause_of(error))
-            else:
-                self._services.checkpoints.share_error(error)
             raise
         if cause := next(filter(None, self._services.exchange("")), ""):
             raise OSError(f"another rank has failed: {cause}")

@@ -309,28 +309,16 @@ class Checkpoints:
 
         return self._member.from_leader(decide)
 
-    def share_error(self, error: BaseException) -> None:
-        """Call in place of an exchange of causes within a save, if an error that is not the storage's has come first."""
-        if self._running is not None and _is_survivable(self._running, error):
-            self._exchange_after(error, cause_of(error))
-
-    def _exchange_after(self, error: BaseException | None, value: object) -> list[Any]:
-        """An unforeseen error may have left the other ranks in a collective. Only the end of the group frees them."""
-        if error is None or is_storage_error(error):
-            return self._member.exchange(value)
-        try:
-            return self._member.exchange(value, self._member.settings.timeouts.timeout_ms)
-        except ManagerError as silence:
-            raise ManagerError(
-                f"a save has failed on this rank ({cause_of(error)}), and {silence}"
-            ) from error
+    def survives(self, error: BaseException) -> bool:
+        """Return whether the running save treats this error like a failure of the storage."""
+        return self._running is not None and _is_survivable(self._running, error)
 
     def _cause_in_group(self, call: _Call) -> str:
         """Return why the block has failed on any rank, or an empty string."""
         own = "" if call.error is None else cause_of(call.error)
         if call.request.local:
             return own
-        replies = self._exchange_after(call.error, {"cause": own})
+        replies = self._member.exchange({"cause": own})
         # Any other reply is from an exchange within the block, which this rank has skipped.
         if not all(isinstance(reply, dict) and "cause" in reply for reply in replies):
             raise ManagerError(
