@@ -1,9 +1,10 @@
 """What ``torchft-plus verify`` says of a TorchTitan recipe."""
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
-import forks
 import pytest
 from cluster import ROOT
 
@@ -45,9 +46,10 @@ def verify(folder: Path, recipe: str, *options: str) -> tuple[int, str]:
     (folder / "run.toml").write_text(
         'run = "recipe:recipe"\n[fault_tolerance]\nenable = true\nbatch = "constant"\nprocess_group = "gloo"\n'
     )
-    done = forks.run(
-        ["python", forks.LAUNCHER, "verify", "run.toml", "--launch.replicas=2", *options],
-        preload=forks.TITAN,
+    # verify runs each trial in a fork, which cannot use the fork server.
+    done = subprocess.run(
+        [sys.executable, "-m", "torchft_plus", "verify", "run.toml", "--launch.replicas=2", *options],
+        check=False,
         cwd=folder,
         env=os.environ | {"PYTHONPATH": f"{ROOT}:{ROOT}/tests:{ROOT}/tests/e2e"},
         capture_output=True,
