@@ -223,7 +223,12 @@ def one_group_validates_twice_as_long(m: pytest.MonkeyPatch) -> None:
 def a_group_returns_within_a_validation(m: pytest.MonkeyPatch) -> None:
     """F104."""
     run = Scripted(batch=CONSTANT, **STEPS)
-    run.work("validating", (45, 45), after_step=4)
-    run.once(1, "busy", lambda: run.group(1).end("killed"))
-    run.play(50_000)
-    assert run.stalls_ms(0, 45_000) and not run.events("away")
+    run.once(1, "commit", lambda: run.group(1).end("killed"), step=4)
+
+    def validate() -> None:
+        run.trainer(0).activity = "validating"
+        run.trainer(0).busy_ms = 70_000
+
+    run.once(1, "in_sync", validate)
+    run.play(80_000)
+    assert run.stalls_ms(0, 70_000) and not run.events("away") and not run.events("fault")[1:]

@@ -56,7 +56,7 @@ def test_a_validation_gives_no_time_to_another_groups_save():
     assert losses(run) == ["replica_2"] and not run.stalls_ms(0, 28_000)
 
 
-def test_a_group_that_returns_within_a_validation_displaces_no_other():
+def test_a_death_within_a_validation_costs_no_other_group_its_place():
     run = three_groups()
     run.work("validating", (90, 100, 100), after_step=8)
     run.once(2, "busy", lambda: run.at(2_000, lambda: run.group(2).end("killed")))
