@@ -13,7 +13,7 @@ ORDER = (
     "_VerifyObserver",
     "Autosave",
     "NamedStart",
-    # Those that watch a script. TorchTitan has only OwnTimeout.
+    # Those that watch a script. Of these, TorchTitan has only OwnTimeout.
     "ChosenGroup",
     "ScriptCheckpoints",
     "ScriptState",
@@ -42,6 +42,8 @@ ORDER = (
     "CarriedChanges",
     # DeepSpeed's engine.
     "_Replica",
+    # TorchTitan.
+    "JobLosses",
     # It must be last, because any of the others may declare the layout of the ranks.
     "GroupRanks",
 )
