@@ -20,8 +20,9 @@ host:
       capabilities:
         add: [IPC_LOCK]   # RDMA pins memory.
     env:
-      # NCCL and RCCL bootstrap over the pod network, and then send data over RDMA.
-      - {name: NCCL_SOCKET_IFNAME, value: eth0}
+      # NCCL and RCCL bootstrap over the pod network, and then send data over RDMA. The state of a returning group
+      # takes the fastest of these interfaces. Multus names its own net1, net2 and so on.
+      - {name: NCCL_SOCKET_IFNAME, value: "eth0,net"}
       # Fail if there is no RDMA device, instead of falling back to TCP.
       - {name: NCCL_NET, value: IB}
       # For gated data: kubectl create secret generic hugging-face --from-literal=token=...

@@ -45,6 +45,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "group_world_size": int,
         "incarnation": str,
         "hosts": list,
+        "network": str | None,
         "min_replica_size": int | None,
     },
     "plan": {"steps_wanted": int | None, "steps_per_commit": int},

@@ -7,6 +7,12 @@ import time
 import torch
 
 from lighthouse.common.messages import Head
+from torchft_plus.device.interfaces import (
+    address_of_interface,
+    describe_network,
+    nearest_interface,
+    pci_address,
+)
 from torchft_plus.device.runtime import runtime
 from torchft_plus.device.threads import note_training_thread
 from torchft_plus.gpu_check.processes import Rank, Rows, seconds
@@ -72,6 +78,15 @@ def state(memory: torch.Tensor) -> Rows:
     assert received.equal(memory), "the transferred state is corrupted"
 
 
+def networks() -> Rows:
+    """Yield each GPU's interface. Traffic within one machine never reaches it, so only a rehearsal can measure it."""
+    for index in range(torch.cuda.device_count()):
+        choice = "the one that routes to the Lighthouse"
+        if name := nearest_interface(pci_address(torch.device("cuda", index)), index):
+            choice = describe_network(address_of_interface(name))
+        yield f"interface for the state of GPU {index}", choice
+
+
 def contexts() -> Rows:
     has_context = torch._C._cuda_hasPrimaryContext  # pyright: ignore[reportPrivateUsage]
     found = list(filter(has_context, range(torch.cuda.device_count())))
@@ -85,5 +100,5 @@ def single_gpu(rank: Rank) -> Rows:
     )  # A thread that forgets its device lands on device 0.
     memory = torch.randint(256, (rank.size_mb << 20,), dtype=torch.uint8, device="cuda")
     note_training_thread()
-    for rows in (waits(memory), copies(memory), contexts()):
+    for rows in (waits(memory), copies(memory), networks(), contexts()):
         yield from rows

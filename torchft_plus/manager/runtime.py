@@ -83,6 +83,7 @@ class Runtime:
         self.unsent_events = UnsentEvents()
         self._counter = 0
         self._phase = "start"
+        self._state_network = ""
         self.events, self.server, self.catch_up, self.sentinel, whole, transport = self._make_state_parts(
             state
         )
@@ -233,6 +234,7 @@ class Runtime:
         """Build the components that touch tensors or files. The simulator replaces them with test doubles."""
         settings, timeouts = self.settings, self.settings.timeouts
         transfers = StateSettings.resolve(settings, note_training_thread())
+        self._state_network = transfers.network
         raise_descriptor_limit()
         name = f"{settings.replica_id}.{settings.group_rank}"
         events = RankEvents(None, name)
@@ -251,7 +253,10 @@ class Runtime:
             transfer_stall_ms=timeouts.transfer_stall_ms,
             security=settings.security,
         )
-        logger.info("%s serves its state at %s (%s)", name, " and ".join(server.addresses), transfers.why)
+        addresses = " and ".join(server.addresses)
+        logger.info(
+            "%s serves its state at %s (%s), on %s", name, addresses, transfers.why, transfers.network
+        )
         catch_up = CatchUp(
             state,
             transfers.catch_up_max_bytes,
@@ -289,6 +294,7 @@ class Runtime:
             group_world_size=settings.group_world_size,
             incarnation=settings.incarnation,
             hosts=[socket.gethostname()],
+            network=self._state_network,
             min_replica_size=settings.min_replica_size,
         )
         exit_report.watch(settings)

@@ -22,7 +22,7 @@ from torchft_plus.communicators.nccl.variables import (
 )
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
-from torchft_plus.device.interfaces import nearest_interface
+from torchft_plus.device.interfaces import describe_network, nearest_interface
 from torchft_plus.launch.check import check
 from torchft_plus.launch.host.rank_environment import Place, common_environment, rank_environment
 from torchft_plus.manager.settings import Settings, SettingsError
@@ -206,6 +206,55 @@ def test_the_nearest_fast_interface_is_chosen(tmp_path: Path) -> None:
     assert found == ["0", "1", "2", "0", "1", None]
 
 
+@pytest.mark.parametrize(
+    ("addressed", "nccl", "gloo", "chosen"),
+    [
+        ("eno1 bond0", "", "", "bond0"),
+        ("eno1 vlan7", "", "", "vlan7"),
+        ("veth net1", "", "", "net1"),
+        ("veth net1", "veth,net", "", "net1"),
+        ("eno1 veth", "", "", "eno1"),
+        ("eno2 br0", "", "", "eno2"),
+        ("veth eno1", "", "", None),
+        ("cloud eno1", "", "", "cloud"),
+        ("eno1 bond0 net1", "ib,net", "", "net1"),
+        ("eno1 bond0 net1", "=bond,net1", "", "net1"),
+        ("eno1 bond0 net1", "^lo,bond", "", "net1"),
+        ("eno1 bond0 veth", "^=bond0", "", "eno1"),
+        ("eno1 bond0 net1", "eno", "net1", "net1"),
+        ("eno1 bond0", "", "missing", None),
+        ("bond0 eno1", "eno1", "eno1", None),
+    ],
+)
+def test_virtual_and_named_interfaces(
+    tmp_path: Path, addressed: str, nccl: str, gloo: str, chosen: str | None
+) -> None:
+    """The first interface with an address routes to the Lighthouse."""
+    (tmp_path / "bus/pci/devices/gpu").mkdir(parents=True)
+    net = tmp_path / "class/net"
+    cards = {"eno1": 1000, "eno2": 2500, "ens1": 100_000, "cloud": -1}
+    virtual = {"bond0": 200_000, "vlan7": -1, "net1": 100_000, "veth": 10_000, "br0": 10_000}
+    for name, speed in (cards | virtual).items():
+        (net / name / ("device" if name in cards else "")).mkdir(parents=True)
+        (net / name / "speed").write_text(f"{speed}\n")
+        (net / name / "operstate").write_text("up\n")
+    (net / "br0/bridge").mkdir()
+    for upper, lower in (("bond0", "ens1"), ("vlan7", "bond0"), ("br0", "eno1"), ("br0", "veth")):
+        (net / upper / f"lower_{lower}").symlink_to(net / lower)
+
+    def address_of(name: str) -> str:
+        return str(addressed.split().index(name))
+
+    variables = {"NCCL_SOCKET_IFNAME": nccl, "GLOO_SOCKET_IFNAME": gloo}
+    assert nearest_interface("gpu", 0, address_of, tmp_path, "0", variables) == chosen
+    assert nearest_interface(None, 0, address_of, tmp_path, "0", variables) == (
+        chosen if nccl or gloo else None
+    )
+    if addressed.startswith("eno1 bond0"):
+        text = "eno1 at 1 Gb/s; state_interfaces could name bond0 at 200 Gb/s"
+        assert describe_network("0", address_of, tmp_path) == text
+
+
 def test_the_run_file_names_an_interface_for_each_rank(run: RunFile) -> None:
     environments = [_of_second_group(run, {}, rank) for rank in (0, 1)]
     found = [StateSettings.resolve(_settings(environment=one), None, one) for one in environments]
@@ -219,7 +268,7 @@ def test_an_automatically_chosen_interface_is_served_alongside_the_default_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_settings, "pci_address", str)
-    monkeypatch.setattr(state_settings, "nearest_interface", lambda *_: "lo")
+    monkeypatch.setattr(state_settings, "nearest_interface", lambda gpu, *_, **__: gpu and "lo")
     remote, gpu = replace(_settings(), bind_host="192.0.2.1"), torch.device("cuda", 0)
     assert StateSettings.resolve(remote, gpu).hosts == ("127.0.0.1", "192.0.2.1")
     assert StateSettings.resolve(replace(remote, bind_was_given=True), gpu).hosts == ("192.0.2.1",)

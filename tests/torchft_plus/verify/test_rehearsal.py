@@ -102,6 +102,15 @@ def test_a_healthy_job_passes_each_stage():
     assert script.report(equal=False)[0] == 1
 
 
+def test_the_report_has_the_network_and_its_measured_rate():
+    script = Script()
+    script.log(A, "start", network="bond0 at 200 Gb/s")
+    for seconds in (4, 0, 1):
+        script.log(A, "fetched", size_bytes=10**9, seconds=seconds)
+    report = script.play().report()[1]
+    assert re.search(r"state served on +bond0 at 200 Gb/s", report) and "250.0 MB/s" in report
+
+
 def test_a_window_is_compared_with_as_many_steps_of_the_stock_job():
     script = Script()
     script.log(A, "plan", steps_per_commit=4)

@@ -14,7 +14,7 @@ import torch
 from lighthouse.rpc import is_loopback
 from torchft_plus.communicators.backends import VARIABLE
 from torchft_plus.communicators.bind import numeric
-from torchft_plus.device.interfaces import nearest_interface, pci_address
+from torchft_plus.device.interfaces import describe_network, nearest_interface, pci_address
 from torchft_plus.manager.settings import Settings, SettingsError
 from torchft_plus.state.transport.pieces import PieceTransport, piece_transport
 
@@ -28,6 +28,8 @@ class StateSettings:
     hosts: tuple[str, ...]
     """The addresses that serve the state. If the first was chosen automatically, a second is the joiners' fallback."""
     why: str
+    network: str
+    """The name and speed of the first address's interface."""
     transport: PieceTransport | None
     catch_up_max_bytes: int
 
@@ -43,10 +45,11 @@ class StateSettings:
             local_rank = int(environment.get("LOCAL_RANK", settings.group_rank))
             if gpu is None and environment.get(VARIABLE) and (gpus := torch.cuda.device_count()):
                 gpu = torch.device("cuda", local_rank % gpus)  # The script has not chosen its GPU yet.
-            hosts, why = _hosts(settings, gpu, settings.state_interfaces, local_rank)
+            hosts, why = _hosts(settings, gpu, settings.state_interfaces, local_rank, environment)
             return cls(
                 hosts,
                 why,
+                describe_network(hosts[0]),
                 piece_transport(settings.state_transport, settings.security),
                 _catch_up_max_bytes(settings.catch_up_max_mb, int(environment.get("LOCAL_WORLD_SIZE", 1))),
             )
@@ -55,7 +58,11 @@ class StateSettings:
 
 
 def _hosts(
-    settings: Settings, gpu: torch.device | None, names: Sequence[str], local_rank: int
+    settings: Settings,
+    gpu: torch.device | None,
+    names: Sequence[str],
+    local_rank: int,
+    environment: Mapping[str, str],
 ) -> tuple[tuple[str, ...], str]:
     if names:
         name = names[local_rank % len(names)]
@@ -65,10 +72,12 @@ def _hosts(
             raise ValueError(
                 f"state_interfaces has {name!r}: name a network interface of this host that has an IP address"
             ) from error
-    if gpu is not None and not settings.bind_was_given and not is_loopback(settings.bind_host):
-        name = nearest_interface(pci_address(gpu), local_rank, numeric)
+    if not settings.bind_was_given and not is_loopback(settings.bind_host):
+        place = None if gpu is None else pci_address(gpu)
+        name = nearest_interface(place, local_rank, own_address=settings.bind_host, environment=environment)
         if name is not None:
-            return tuple(dict.fromkeys([numeric(name), settings.bind_host])), f"{name} is nearest to {gpu}"
+            why = "a SOCKET_IFNAME variable selects it" if gpu is None else f"{name} is nearest to {gpu}"
+            return tuple(dict.fromkeys([numeric(name), settings.bind_host])), why
     return (settings.bind_host,), "its own address"
 
 

@@ -67,6 +67,10 @@ class Measurements:
     unit: StepUnit = field(default_factory=StepUnit)
     state_bytes: int = 0
     """The most that a rank has downloaded."""
+    download_bytes_per_s: float = 0.0
+    """The rate of the longest download."""
+    networks: set[str] = field(default_factory=set[str])
+    """The interfaces on which the ranks serve their state."""
     memory: Memory = field(default_factory=Memory)
     versions: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
     """Of the packages that matter. A package has several if the hosts differ."""
@@ -86,6 +90,8 @@ class Measurements:
         """Process one event."""
         self.unit = self.unit.after(event)
         save = event.replica_id, event.integer("step"), event.text("name")
+        if event.kind == "start" and event.text("network"):
+            self.networks.add(event.text("network"))
         match event.kind:
             case "spawn" if self._began_s is None:
                 self._began_s = event.time
@@ -102,6 +108,8 @@ class Measurements:
             case "built":
                 self._note(Span.BUILD, event.number("seconds"))
             case "fetched":
+                if event.number("seconds") > self.seconds.get(Span.DOWNLOAD, 0.0):
+                    self.download_bytes_per_s = event.integer("size_bytes") / event.number("seconds")
                 self._note(Span.DOWNLOAD, event.number("seconds"))
                 self.state_bytes = max(self.state_bytes, event.integer("size_bytes"))
             case "saving":

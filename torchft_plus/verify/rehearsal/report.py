@@ -145,7 +145,8 @@ def _setting_rows(run: RunFile, measured: Measurements) -> list[tuple[str, ...]]
     launch = run.launch
     layout = f"{launch.replicas} x {launch.ranks_per_replica} ranks, backend {launch.cluster.backend}"
     versions = ((name, " and ".join(sorted(found))) for name, found in measured.versions.items())
-    return [("groups", layout), ("device", measured.memory.device or "CPU"), *versions]
+    networks = (("state served on", network) for network in sorted(measured.networks))
+    return [("groups", layout), ("device", measured.memory.device or "CPU"), *networks, *versions]
 
 
 def _cost_rows(measured: Measurements, stock: StockTiming) -> list[tuple[str, ...]]:
@@ -159,7 +160,10 @@ def _cost_rows(measured: Measurements, stock: StockTiming) -> list[tuple[str, ..
     if ours.device:
         what = f"peak GPU memory, of {_size(ours.device_bytes)}"
         rows.append((what, _size(ours.device_peak_bytes), _size(stock.memory.device_peak_bytes)))
-    return [*rows, ("state that a rank downloads", _size(measured.state_bytes), "-")]
+    rows.append(("state that a rank downloads", _size(measured.state_bytes), "-"))
+    if measured.download_bytes_per_s:
+        rows.append(("rate of the longest download", f"{measured.download_bytes_per_s / 1e6:,.1f} MB/s", "-"))
+    return rows
 
 
 def _size(size_bytes: int) -> str:
