@@ -154,7 +154,7 @@ class _Page:
                 message = await self._source.scale(job_id, body.get("replicas"))
             else:
                 message = await self._source.act(job_id, action, replica_id)
-        except (ValueError, AttributeError) as error:
+        except (ValueError, AttributeError, RecursionError) as error:
             raise web.HTTPBadRequest(text=str(error)) from error
         return web.Response(text=message, headers=_HEADERS)
 

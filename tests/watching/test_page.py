@@ -181,6 +181,7 @@ def check_strangers(browser: Any, run: ClusterRun, link: str, write_link: str) -
         b'{"action": "burn"}',
         b'{"action": "gone", "replica_id": "nobody"}',
         b'{"action": "drain"}',
+        b"[" * 3000,
     )
     assert {ask(link, "api/action", write, body, **as_json) for body in junk} == {400}
     with socket.create_connection((urlsplit(link).hostname, urlsplit(link).port), 30) as garbage:

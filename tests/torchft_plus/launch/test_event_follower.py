@@ -18,6 +18,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from torchft_plus.launch.events import event_follower
 from torchft_plus.launch.events.event_follower import EventFollower
+from torchft_plus.launch.events.line_buffer import MOST_LINE_BYTES, LineBuffer
 
 
 @pytest.fixture(autouse=True)
@@ -219,3 +220,8 @@ def test_events_that_cannot_be_written_reach_the_launcher_and_are_counted(tmp_pa
     follower.close()
     assert events.keys() == {"warning", "commit", "dropped", "left"} and events["commit"].replica_id == "a"
     assert events["dropped"].fields == {"lines": 2, "unseen": 0}
+
+
+def test_an_endless_line_is_dropped_and_its_neighbours_are_kept() -> None:
+    blocks = [b"a", b"b\nc\nd", *[bytes(MOST_LINE_BYTES // 4)] * 9, b"d\ne\nf", b"", b"g\n", b"h"]
+    assert list(filter(None, map(LineBuffer().add, blocks))) == [b"ab\nc\n", b"e\n", b"fg\n"]

@@ -19,6 +19,7 @@ from lighthouse.history.event import Event, parse_event, source_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import SUMMARY_FORMAT
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.launch.events.line_buffer import LineBuffer
 
 _BLOCK_BYTES = 1 << 16
 _NOT_ROUTINE = re.compile(
@@ -144,7 +145,8 @@ def _blocks(path: Path, then: os.stat_result | None = None) -> Iterator[bytes]:
     It is reopened for each block, since a run may have more logs than a process has descriptors.
     With ``then``, yield what the file held at that ``stat``, even if it has grown or been rotated since.
     """
-    offset, rest = 0, b""
+    offset = 0
+    buffer = LineBuffer()
     with contextlib.suppress(OSError):
         while True:
             is_rotated = then is not None and not (path.exists() and os.path.samestat(path.stat(), then))
@@ -156,5 +158,5 @@ def _blocks(path: Path, then: os.stat_result | None = None) -> Iterator[bytes]:
             if not block:
                 return
             offset += len(block)
-            whole, newline, rest = (rest + block).rpartition(b"\n")
-            yield whole + newline
+            if whole := buffer.add(block):
+                yield whole

@@ -21,6 +21,7 @@ from lighthouse.common.log_file import Gap, QueuedLog, limit_of
 from lighthouse.common.spool import Spool, flush_all
 from lighthouse.history.event import Event, parse_event, source_of
 from torchft_plus.launch.events.foreign_logs import ForeignLogs
+from torchft_plus.launch.events.line_buffer import LineBuffer
 
 SEARCH_EVERY_S = 1.0
 _QUEUE_BYTES = 256 << 20
@@ -32,7 +33,7 @@ _MOST_BLOCKS = 256
 @dataclass(slots=True)
 class _Sender:
     connection: socket.socket
-    rest: bytes = b""
+    buffer: LineBuffer = field(default_factory=LineBuffer)
     logs: set[str] = field(default_factory=set[str])
 
 
@@ -145,7 +146,7 @@ class EventFollower:
         return [sender for sender in self._senders if sender.connection.fileno() in ready]
 
     def _receive(self, sender: _Sender) -> list[tuple[str, bytes]]:
-        blocks = [sender.rest]
+        blocks: list[bytes] = []
         with contextlib.suppress(OSError):
             for _ in range(_MOST_BLOCKS):
                 blocks.append(sender.connection.recv(_BLOCK_BYTES))
@@ -153,7 +154,7 @@ class EventFollower:
                     self._senders.remove(sender)
                     sender.connection.close()
                     break
-        *whole, sender.rest = b"".join(blocks).split(b"\n")
+        whole = sender.buffer.add(b"".join(blocks)).split(b"\n")[:-1]
         parts = (line.partition(b"\0") for line in whole)
         lines = [(os.fsdecode(log), line) for log, _, line in parts if line and _is_within_folder(log)]
         sender.logs.update(log for log, _ in lines)

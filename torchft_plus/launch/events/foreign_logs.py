@@ -9,8 +9,12 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
+
+from torchft_plus.launch.events.line_buffer import LineBuffer
+
+_BLOCK_BYTES = 1 << 16
 
 
 class ForeignLogs:
@@ -68,20 +72,25 @@ class _Tail:
     """Reads whole lines from ``offset`` on, across rotations."""
 
     def __init__(self, path: Path, offset: int) -> None:
-        self._path, self._rest = path, b""
+        self._path = path
+        self._buffer = LineBuffer()
         self._file = path.open("rb", buffering=0)
         self._file.seek(offset)
 
     def read(self) -> list[bytes]:
+        lines: list[bytes] = []
         with contextlib.suppress(OSError):
             is_rotated = not os.path.samestat(os.fstat(self._file.fileno()), self._path.stat())
-            self._rest += self._file.readall()
+            lines.extend(self._new_lines())
             if is_rotated:
                 old, self._file = self._file, self._path.open("rb", buffering=0)
                 old.close()
-                self._rest += self._file.readall()
-        *lines, self._rest = self._rest.split(b"\n")
+                lines.extend(self._new_lines())
         return lines
+
+    def _new_lines(self) -> Iterator[bytes]:
+        while block := self._file.read(_BLOCK_BYTES):
+            yield from self._buffer.add(block).split(b"\n")[:-1]
 
     def close(self) -> None:
         self._file.close()
