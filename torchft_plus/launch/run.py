@@ -28,7 +28,7 @@ from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
-from torchft_plus.launch import autosaves
+from torchft_plus.launch import autosaves, open_mounts
 from torchft_plus.launch.backends.kubernetes import KubernetesRun
 from torchft_plus.launch.check import check
 from torchft_plus.launch.cluster.exit_cause import ends_with_our_message
@@ -71,7 +71,7 @@ def make_folder(run: RunFile) -> Path:
     folder = folder_of(run)
     try:
         folder.mkdir(mode=0o750, parents=True, exist_ok=True)
-        if folder.stat().st_mode & stat.S_IWOTH:
+        if folder.stat().st_mode & stat.S_IWOTH and not open_mounts.is_on_open_mount(folder):
             raise ConfigError(
                 f"launch.folder {folder} can be written by every user: name a new folder within it."
             )
@@ -115,6 +115,13 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
         return security
     if security.token:
         return security
+    if open_mounts.is_on_open_mount(folder):
+        if run.launch.cluster.adopt or run.launch.cluster.backend == "agents":
+            raise ConfigError(
+                f"the mount of launch.folder {folder} would show the run's token to every user: set {TOKEN_VARIABLE}"
+                " (openssl rand -hex 32), or name a folder on another mount."
+            )
+        return replace(security, token=secrets.token_hex(32))
     path = folder / TOKEN_FILE
     if run.launch.cluster.adopt and path.exists():
         return replace(run.security, token_file=escape(str(path))).resolve(environment)
@@ -198,6 +205,8 @@ def supervise(
         raise RunEnded(folder, history.over.integer("exit_code"))
     check_adoptable(run_file, history, folder)
     console.print(Text(f"run folder: {folder}"), soft_wrap=True)
+    if open_mounts.is_on_open_mount(folder):
+        console.print(Text(open_mounts.WARNING), soft_wrap=True)
     view = View(console, run_file.steps, run_file.fault_tolerance.steps_per_commit)
     try:
         security = make_security(run_file, folder, environment)

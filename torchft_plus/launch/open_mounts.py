@@ -1,0 +1,28 @@
+"""Recognizes a mount that shows every file as writable by all, as Azure Files does. No ``chmod`` helps there."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from pathlib import Path
+
+from lighthouse.common import ownership
+from lighthouse.common.security import TOKEN_VARIABLE
+
+WARNING = (
+    "WARNING: the run folder's mount lets every user of this machine change its files. If others use the machine, name"
+    " another launch.folder (on Kubernetes, pass --run-claim). No token is stored there, so commands such as `top` need"
+    f" {TOKEN_VARIABLE} to be set for them and for the run."
+)
+
+
+def is_on_open_mount(folder: Path) -> bool:
+    """Return whether every user may write to ``folder``, and even to a private file in it."""
+    try:
+        if not folder.stat().st_mode & stat.S_IWOTH:
+            return False
+        with tempfile.NamedTemporaryFile(dir=folder, prefix=ownership.OWN_FOLDER) as private:
+            return bool(os.fstat(private.fileno()).st_mode & stat.S_IWOTH)
+    except OSError:
+        return False
