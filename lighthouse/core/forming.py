@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -16,6 +17,9 @@ from lighthouse.core.ids import quorum_number
 from lighthouse.core.interface import CoreConfig
 from lighthouse.core.peer import Liveness, Peer
 from lighthouse.core.roster import LEFT, MAX_REMEMBERED, Roster
+
+_MOST_NAMES_CHARS = 2000
+"""Leaves room for the advice in an announcement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +190,10 @@ def _total_loss(
     if missing:
         names = ", ".join(f"{peer.process} ({why})" for peer, why in missing.items())
         until_ms = min(peer.heard_ms for peer in missing) + view.config.certainly_gone_ms
-        return Wait(f"for the state, which may be held by {names}", until_ms)
+        text = f"for the state, which may be held by {names}"
+        if base is None and stayers and all(peer.lost or not peer.connected for peer in missing):
+            text = f"{textwrap.shorten(text, _MOST_NAMES_CHARS)}. {_ways_out(list(missing))}"
+        return Wait(text, until_ms)
     steps = {p.replica_id: p.position.head.step if p.position.in_sync else 0 for p in stayers}
     if finishers := view.finishers.awaited(steps, view.highest_step, roster.timer.now_ms):
         text = f"for {', '.join(sorted(finishers)[:8])} to exit after training"
@@ -224,6 +231,16 @@ def _total_loss(
         return Wait(text, total_loss=True, start_over=not roster.pending)
     text = f"total loss: no group has the state of quorum {quorum_number(q_last.id)} any more; {_loss(view, plan)}"
     return replace(plan, reload=True, reason=text, announce=text, lost_steps=_lost_steps(view, plan))
+
+
+def _ways_out(lost: list[Peer]) -> str:
+    """Return the advice for new groups that wait only for lost ones, which may be those of a dead run."""
+    command = f"`torchft-plus mark-dead {lost[0].replica_id} --address HOST:PORT`"
+    others = ", and likewise for the others" if len(lost) > 1 else ""
+    return (
+        f"If {lost[0].replica_id} is certainly dead, run {command}{others}."
+        " If this is a new run, you can instead give it its own job_id (TORCHFT_PLUS_JOB_ID)"
+    )
 
 
 def _after_the_end(view: View, roster: Roster, stayers: list[Peer]) -> Plan | Wait:

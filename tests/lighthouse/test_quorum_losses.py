@@ -278,7 +278,9 @@ def test_no_total_loss_is_declared_while_an_unreachable_member_may_hold_the_stat
     driver.ask("a2")
     driver.wait(100_000, beats="a2")
     assert driver.members == "a b c"
-    assert "c/1 (unreachable, but not confirmed dead)" in driver.announcements("a2")
+    text = driver.announcements("a2")
+    assert "c/1 (unreachable, but not confirmed dead)" in text
+    assert "mark-dead c " in text and "TORCHFT_PLUS_JOB_ID" in text
     driver.exit_seen("c")
     driver.wait(1_000, beats="a2")
     assert driver.members == "a2"

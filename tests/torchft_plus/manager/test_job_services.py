@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 import torch
@@ -20,6 +21,7 @@ from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
 from torchft_plus.manager.job.member import Member
 from torchft_plus.manager.job.peers import meetings
+from torchft_plus.manager.job.peers.role import Role
 from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.manager.job.resuming.named_start import _checksums
 from torchft_plus.manager.job.saves.storage_errors import is_storage_error
@@ -583,3 +585,15 @@ def test_a_group_that_has_loaded_its_checkpoint_waits_for_a_slower_one(two_group
 
     two_groups(script)
     assert was_left_behind == [False]
+
+
+def test_a_group_that_has_left_and_saved_does_not_wait_for_a_silent_lighthouse(monkeypatch):
+    link = mock.Mock(**{"ask.return_value": None})
+    monkeypatch.setattr(meetings, "BoardLink", lambda *_: link)
+    settings = mock.Mock(group_rank=0, replica_id="replica_1")
+    timeouts = mock.Mock(**{"current.timeout_ms": 60_000})
+    own = meetings.Meetings(settings, timeouts, Role("replica_1"), mock.Mock(), mock.Mock())
+    assert own.meet_leavers()
+    own.mark("save", "written")
+    own.close(script_ended=True)
+    assert max(limit_s for call in link.ask.call_args_list for limit_s in call.args) == 5

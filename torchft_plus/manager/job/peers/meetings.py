@@ -373,6 +373,9 @@ class Meetings:
         """Return how long to wait for a Lighthouse that refuses connections, and for one that is silent."""
         timeouts, brief_s = self._timeouts.current, deadlines.WRITERS_REPORT.s
         silence_s = deadlines.SILENCES * timeouts.timeout_ms / 1000
+        if self._role.is_writer_group and self._role.is_leaving:
+            # At worst another group repeats its save. Those others keep waiting, because they may have to write it.
+            silence_s = min(silence_s, deadlines.OTHER_LEAVERS.s)
         if self._role.is_writer_group:
             is_about_to_write = self._marks.get(what) == "reached"
             return brief_s, brief_s if is_about_to_write else silence_s
