@@ -14,6 +14,7 @@ WEIGHT = str(-sum(range(20)) / 2)
 
 def launch(folder, fault, *flags, groups=2):
     command = [forks.LAUNCHER, "run", f"--replicas={groups}", f"--ranks-per-replica={2 // groups}", *flags]
+    command += ["--launch.restart_delay_ms=0", "--launch.restart_delay_max_ms=0"]  # No outage is awaited.
     command += [f"--launch.folder={folder}/run-{fault}", "--", "python"]
     command += [str(Path(__file__).with_name("faulty_trainer.py")), str(folder)]
     status = forks.Forked(command, os.environ | {"FAULT": fault}, folder / "console").wait(300)

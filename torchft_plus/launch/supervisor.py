@@ -39,11 +39,12 @@ from torchft_plus.launch.cluster.host_checks import HostChecks
 from torchft_plus.launch.cluster.host_watch import HostWatch
 from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations, signal_name
 from torchft_plus.launch.cluster.remote_fleet import Superseded
+from torchft_plus.launch.cluster.shelter_sweeper import ShelterSweeper
 from torchft_plus.launch.cluster.successors import SuccessorWatch
 from torchft_plus.launch.display.start_watch import StartWatch
 from torchft_plus.launch.events.backlog import Backlog
 from torchft_plus.launch.events.event_follower import EventFollower
-from torchft_plus.launch.faults.chaos import ChaosSchedule, Injection, Schedule, describe
+from torchft_plus.launch.faults.chaos import ChaosSchedule, Injection, Schedule, describe, is_past
 from torchft_plus.launch.handover import HandoverWriter, read_handover
 from torchft_plus.launch.job_end import JobEnd
 from torchft_plus.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
@@ -249,6 +250,7 @@ class Supervisor:
         self._successors = SuccessorWatch(
             self._incarnations, history.progress, run.fault_tolerance.busy_timeout_ms / 1000
         )
+        self._sweeper = ShelterSweeper(folder, self._incarnations.may_run, self._log)
         self._follows_plan = chaos is not None
         history.needed_groups = max(history.needed_groups, saved.get("needed_groups", 0))
         history.fixed_split = history.fixed_split or saved.get("fixed_split", "")
@@ -300,6 +302,8 @@ class Supervisor:
             self._probe.close()
             self._reporter.close()
             self._end_all()
+            if not self._keeps_ranks:
+                self._sweeper.finish()
             if not self._leaves_ranks:
                 self._follower.after_writes(self._withdraw_address)
             self._log.close()
@@ -335,6 +339,7 @@ class Supervisor:
             return replace(self._history.summary(end, number), saved_step=None)
         self._backlog.work(math.inf)
         self._poll(self._clock.now_s())
+        self._excuse_past_faults()
         summary = self._history.summary(end, number)
         unfired = list(self._history.record.unfired_chaos)
         self._log.emit(
@@ -389,6 +394,7 @@ class Supervisor:
             self._inject(now_s)
             self._checks.tick(now_s)
             self._stacks.tick(now_s)
+            self._sweeper.tick(now_s)
             self._scale(now_s)
             if self._updater is not None:
                 self._updater.tick(now_s)
@@ -431,10 +437,12 @@ class Supervisor:
         name = signal.Signals(self._signals.first).name
         # The launcher's pod is being moved.
         if name == "SIGTERM" and self._run.launch.cluster.backend == "kubernetes":
-            self._end, self._leaves_ranks = (
-                End(False, "SIGTERM: the groups keep training until the next launcher adopts them."),
-                True,
+            self._end = End(
+                False,
+                "SIGTERM: the groups keep training until the next launcher adopts them."
+                " If their pods are deleted too, they leave and save by themselves.",
             )
+            self._leaves_ranks = True
         else:
             if not self._policy.is_stopping:  # A second request would kill the groups.
                 self._decide(StopRequested(f"{name}: stopping the run."), now_s)
@@ -823,6 +831,16 @@ class Supervisor:
             elif self._keeper is not None:
                 self._keeper.signal(signal.Signals[SIGNALS[injection.action]])
 
+    def _excuse_past_faults(self) -> None:
+        """Keep the entries that were for an earlier launch out of the verdict."""
+        record = self._history.record
+        resumed_step = (record.first_step or 0) * self._run.fault_tolerance.steps_per_commit
+        for index, entry in enumerate(self._chaos_entries):
+            if is_past(entry, resumed_step) and (text := record.unfired_chaos.pop(index, "")):
+                self._observer.say(
+                    f"[[chaos]] entry {index + 1} ({text}) was skipped: the run resumed from step {resumed_step}."
+                )
+
     def _apply(self, injection: Injection, incarnation: Incarnation) -> None:
         action, rank = injection.action, injection.rank
         self._is_saved = False
@@ -914,11 +932,13 @@ class Supervisor:
             self._poll(self._clock.now_s())
         self._workers.conclude()
 
+    @property
+    def _keeps_ranks(self) -> bool:
+        """Whether the groups are left to a successor. A launcher that fails leaves them too, if they can be adopted."""
+        return self._leaves_ranks or (self._end is None and self._run.launch.cluster.adopt)
+
     def _end_all(self) -> None:
         """Stop every process that was started. The groups have already exited, unless the supervisor raised an exception."""
-        # If a cluster's launcher itself fails, it leaves the groups running for a successor, provided that one can
-        # adopt them.
-        keep_ranks = self._leaves_ranks or (self._end is None and self._run.launch.cluster.adopt)
         is_closed = False
         for name, seconds in (
             ("SIGTERM", self._run.launch.stop_grace_s),
@@ -929,7 +949,7 @@ class Supervisor:
                 self._keeper.signal(signal.SIGCONT)
             deadline = self._clock.now_s() + seconds
             while self._clock.now_s() < deadline:
-                is_closed = is_closed or self._fleet.close(self._clock.now_s(), keep_ranks)
+                is_closed = is_closed or self._fleet.close(self._clock.now_s(), self._keeps_ranks)
                 if (self._keeper is None or self._keeper.reap()) and is_closed:
                     return
                 self._wait()

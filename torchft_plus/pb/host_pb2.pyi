@@ -193,14 +193,16 @@ class CollectStacks(_message.Message):
     def __init__(self, id: _Optional[str] = ..., host: _Optional[str] = ..., groups: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class LauncherState(_message.Message):
-    __slots__ = ("lighthouse", "calm", "lines_taken")
+    __slots__ = ("lighthouse", "calm", "lines_taken", "run_folder")
     LIGHTHOUSE_FIELD_NUMBER: _ClassVar[int]
     CALM_FIELD_NUMBER: _ClassVar[int]
     LINES_TAKEN_FIELD_NUMBER: _ClassVar[int]
+    RUN_FOLDER_FIELD_NUMBER: _ClassVar[int]
     lighthouse: str
     calm: bool
     lines_taken: int
-    def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ...) -> None: ...
+    run_folder: str
+    def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ..., run_folder: _Optional[str] = ...) -> None: ...
 
 class HostOrder(_message.Message):
     __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check", "start_worker", "stacks", "measure")

@@ -2,6 +2,7 @@
 
 The writer lists each complete save in ``known/``. Before an agent starts a group, it links these into ``starting/INCARNATION/``.
 The links go when that group reaches its first step or dies, so they hold no disk space while nothing has failed.
+If its host is lost, the launcher removes them.
 
 The running job prunes checkpoints meanwhile, but never the newest in a folder. So files are put back only where that is gone.
 Nothing here imports torch. All methods may raise ``OSError``.
@@ -10,6 +11,7 @@ Nothing here imports torch. All methods may raise ``OSError``.
 from __future__ import annotations
 
 import contextlib
+import glob
 import hashlib
 import json
 import os
@@ -31,6 +33,7 @@ FOLDER = "shelter"
 FORMAT = 1
 LOSS = "checkpoints were removed while a group was starting"
 ADVICE = "A restarted group runs the script from the top, so clear the output folder before the launch, not in the script"
+_CLOSED = "closed-"
 _MOST_BYTES = 1 << 16
 _CHECKED_PER_SAVE = 4
 """Each save checks this many entries, so those of pruned checkpoints stay a small share."""
@@ -119,11 +122,23 @@ class Shelter:
         if not start.exists():
             return Damage()
         damage = self.restore()
-        closed = self.folder / f"closed-{incarnation}"
-        ownership.move(start, closed)
-        for file in closed.glob("*.json"):
-            self._drop(file)
-        ownership.remove_own(closed, self.folder)
+        ownership.move(start, self.folder / f"{_CLOSED}{incarnation}")
+        self._remove_closed(incarnation)
+        return damage
+
+    def incarnations(self) -> set[str]:
+        """Return the incarnations that may have links."""
+        closed = {path.name.removeprefix(_CLOSED) for path in self.folder.glob(f"{_CLOSED}*")}
+        return closed.union(start.name for start in _children(self._starting))
+
+    def sweep(self, incarnation: str) -> Damage:
+        """Like ``close``, for an incarnation whose host may have died within ``open`` or ``close``."""
+        self._remove_closed(incarnation)
+        damage = self.close(incarnation)
+        # Links are recorded only when they are complete.
+        for folder in {folder for entry in _entries(self._known) for folder in _above(Path(entry.path))}:
+            for links in folder.glob(f"{ownership.OWN_FOLDER}-{glob.escape(incarnation)}-{'[0-9a-f]' * 16}"):
+                ownership.remove_own(links)
         return damage
 
     def remove_if_empty(self) -> None:
@@ -136,9 +151,7 @@ class Shelter:
         if not os.path.lexists(path) or self.folder.is_relative_to(path):
             return
         self._drop(file)
-        # Links cannot leave a file system. On another one, they go as far above the output as the user may write.
-        above = [folder for folder in reversed(path.parents[1:]) if _is_own_beside(folder, path.parent)]
-        for folder in (start, *above):
+        for folder in (start, *_above(path)):
             links = folder / f"{ownership.OWN_FOLDER}-{start.name}-{file.stem}"
             try:
                 _link(path, links, makes_parent=False)
@@ -150,6 +163,12 @@ class Shelter:
                 return
         if os.path.lexists(path):
             ownership.write_own(file, _text(entry))
+
+    def _remove_closed(self, incarnation: str) -> None:
+        closed = self.folder / f"{_CLOSED}{incarnation}"
+        for file in closed.glob("*.json"):
+            self._drop(file)
+        ownership.remove_own(closed, self.folder)
 
     def _drop(self, file: Path) -> None:
         if (entry := _read(file)) is not None:
@@ -187,6 +206,11 @@ def _is_gone(entry: _Entry) -> bool:
     return not (
         os.path.lexists(entry.path) and all(os.path.lexists(f"{entry.path}/{name}") for name in names)
     )
+
+
+def _above(path: Path) -> list[Path]:
+    """Return the user's folders above a checkpoint, topmost first. They take links that cannot leave its file system."""
+    return [folder for folder in reversed(path.parents[1:]) if _is_own_beside(folder, path.parent)]
 
 
 def _is_own_beside(folder: Path, other: Path) -> bool:

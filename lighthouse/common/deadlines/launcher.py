@@ -7,6 +7,15 @@ from __future__ import annotations
 
 from lighthouse.common.deadlines import START_S, Configured, Cost, Deadline
 
+OUTAGE_DELAYS = 6
+PASSING_OUTAGE = Configured(
+    f"{OUTAGE_DELAYS} x `launch.restart_delay_max_ms`",
+    180.0,
+    "An error to pass that ends each restart of a group",
+    "The group may be abandoned, or the run ends if all groups have the error.",
+    Cost.PROCESS,
+)
+
 # --- the watchdog -------------------------------------------------------------------------------------------
 
 EVICTED_GROUP = Configured(

@@ -133,6 +133,9 @@ SHELTER = Deadline(
     "They are made in the background, so a script that clears its output folder may be faster.",
     Cost.CHECKPOINT,
 )
+LAST_SWEEP = Deadline(
+    60.0, "The removal of lost hosts' links to checkpoints, at the end", "They remain.", Cost.NOTHING
+)
 AUTOSAVE_MARKER = Deadline(
     120.0,
     "A file of the writer to appear in another group's view of the autosave folder",

@@ -43,6 +43,14 @@ def test_at_step_counts_inner_steps_where_commits_are_syncs() -> None:
     assert schedule.tick(3.0, ALL) == [Injection("kill", "replica_1", None, 3)]
 
 
+@pytest.mark.parametrize("window", [1, 20])
+def test_a_resumed_run_skips_the_steps_of_earlier_launches(window: int) -> None:
+    entries = [Chaos(at_step=step, kill="replica_1") for step in (5, 80 * window, 80 * window + 1)]
+    schedule = ChaosSchedule(entries, 0.0, window)
+    schedule.feed(commit(81), 1.0)
+    assert [injection.entry for injection in schedule.tick(1.0, ALL)] == [2]
+
+
 def test_two_entries_of_one_step_fire_together() -> None:
     entries = [Chaos(at_step=3, kill="lighthouse"), Chaos(at_step=3, kill="replica_0.1")]
     schedule = ChaosSchedule(entries, 0.0)

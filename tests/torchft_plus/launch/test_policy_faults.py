@@ -11,7 +11,7 @@ from lighthouse.history.pulse import Pulse
 from torchft_plus.launch.policy.faults import StartFault, StepFault, fault_of_exit
 from torchft_plus.launch.policy.groups import Phase
 from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Vitals
-from torchft_plus.launch.policy.interface import HostLost, Hung, Notice, Progressed, RankExited
+from torchft_plus.launch.policy.interface import HostLost, HostUp, Hung, Notice, Progressed, RankExited
 
 BUG = StepFault(12, "KeyError")
 TRAINS = Pulse(held_step=12, reached_step=12)
@@ -19,6 +19,7 @@ TRAINS = Pulse(held_step=12, reached_step=12)
 
 class Run(Policy):
     now_ms = 0
+    gap_ms = 200_000
 
     def fail(self, names, *meanwhile, fault=BUG, injected=False, hangs=False):
         """Let these groups fail in turn, and return whether the run ends."""
@@ -26,7 +27,7 @@ class Run(Policy):
             exited = RankExited(name, 0, 1, False, injected, fault=fault)
             event = Hung(name, "", 0, injected, fault) if hangs else exited
             self.at(self.now_ms, event, replace(exited, rank=1), *meanwhile, gone(name))
-            self.now_ms += 5_000
+            self.now_ms += self.gap_ms
             self.tick(self.now_ms)
         return self.is_stopping
 
@@ -39,7 +40,7 @@ def two_groups(**options):
 def test_the_run_ends_when_the_last_group_has_failed_twice_also_under_a_new_launcher(hangs):
     first, second = two_groups(), two_groups()
     assert not first.fail("aaba", hangs=hangs)
-    second.restore(first.save(0), 0, 0)
+    second.restore(first.save(-first.now_ms), 0, 0)
     assert second.fail("b", hangs=hangs)
 
 
@@ -60,6 +61,58 @@ def test_progress_or_a_preemption_keeps_the_run_going(event):
     run.fail("aba")
     run.at(run.now_ms, event)
     assert not run.fail("b")
+
+
+def retry(run, names, faults, for_ms):
+    """Let each start of these groups fail at once, for so long. Return the delays between the starts."""
+    end_ms = run.now_ms + for_ms
+    delays_ms = []
+    for fault in faults:
+        for name in names:
+            run.at(run.now_ms, RankExited(name, 0, 1, False, False, fault=fault), gone(name))
+        if run.groups[names[0]].phase is not Phase.WAITING:
+            break
+        delays_ms.append(run.deadline_ms() - run.now_ms)
+        run.now_ms = run.deadline_ms()
+        run.tick(run.now_ms)
+        if run.now_ms >= end_ms:
+            break
+    return delays_ms
+
+
+@pytest.mark.parametrize("names", ["ab", "b"])
+@pytest.mark.parametrize("later", [BUG, StepFault(0, "OSError"), StartFault("OSError", False), None])
+def test_outages_pass_but_a_lasting_fault_is_not_retried_for_ever(names, later):
+    run = two_groups(max_group_failures=12, max_run_failures=24)
+    faults = [BUG, *[later] * 50]
+    for _ in range(2):
+        assert retry(run, names, faults, 170_000) == [0, 1875, 3750, 7500, 15_000, *[30_000] * 5]
+        run.at(run.now_ms, *map(Progressed, names))
+        assert run.is_calm() and run.groups[B].trains
+    assert 180_000 <= sum(retry(run, names, faults, 900_000)) <= 210_000
+    assert run.is_stopping if names == "ab" else run.groups[B].phase is Phase.GIVEN_UP
+
+
+def test_a_group_that_still_repeats_lost_steps_after_an_outage_survives_a_lost_host():
+    run = two_groups()
+    retry(run, "ab", [BUG] * 50, 100_000)
+    run.at(900_000, HostLost("host_b"), gone(B))
+    assert run.groups[B].phase is Phase.WAITING
+
+
+def test_faults_at_varying_steps_end_too_and_a_new_launcher_keeps_the_time():
+    first, second = two_groups(), two_groups()
+    faults = [BUG, StepFault(7, "KeyError")] * 50
+    retry(first, "ab", faults, 100_000)
+    second.restore(first.save(-first.now_ms), 0, 0)
+    second.at(0, HostUp("host_a"), HostUp("host_b"))
+    assert sum(retry(second, "ab", faults, 900_000)) == 90_000 and second.is_stopping
+
+
+@pytest.mark.parametrize(("step", "options"), [(0, {}), (12, {"max_restarts": 2})])
+def test_no_outage_is_awaited_before_the_first_step_or_with_fewer_restarts(step, options):
+    run = two_groups(**options)
+    assert retry(run, "ab", [StepFault(step, "KeyError")] * 9, 900_000) == [0] and run.is_stopping
 
 
 def test_a_raised_max_restarts_is_respected():

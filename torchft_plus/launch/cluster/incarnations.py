@@ -338,6 +338,10 @@ class Incarnations:
             return True
         return incarnation is None or (host in incarnation.hosts and host not in incarnation.lost)
 
+    def may_run(self, incarnation_id: str) -> bool:
+        """Return whether a host that is not lost runs this incarnation, or is about to."""
+        return incarnation_id in self._all and not self._all[incarnation_id].is_gone
+
     def take_changed(self) -> Iterator[Incarnation]:
         """Yield the current incarnations and standbys that changed since the last call, and report those that have ended."""
         while self._changed:

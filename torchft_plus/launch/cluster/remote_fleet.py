@@ -117,6 +117,8 @@ class RemoteFleet:
         self._agents: dict[str, _Agent] = {}
         self._host_of: dict[Stream, str] = {}
         self._state = pb.LauncherState()
+        if run.launch.cluster.backend == "kubernetes":
+            self._state.run_folder = str(folder)
         self._known = backend.hosts
         self._adopts = bool(earlier_hosts)
         self._agents_overlap = run.launch.cluster.backend == "kubernetes"

@@ -107,6 +107,9 @@ class ChaosSchedule:
     def feed(self, event: Event, now_s: float) -> None:
         """Receive an event from any log, which may trigger ``at_step`` and ``at_event`` entries."""
         if event.kind == "commit":
+            if not self._step:
+                resumed_step = (event.integer("step") - 1) * self._steps_per_commit
+                self._entries = [entry for entry in self._entries if not is_past(entry.chaos, resumed_step)]
             self._step = max(self._step, event.integer("step"))
         for entry in self._entries:
             chaos = entry.chaos
@@ -170,6 +173,11 @@ class ChaosSchedule:
             entry.index,
             chaos.factor or DEFAULT_FACTOR,
         )
+
+
+def is_past(chaos: Chaos, resumed_step: int) -> bool:
+    """Return whether the entry was for an earlier launch than the one that began after this training step."""
+    return chaos.at_step is not None and 0 < chaos.at_step <= resumed_step
 
 
 def describe(chaos: Chaos) -> str:

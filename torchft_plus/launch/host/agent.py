@@ -74,7 +74,7 @@ class HostAgent:
         self._environment[OWN_SAVES_VARIABLE] = str(own_saves)
         sheltered = (run_folder or folder).absolute() / shelter.FOLDER
         self._environment[shelter.VARIABLE] = str(sheltered)
-        self._shelter = StartShelter(shelter.Shelter(sheltered), events)
+        self.shelter = StartShelter(shelter.Shelter(sheltered), events)
         self._waiting_log = folder / "logs" / "waiting.log"
         self.checker = Checker(run, folder / "logs", self._environment)
         self._ports = PortPicker()
@@ -174,7 +174,9 @@ class HostAgent:
         match order.WhichOneof("body"):
             case "start" | "start_worker" if not self.lighthouse_address:
                 return False
-            case "start" if order.start.host_rank == 0 and not self._shelter.prepare(order.start.incarnation):
+            case "start" if not self.shelter.settle():
+                return False
+            case "start" if order.start.host_rank == 0 and not self.shelter.prepare(order.start.incarnation):
                 return False
             case "start" if (number := order.start.version) not in self._programs:
                 if number not in self._loading:
@@ -218,7 +220,7 @@ class HostAgent:
                 updates.append(state)
             self._reported[name] = state
             if state.gone:
-                self._shelter.release(name)
+                self.shelter.release(name)
             if incarnation.discarded and state.gone:
                 del self._incarnations[name], self._reported[name]
                 self._version_of.pop(name, None)
@@ -235,8 +237,8 @@ class HostAgent:
         self.poll(0.0)
         if not self.checker.close() or self._incarnations or not zygote_gone:
             return False
-        self._shelter.release_all()
-        if not self._shelter.is_idle:
+        self.shelter.release_all()
+        if not self.shelter.is_idle:
             return False
         prctl.adopt_orphans(False)
         for left in (self._folder / "events").glob("faults-*"):
@@ -299,6 +301,7 @@ class HostAgent:
         stands_by: bool,
     ) -> None:
         environment = rank_environment(self._environment, program.run, place, number)
+        environment[shelter.VARIABLE] = str(self.shelter.folder)
         environment[own_stacks.VARIABLE] = self._stacks.address
         fork = None if program.zygote is None else program.zygote.fork
         is_warm = program.zygote is not None and program.zygote.is_warm

@@ -252,6 +252,8 @@ class _Service:
     def _take_state(self, state: pb.LauncherState) -> None:
         assert self._uplink is not None and self._uplink.route is not None
         self._agent.calm, address = state.calm, state.lighthouse
+        if state.run_folder:
+            self._agent.shelter.share(Path(state.run_folder))
         while self._lines and self._read_lines - len(self._lines) < state.lines_taken:
             self._lines.popleft()
         if self._sent_lines is None:

@@ -8,6 +8,8 @@ through these levels as their budgets run out, and each escalation is logged wit
     host    is lost or excluded, and its group moves to a spare; without one, a group that makes no progress is given up
     run     ends if too few groups are left, if all repeat a fault at the same step, or after too many failures in total
 
+A crash or a hang may be due to a passing outage, so for some minutes it neither ends the run nor has its group given up.
+
 Injected faults do not count against the budgets. Once training is over, nothing is restarted, because a restarted group
 might find no peer to fetch the state from. The scripts then have ``launch.finish_timeout_s`` to end.
 
@@ -22,7 +24,15 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.launch.policy.budgets import Budget, Host, HostState, doubled
-from torchft_plus.launch.policy.faults import START_ADVICE, Fault, StartFault, attempts
+from torchft_plus.launch.policy.faults import (
+    START_ADVICE,
+    Fault,
+    StartFault,
+    StepFault,
+    attempts,
+    outage_delay_ms,
+    outage_ms,
+)
 from torchft_plus.launch.policy.groups import (
     ACTIVE,
     ENDED,
@@ -320,7 +330,7 @@ class RestartPolicy:
     def _rank_exited(self, group: SupervisedGroup, event: RankExited) -> None:
         if group.phase not in ACTIVE:
             return
-        self._count_fault(group, event.fault, event.injected)
+        self._count_fault(group, event.fault, event.injected, event.status == exit_status.REFUSED)
         if event.status == 0:
             self._rank_ended(group, event)
             return
@@ -383,6 +393,7 @@ class RestartPolicy:
             group.incarnation.contributed()
             group.has_trained = True
             group.forget_faults()
+            group.end_outage()
             group.failures, group.moved, group.refused, group.is_new = 0, False, False, False
             if self._ending:
                 self._grant_grace(group)  # The group may have more data than the one that finished first.
@@ -396,6 +407,8 @@ class RestartPolicy:
 
     def _charge(self, group: SupervisedGroup) -> None:
         group.failures += 1
+        if group.outage_restarts > self._options.max_restarts:
+            return  # The further attempts during an outage use up no budget.
         for budget in (group.budget, group.suspect.budget, self._budget):
             budget.charge(self._now_ms)
 
@@ -512,6 +525,7 @@ class RestartPolicy:
         if group.phase in ENDED:
             self._placement.revive(group)
             group.forget_faults()
+            group.end_outage()
             group.incarnation = SupervisedIncarnation()
             group.failures, group.moved, group.moved_for_speed, group.is_new = 0, False, False, True
             self._enter(group, Phase.WAITING, 0)
@@ -740,6 +754,8 @@ class RestartPolicy:
             if moves := self._placement.move(group, self._now_ms):
                 self._kill_standby(group)
                 self._effects += moves
+            if group.may_be_in_outage(self._now_ms):  # It keeps its last restart.
+                group.failures = min(group.failures, self._options.max_restarts)
             if why := self._placement.hopeless(group):
                 self._give_up(group, why)
             else:
@@ -751,19 +767,29 @@ class RestartPolicy:
             self._effects.append(
                 Say(f"{group.replica_id} {group.budget.describe()}: its restart is delayed by {delay_ms} ms.")
             )
+        elif delay_ms and group.may_be_in_outage(self._now_ms):
+            text = f"restarts in {delay_ms / 1000:.0f} s, in case the error passes"
+            limit = f"It is retried for {outage_ms(self._options) / 1000:g} s in all"
+            self._effects.append(Say(f"{group.replica_id} has failed again, and {text}. {limit}."))
+        group.outage_restarts += group.may_be_in_outage(self._now_ms)
         self._enter(group, Phase.WAITING, delay_ms)
 
     def _delay_ms(self, group: SupervisedGroup) -> int:
         options, excess = self._options, max(group.failures - 1, group.budget.excess)
-        return (
-            min(doubled(options.restart_delay_ms, excess - 1), options.restart_delay_max_ms) if excess else 0
-        )
+        if not excess:
+            return 0
+        delay_ms = min(doubled(options.restart_delay_ms, excess - 1), options.restart_delay_max_ms)
+        return max(delay_ms, outage_delay_ms(options, group.outage_restarts))
 
-    def _count_fault(self, group: SupervisedGroup, fault: Fault | None, injected: bool) -> None:
+    def _count_fault(
+        self, group: SupervisedGroup, fault: Fault | None, injected: bool, is_refusal: bool = False
+    ) -> None:
         if fault is None or injected or group.has_notice or self._ending:
             return
         if group.phase is not Phase.RUNNING or group.incarnation.ended_ranks:
             return  # Another rank has ended this incarnation.
+        if not is_refusal and self._may_begin_outage(group, fault):
+            group.outage_until_ms = self._now_ms + outage_ms(self._options)
         last_cause = group.fault_cause
         group.count_fault(fault)
         if isinstance(fault, StartFault) and group.has_trained and group.fault_cause != last_cause:
@@ -771,11 +797,19 @@ class RestartPolicy:
                 Say(f"{group.replica_id} did not start again: {group.fault_cause}. {START_ADVICE}")
             )
 
+    def _may_begin_outage(self, group: SupervisedGroup, fault: Fault) -> bool:
+        if group.outage_restarts > self._options.max_restarts:
+            return False  # Otherwise faults at varying steps would be retried for ever.
+        if isinstance(fault, StepFault):
+            # A job that has never taken a step has nothing to lose, and its user is waiting for the error.
+            return fault.step > 0 and fault.step != group.fault_step
+        return group.outage_until_ms is None and not fault.refuses_output
+
     def _repeated_fault(self, failed: SupervisedGroup) -> str | None:
         """Return why no restart can help, if every group keeps failing at the same step."""
         live = [group for group in self.groups.values() if group.phase not in ENDED]
-        least = attempts(self._options)
-        if any(group.faults_at_step < least for group in (failed, *live)):
+        least = min(group.faults_at_step for group in (failed, *live))
+        if least < attempts(self._options) or any(group.may_be_in_outage(self._now_ms) for group in live):
             return None
         if len(live) == 1 and not failed.moved and self._placement.has_spare(self._now_ms):
             return None  # Only another host can show that the program is at fault.

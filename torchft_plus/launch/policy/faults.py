@@ -2,6 +2,8 @@
 
 A kill, a pause, a preemption and a lost host say nothing about the program, and only use up the restart budgets. So does
 a crash during start-up, which is cheap to retry, unless the script refuses the output that the run itself has written.
+
+An outage of storage or of a service can surface as any error, so only time tells it from a fault of the program.
 """
 
 from __future__ import annotations
@@ -12,8 +14,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from lighthouse.common import exit_status
+from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.pulse import Pulse
 from torchft_plus.config.restarts import RestartOptions
+from torchft_plus.launch.policy.budgets import doubled
 from torchft_plus.launch.policy.crashes import is_crash
 
 _KILLS = {-signal.SIGKILL, -signal.SIGTERM, 128 + signal.SIGKILL, 128 + signal.SIGTERM}
@@ -53,6 +57,19 @@ Fault = StepFault | StartFault
 def attempts(options: RestartOptions) -> int:
     """Return how often a fault must occur to count as repeatable. A user who raises ``max_restarts`` expects it to pass."""
     return options.max_restarts + 1 if options.max_restarts > RestartOptions().max_restarts else 2
+
+
+def outage_ms(options: RestartOptions) -> int:
+    """Return for how long faults may be a passing outage. A user who lowers ``max_restarts`` wants a quick end."""
+    if options.max_restarts < RestartOptions().max_restarts:
+        return 0
+    return deadlines.OUTAGE_DELAYS * options.restart_delay_max_ms
+
+
+def outage_delay_ms(options: RestartOptions, restarts: int) -> int:
+    """Return the delay of a group that has been restarted so often during what may be an outage."""
+    longest_ms = options.restart_delay_max_ms
+    return min(doubled(longest_ms // 16, restarts - 1), longest_ms) if restarts else 0
 
 
 def fault_of_exit(

@@ -51,6 +51,10 @@ class SupervisedGroup:
     """How many starts in a row have refused the run's own output."""
     fault_cause: str = ""
     """The cause of its last fault since its last progress."""
+    outage_until_ms: int | None = None
+    """Until when its failures may be due to a passing outage. None if its program has not failed since its last progress."""
+    outage_restarts: int = 0
+    """Its restarts since its last progress that were made in that hope."""
     moved: bool = False
     """Whether it has moved to another host since its last progress. If it fails there too, the hosts are not to blame."""
     has_standby: bool = False
@@ -123,6 +127,15 @@ class SupervisedGroup:
         self.faults_at_step = 0
         self.output_refusals = 0
         self.fault_cause = ""
+
+    def may_be_in_outage(self, now_ms: int) -> bool:
+        """Return whether it is too early to conclude anything from its failures."""
+        return self.outage_until_ms is not None and now_ms < self.outage_until_ms
+
+    def end_outage(self) -> None:
+        """Give its next fault the full time to pass."""
+        self.outage_until_ms = None
+        self.outage_restarts = 0
 
     def deadline_ms(self) -> int | None:
         """Return when the phase expires, allowing time for a save or a validation."""

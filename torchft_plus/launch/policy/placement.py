@@ -193,7 +193,8 @@ class Placement:
         if self._miscomputes(group.suspect):
             return f"computed wrong gradients in {group.suspect.failed_audits} of the audits"
         if group.failures > self._options.max_restarts:
-            times = "once" if group.failures == 1 else f"{group.failures} times in a row"
+            failures = max(group.failures, group.outage_restarts + 1)
+            times = "once" if failures == 1 else f"{failures} times in a row"
             return f"failed {times} without contributing to a new step"
         return None
 
