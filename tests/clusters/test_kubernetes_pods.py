@@ -8,10 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import constant_titan
 import forks
 import pytest
 import trustme
-from cluster_run import ROOT
+from cluster_run import ROOT, read_events
 from forked_run import ForkedRun
 from kube.cluster import Cluster
 from kube.control_plane import PODS
@@ -23,7 +24,7 @@ LOOP = str(Path(__file__).with_name("constant_loop.py"))
 
 
 class PodRun(ForkedRun):
-    """A run of ``constant_loop.py``, whose directory is the data claim."""
+    """A run whose directory is the data claim. ``install`` starts ``constant_loop.py``."""
 
     def __init__(self, kubernetes: Cluster) -> None:
         super().__init__(kubernetes.data, 2)
@@ -153,8 +154,59 @@ def test_a_restricted_helm_release_loses_no_step_when_each_pod_and_then_all_are_
     assert (summary["exit_code"], summary["total_losses"], summary["lost_steps"]) == (0, [], [])
 
 
+@pytest.mark.long
+def test_torchtitan_loses_no_step_to_a_drain_a_preemption_and_the_deletion_of_its_job(
+    cluster: Cluster,
+) -> None:
+    run = PodRun(cluster)
+    constant_titan.prepare(run)
+    paths = {"name": "PYTHONPATH", "value": run.environment["PYTHONPATH"]}
+    pod = {"container": {"workingDir": "/data", "env": [paths]}}
+    (patch := run.directory / "patch.yaml").write_text(json.dumps({"host": pod, "launcher": pod}))
+    manifests = cluster.render(run.directory / "run.toml", f"--pod-patch={patch}", "--no-check")
+
+    def apply() -> None:
+        cluster.server.client("kubectl", "apply", "-f", "-", text=manifests)
+        run.folder = cluster.run_folder()
+
+    def await_step(name: str, since: float, groups: int) -> None:
+        run.until(
+            lambda: run.events(f"{name}.0", "commit", since, contributors=groups), f"a step of {name}", 900
+        )
+
+    apply()
+    await_step("replica_1", 0, groups=2)
+    for index, remove in enumerate((cluster.drain, cluster.preempt)):
+        since = time.time()
+        remove(removed := cluster.ready(f"g{index}"))
+        await_step(run.names[1 - index], since, groups=1)
+        (run.directory / "crawl").touch()
+        started = run.events_of_start(run.names[index], since)
+        (run.directory / "crawl").unlink()
+        await_step(run.names[index], started, groups=2)
+        assert removed.process.returncode == 143, "it has left within its grace period"
+        assert run.events(f"{run.names[index]}.0", "fetched", started), "its state came from the survivor"
+    assert len(run.events("launcher", "spawn")) == 4, "the survivors were not restarted"
+
+    cluster.server.client("kubectl", "delete", "-f", "-", text=manifests)
+    cluster.until(lambda: not cluster.running(), "all pods to end")
+    cluster.server.client("kubectl", "delete", "leases", "-l", "torchft-plus/store=demo")
+    # The launcher has ended first, so only the hosts' own logs have the last steps.
+    logs = cluster.server.folder.glob("pods/*/volumes/**/replica_?.0.jsonl")
+    last_step = max(event["step"] for log in logs for event in read_events(log, "commit"))
+    assert last_step < constant_titan.STEPS
+    assert (run.directory / f"ours/checkpoints/step-{last_step}/.metadata").exists()
+
+    constant_titan.hurry(run)
+    apply()
+    assert cluster.await_end(900) == 0
+    assert constant_titan.check_against_stock(run)["first_step"] == last_step
+
+
 def test_the_reference_experiment_survives_a_dead_node(cluster: Cluster) -> None:
     experiment = Experiment(cluster.data, KUBERNETES, mounted_at="/data", launch={"evicted_timeout_s": 20})
     cluster.apply(experiment.file, f"--pod-patch={PATCHES}/rdma.yaml", "--no-check")
     experiment.run(cluster)
     assert len(cluster.pods("g1")) == 2
+    assert (cluster.run_folder() / "shelter/known").exists(), "the launcher could remove a lost pod's links"
+    assert not list(cluster.data.rglob(".torchft_plus-*"))

@@ -52,6 +52,8 @@ def paced_step(engine, optim_step=TrainingEngine.optim_step):
     end_s = time.monotonic() + (engine.num_completed_steps - 4) / 4
     while Path("slow").exists() and time.monotonic() < end_s:
         time.sleep(0.05)
+    while Path("crawl").exists() and time.monotonic() < end_s + 30:  # A new host may take minutes.
+        time.sleep(0.05)
     return norm
 
 

@@ -110,6 +110,21 @@ class Cluster:
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod.name}}
         return self.server.call("POST", f"{PODS}/{pod.name}/eviction", eviction, (429,)) is not None
 
+    def drain(self, pod: Pod) -> None:
+        """Drain the pod's node."""
+        self.server.client("kubectl", "drain", pod.node, "--delete-emptydir-data")
+
+    def preempt(self, pod: Pod) -> None:
+        """Let the scheduler take the pod's node for a short pod of a higher priority."""
+        spec = {
+            "priorityClassName": "system-cluster-critical",
+            "nodeSelector": {"kubernetes.io/hostname": pod.node},
+            "serviceAccountName": "demo-lighthouse",
+            "restartPolicy": "Never",
+            "containers": [{"name": "main", "image": "tests", "command": ["sleep"], "args": ["1"]}],
+        }
+        self.server.create({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "urgent"}, "spec": spec})
+
     def kill(self, *pods: Pod) -> None:
         """Kill the pods' processes, and delete the pods by force."""
         for pod in pods:
