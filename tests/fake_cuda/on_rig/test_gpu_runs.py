@@ -101,6 +101,7 @@ def test_gpu_check_passes(
     )
     assert "not tried" not in ended.stdout and "hidden" not in ended.stdout + ended.stderr
     rows = (
+        "interface for the state of GPU 3",
         "init of 4 ranks",
         "peer dies in a collective",
         "peer dies 0% into an init",
