@@ -1,4 +1,8 @@
-"""A real slurmctld and a real slurmd for each node, from Debian's packages. Each has a network namespace of its own."""
+"""A real slurmctld and a real slurmd for each node, from Debian's packages. Each has a network namespace of its own.
+
+As at a site, orphans stay in their job, GPUs are resources, and jobs in the partition "first" preempt those in "train".
+The PATH chooses the version: see scripts/unpack-slurm.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -37,12 +42,24 @@ SlurmdParameters=config_overrides
 SchedulerParameters=batch_sched_delay=0,sched_min_interval=100000,requeue_delay=1
 SlurmdTimeout={timeout_s}
 ReturnToService=2
-KillWait=5
+KillWait=120
+MessageTimeout=30
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+GresTypes=gpu
 MailProg=/bin/true
 {nodes}
 PartitionName=batch Nodes=b[1-2] MaxTime=INFINITE State=UP
 PartitionName=train Nodes=n[1-4] Default=YES MaxTime=INFINITE State=UP
+PartitionName=first Nodes=n[1-4] PriorityTier=5 MaxTime=INFINITE State=UP
 """
+_STEP_DAEMON = """\
+#!{python} -IS
+import ctypes, os, sys
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
+os.execv({program!r}, [{program!r}, *sys.argv[1:]])
+"""
+"""proctrack/cgroup keeps orphans in their job. So does linuxproc, which needs no cgroups, if slurmstepd adopts them."""
 
 
 def why_no_slurm() -> str:
@@ -84,11 +101,27 @@ class SlurmCluster:
         address = self.network.address
         nodes = "\n".join(
             f"NodeName={name} NodeAddr={address(name)} NodeHostname={name} CPUs=2 RealMemory=20000"
+            + " Gres=gpu:2" * name.startswith("n")
             for name in NODES
         )
         hostname = os.uname().nodename.partition(".")[0]
         text = _CONFIGURATION.format(
-            folder=folder, hostname=hostname, controller=address(CONTROLLER), nodes=nodes, timeout_s=timeout_s
+            folder=folder,
+            hostname=hostname,
+            controller=address(CONTROLLER),
+            nodes=nodes,
+            timeout_s=timeout_s,
+        )
+        program = shutil.which("slurmstepd")
+        if (plugins := Path(program).parents[1] / "plugins").exists():
+            text += f"PluginDir={plugins}\n"
+            (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
+        (folder / "slurmstepd").write_text(_STEP_DAEMON.format(python=sys.executable, program=program))
+        (folder / "slurmstepd").chmod(0o755)
+        for number in range(2):
+            (folder / f"gpu{number}").symlink_to(os.devnull)
+        (folder / "gres.conf").write_text(
+            f"NodeName=n[1-4] Name=gpu File={folder}/gpu[0-1] Flags=amd_gpu_env\n"
         )
         (folder / "slurm.conf").write_text(text)
         (folder / "key").write_bytes(os.urandom(128))
@@ -110,7 +143,9 @@ class SlurmCluster:
         self.start_controller()
         for node in NODES:
             self.start_node(node)
-        self._until(lambda: self.ask("sinfo", "-hN", "-o%t").split() == ["idle"] * len(NODES))
+        self._until(
+            lambda: self.ask("sinfo", "-hN", "-pbatch,train", "-o%t").split() == ["idle"] * len(NODES)
+        )
 
     def start_controller(self) -> None:
         self._start(CONTROLLER, CONTROLLER, "slurmctld", "-D", "-i", "-f", self.environment["SLURM_CONF"])
@@ -118,7 +153,8 @@ class SlurmCluster:
 
     def start_node(self, node: str) -> None:
         """Pass the configuration as an absolute path on the command line, or slurmstepd hangs."""
-        self._start(node, node, "slurmd", "-D", "-N", node, "-f", self.environment["SLURM_CONF"])
+        files = ("-f", self.environment["SLURM_CONF"], "-d", str(self.folder / "slurmstepd"))
+        self._start(node, node, "slurmd", "-D", "-N", node, *files)
 
     def ask(self, *words: str, **options: object) -> str:
         options = {"env": os.environ | self.environment, **options}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -20,12 +19,10 @@ from forked_run import ForkedRun
 from reference_experiment import Experiment
 from slurm_cluster import CONTROLLER, SlurmCluster, why_no_slurm
 
-from torchft_plus.config import RunFile
-from torchft_plus.render.slurm import SlurmOptions, batch_script
-
 # One xdist worker runs all tests that use network namespaces.
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("network")]
 ENVIRONMENT = 'env = { GLOO_SOCKET_IFNAME = "eth0" }'
+TWO_JOBS = ("--for-launcher=--partition=batch",)
 MakeRun = Callable[..., ForkedRun]
 
 
@@ -43,13 +40,17 @@ def slurm(request: pytest.FixtureRequest) -> Iterator[SlurmCluster]:
         shutil.rmtree(folder)
 
 
-def submit(slurm: SlurmCluster, run: ClusterRun, *options: str, starts: bool = True) -> str:
-    (run.directory / "job.sh").write_text(
-        run.tool("slurm", "run.toml", "--for-launcher=--partition=batch", *options)
+def sbatch(slurm: SlurmCluster, run: ClusterRun, script: str = "job.sh") -> str:
+    return slurm.ask(
+        "sbatch", "--parsable", script, cwd=run.directory, env=run.environment | slurm.environment
     )
-    job = slurm.ask(
-        "sbatch", "--parsable", "job.sh", cwd=run.directory, env=run.environment | slurm.environment
-    )
+
+
+def submit(
+    slurm: SlurmCluster, run: ClusterRun, *options: str, form: tuple[str, ...] = TWO_JOBS, starts: bool = True
+) -> str:
+    (run.directory / "job.sh").write_text(run.tool("slurm", "run.toml", *form, *options))
+    job = sbatch(slurm, run)
     if starts:
         follow(run, 1)
     return job
@@ -58,7 +59,7 @@ def submit(slurm: SlurmCluster, run: ClusterRun, *options: str, starts: bool = T
 def follow(run: ClusterRun, link: int) -> None:
     """Each allocation of hosts has a folder of its own."""
     run.until(lambda: len(list(run.directory.glob("run/*/events"))) >= link, "a launcher")
-    run.folder = max(run.directory.glob("run/[0-9]*"), key=lambda path: int(path.name))
+    run.folder = max(run.directory.glob("run/[0-9]*"), key=lambda path: [*map(int, path.name.split("-"))])
 
 
 def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link(
@@ -72,9 +73,9 @@ def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link
     submit(slurm, run)
     run.await_all()
     run.until(lambda: len(run.events("launcher", "host", state="up")) == 4, "all hosts")
-    assert slurm.ask("squeue", "--steps", "-ho%j", "-ptrain").split() == ["named"] * 4
+    assert sorted(slurm.ask("squeue", "--steps", "-ho%j", "-ptrain").split()) == ["guard"] * 2 + ["named"] * 4
     assert "AllocMem=20000" in slurm.ask("scontrol", "show", "node", "n1"), "all of the node's memory"
-    assert slurm.ask("scontrol", "show", "step").count("mem=20000M") == 4, "and each agent's step has it"
+    assert slurm.ask("scontrol", "show", "step").count("mem=20000M") == 6, "and each step has it"
     assert (run.folder / "logs" / "agent-n1.0.log").exists()
 
     since = kill(run.events("launcher", "spawn", replica_id="lighthouse")[0]["pids"])
@@ -102,23 +103,19 @@ def test_a_run_survives_losing_the_lighthouse_the_controller_a_worker_and_a_link
     assert summary["workers"] == {"a_0": {"state": "stopped", "restarts": 1}}
 
 
-@pytest.mark.long
-def test_torchtitan_outlives_a_time_limit_with_the_stock_jobs_weights(
+def test_two_jobs_are_refused_if_the_partition_can_never_grant_them(
     slurm: SlurmCluster, make_run: MakeRun
 ) -> None:
-    run = make_run(2)
-    constant_titan.prepare(run, ENVIRONMENT)
-    job = submit(slurm, run, "--max-jobs=2", "--no-check")
-    run.await_all()
-    slurm.ask("scancel", "--batch", "--signal=USR1", job)  # This is what --signal=B:USR1 sends.
-    run.until((run.folder / "summary.json").exists, "the first job's summary")
-    stopped = json.loads((run.folder / "summary.json").read_text())
-    assert stopped["exit_code"] == 138
-    constant_titan.hurry(run)
-    follow(run, 2)
+    run = make_run(4)
+    slurm.ask("scontrol", "update", "PartitionName=train", "MaxTime=300")
+    advice = {
+        submit(slurm, run, "--no-check", form=("--two-jobs",), starts=False): "use one job",
+        submit(slurm, run, "--no-check", "--launch.replicas=5", starts=False): "grants at most 4",
+        submit(slurm, run, "--no-check", "--minutes=400", starts=False): "lower --minutes",
+    }
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 400)
-    assert run.events("replica_0.0", "commit")[0]["step"] == stopped["steps"] + 1
-    constant_titan.check_against_stock(run)
+    for job, text in advice.items():
+        assert text in (run.directory / f"slurm-{job}.out").read_text()
 
 
 @pytest.mark.long
@@ -128,7 +125,7 @@ def test_the_rehearsal_of_torchtitan_passes(slurm: SlurmCluster, make_run: MakeR
     constant_titan.prepare(run, ENVIRONMENT)
     constant_titan.hurry(run)
     run.edit("[fault_tolerance]", "training.steps = 100_000\n[fault_tolerance]")
-    submit(slurm, run, "--no-check", "--rehearse", starts=False)
+    submit(slurm, run, "--no-check", "--rehearse", form=(), starts=False)
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left", 1000)
     (report,) = (path.read_text() for path in run.directory.glob("run/*/rehearsal.txt"))
     assert "Passed:" in report and report.count("  passed") == 4
@@ -167,9 +164,7 @@ def test_a_chain_survives_its_time_limit_in_the_queue_and_watches_the_nodes_own_
     run.until(lambda: not slurm.ask("squeue", "-h"), "scancel to end the chain")
 
     run.edit("stand_in.py", "missing.py")
-    job = slurm.ask(
-        "sbatch", "--parsable", "job.sh", cwd=run.directory, env=run.environment | slurm.environment
-    )
+    job = sbatch(slurm, run)
     assert outcome(job) == "2:0", "although no nodes can be had"
 
 
@@ -210,33 +205,6 @@ def test_scale_gets_and_returns_nodes_and_the_launcher_keeps_them_after_the_batc
     run.until(lambda: not slurm.ask("squeue", "-h"), "no job to be left")
 
 
-@pytest.mark.parametrize(("status", "last_call"), [(4, "scancel"), (137, "scontrol")])
-def test_the_script_repeats_a_failed_query_and_keeps_the_nodes_only_for_a_killed_launcher(
-    make_run: MakeRun, tmp_path: Path, status: int, last_call: str
-) -> None:
-    run = make_run(2)
-    programs = {
-        "squeue": "[ -e asked ] || { touch asked; exit 1; }; [[ $* = *%A ]] && echo 7",
-        "python": f"exit {status}",
-        **dict.fromkeys(("salloc", "scancel", "scontrol", "sleep"), ""),
-    }
-    for name, body in programs.items():
-        (tmp_path / name).write_text(f"#!/bin/bash\necho {name} >> calls\n{body}\nexit 0\n")
-        (tmp_path / name).chmod(0o755)
-    options = SlurmOptions(10, 60, 1, [], [])
-    script = batch_script(RunFile.load(tmp_path / "run.toml"), "run", "python", tmp_path, options)
-    job = run.start("job", ["bash", "-c", script], SLURM_JOB_ID="6", PATH=f"{tmp_path}:{os.environ['PATH']}")
-    assert job.wait(60) == status
-    assert (tmp_path / "calls").read_text().split() == [
-        "squeue",
-        "sleep",
-        "squeue",
-        "squeue",
-        "python",
-        last_call,
-    ]
-
-
 def test_the_slurm_backend_is_refused_without_an_allocation(make_run: MakeRun) -> None:
     message = make_run(2).tool("run", "run.toml", "--launch.backend", "slurm", status=2)
     assert "there is no allocation" in message
@@ -266,7 +234,7 @@ class BatchJob:
 def test_the_reference_experiment(slurm: SlurmCluster, make_run: MakeRun) -> None:
     run = make_run(2)
     experiment = Experiment(run.directory, launch={"spare_hosts": 1})
-    job = submit(slurm, run, "--no-check", starts=False)
+    job = submit(slurm, run, "--no-check", form=(), starts=False)
     experiment.run(BatchJob(slurm, run.directory, job))
     assert [event["host"] for event in experiment.events("launcher", "moved")] == ["n3"]
     assert not slurm.ask("squeue", "--noheader", "--states=RUNNING,PENDING"), "the nodes are released"

@@ -350,11 +350,12 @@ def test_skypilot_installs_a_torch_for_the_accelerator(call: Call, words: str, i
     assert yaml.safe_load(call(f"skypilot --accelerator {words} --setup ''"))["setup"] == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refuses_more_time", [False, True])
 def test_a_job_that_times_out_in_the_queue_asks_for_more_time_and_finally_gives_up(
     call: Call, tmp_path: Path, refuses_more_time: bool
 ) -> None:
-    Path("job.sh").write_text(call("slurm --no-check"))
+    Path("job.sh").write_text(call("slurm --two-jobs --no-check"))
     programs = {
         "salloc": "kill -USR1 $PPID; exec sleep 60",
         "sbatch": "[[ $* = *--time=* ]] && exit 1\n" * refuses_more_time
@@ -365,7 +366,11 @@ def test_a_job_that_times_out_in_the_queue_asks_for_more_time_and_finally_gives_
         Path(name).write_text(f"#!/bin/bash\n{body}\n")
         Path(name).chmod(0o755)
     Path("variables").touch()
-    environment = {"SLURM_JOB_ID": "6", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    environment = {
+        "SLURM_JOB_ID": "6",
+        "PYTHONPATH": str(Path(__file__).parents[2]),
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+    }
     command = ["bash", "-c", "source ./variables; exec bash job.sh"]
     assert [subprocess.run(command, env=environment, timeout=100).returncode for _ in range(5)] == [
         0,
@@ -384,9 +389,23 @@ def test_the_grace_period_covers_a_last_checkpoint(call: Call) -> None:
 
 
 def test_a_memory_request_replaces_the_default(call: Call) -> None:
-    assert re.findall(r"--mem\S*", call("slurm")) == ["--mem=4G", "--mem=0"]
+    assert re.findall(r"--mem\S*", call("slurm")) == ["--mem=0"]
+    assert re.findall(r"--mem\S*", call("slurm --two-jobs")) == ["--mem=4G", "--mem=0"]
     script = call("slurm --for-hosts=--mem-per-gpu=9G --for-launcher=--mem=1G")
     assert re.findall(r"--mem\S*", script) == ["--mem=1G", "--mem-per-gpu=9G"]
+
+
+@pytest.mark.parametrize("words", ["", "--two-jobs", "--for-launcher=-pcpu", "--launch.max_replicas 3"])
+def test_a_run_is_one_job_unless_its_launcher_needs_its_own(call: Call, words: str) -> None:
+    assert f"#SBATCH --nodes={1 if words else 2}\n" in call(f"slurm {words}")
+
+
+def test_what_only_the_hosts_python_has_is_left_to_it(call: Call, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("torchft_plus.launch.check.find_spec", lambda _: None)
+    line = "check --require-files --launch.backend slurm --fault_tolerance.batch constant"
+    text = f'{RECIPE}{TITAN}preload = ["only_in_the_image"]'
+    assert "only_in_the_image" in call(line, text, status=2)
+    assert "left to launch.host_python" in call(f"{line} --launch.host_python /opt/python", text)
 
 
 def test_slurm_warns_about_a_missing_file(call: Call, capsys: pytest.CaptureFixture[str]) -> None:

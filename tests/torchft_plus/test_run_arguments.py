@@ -119,12 +119,12 @@ def test_a_batch_script_contains_the_run(capsys):
         == 0
     )
     script = capsys.readouterr().out
-    assert "--job-name=echo\n" in script and "--nodes=4 " in script and "--gpus-per-node=8" in script
-    line = next(line for line in script.splitlines() if " torchft_plus run " in line).removesuffix("\\")
+    assert "--job-name=echo\n" in script and "--nodes=4\n" in script and "--gpus-per-node=8" in script
+    line = next(line for line in script.splitlines() if line.startswith("run="))
     printed = subprocess.run(
-        ["bash", "-c", f"printf '%s\\0' {line}"], capture_output=True, text=True, check=True
+        ["bash", "-c", line + "; printf '%s\\0' \"${run[@]}\""], capture_output=True, text=True, check=True
     )
-    launch = read(printed.stdout.split("\0")[4:-1])
+    launch = read(printed.stdout.split("\0")[:-1])
     assert (launch.replicas, launch.ranks_per_replica, launch.command) == (4, 8, ("echo", *TEXT))
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from torchft_plus.config.paths import Expander
@@ -26,18 +27,31 @@ def why_stuck(first_step: int | None, earlier_first_step: int | None) -> str:
     return ""
 
 
-def main(folder: str, earlier: str) -> int:
-    """Return the exit status. Without a summary nothing is known, and the chain continues."""
+def next_start(folders: Sequence[Path], earlier: str) -> str | None:
+    """Return the next job's ``EARLIER_START``, given this job's run folders, or None after saying why the chain ends.
+
+    Without a summary nothing is known, and the chain continues.
+    """
     try:
-        folder = Expander(os.environ).path(folder, "launch.folder")
-        first_step = json.loads(Path(folder, "summary.json").read_bytes())["first_step"]
+        starts = [json.loads((folder / "summary.json").read_bytes())["first_step"] for folder in folders]
     except (OSError, ValueError, KeyError):
-        return 0
+        return ""
+    first_step = max((step for step in starts if step is not None), default=None)
     if reason := why_stuck(first_step, int(earlier) if earlier else None):
         print(f"torchft-plus: the chain of jobs ends, because {reason}.", file=sys.stderr)
-        return NO_PROGRESS
-    print(first_step)
-    return 0
+        return None
+    return str(first_step)
+
+
+def main(folder: str, earlier: str) -> int:
+    """Return the exit status. The batch scripts of releases up to 0.5 call this."""
+    try:
+        start = next_start([Path(Expander(os.environ).path(folder, "launch.folder"))], earlier)
+    except ValueError:
+        return 0
+    if start:
+        print(start)
+    return NO_PROGRESS if start is None else 0
 
 
 if __name__ == "__main__":

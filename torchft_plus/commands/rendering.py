@@ -119,7 +119,12 @@ def _slurm_parser() -> Parser:
         default=1,
         help="chain up to N jobs, each submitted at the limit of the last (default: 1)",
     )
-    for name, what in (("hosts", "salloc for the hosts"), ("launcher", "sbatch for the launcher")):
+    parser.add_argument(
+        "--two-jobs",
+        action="store_true",
+        help="give the launcher a job of its own; --for-launcher and launch.max_replicas imply this",
+    )
+    for name, what in (("hosts", "the job of the groups"), ("launcher", "the launcher's own job")):
         text = f"pass an option to {what}, as in --for-{name}=--partition=gpu; may be repeated"
         parser.add_argument(f"--for-{name}", action="append", default=[], metavar="OPTION", help=text)
     return parser
@@ -146,7 +151,7 @@ def _slurm(options: argparse.Namespace) -> int:
     if options.links > 1 and run.launch.runs_titan and not slurm.saves(run):
         _check_checkpointer(run)
     for option in (*options.for_hosts, *options.for_launcher):
-        if not option.startswith("-") or not option.isprintable():
+        if not option.startswith("-") or option == "--" or not option.isprintable():
             raise ConfigError(
                 f"{option!r} is not a SLURM option: write it as in --for-hosts=--partition=gpu."
             )
@@ -157,6 +162,7 @@ def _slurm(options: argparse.Namespace) -> int:
         options.for_hosts,
         options.for_launcher,
         not options.no_check,
+        options.two_jobs,
     )
     if chosen.check:
         _warn_about_files(options)
@@ -175,7 +181,7 @@ def _warn_about_files(options: argparse.Namespace) -> None:
             run = load_for_launch(options.file, [*options.overrides, "--launch.backend=slurm"])
             check(for_launcher(run, os.environ), thorough=False)
     except ConfigError as error:
-        _warn(f"the job will fail before it requests nodes, unless you fix this: {error}")
+        _warn(f"the job will fail at its start, unless you fix this: {error}")
 
 
 def _kubernetes_parser() -> Parser:
@@ -475,7 +481,9 @@ def _examples(options: argparse.Namespace) -> int:
     }
     if taken := [str(target) for target in places.values() if target.exists()]:
         raise ConfigError(f"{taken[0]} already exists: choose another folder.")
-    needs_checkout = shutil.ignore_patterns("__pycache__", "Dockerfile", "mkdocs.yml", "pyright-*.json")
+    needs_checkout = shutil.ignore_patterns(
+        "__pycache__", "Dockerfile", "*.def", "mkdocs.yml", "pyright-*.json"
+    )
     for source, target in places.items():
         shutil.copytree(source, target, ignore=needs_checkout)
     print(f"Now, in {options.folder}: torchft-plus run configs/plain_pytorch.toml")

@@ -114,7 +114,8 @@ def _check(options: argparse.Namespace) -> int:
     groups = checked.launch.replicas if checked.has_launch else checked.fault_tolerance.group_size or 1
     parameters, limit_mb = options.parameters_per_rank, checked.fault_tolerance.catch_up_max_mb
     recovery = {"recovery": describe_recovery(parameters, limit_mb)} if parameters else {}
-    batch = batch_of(checked, configs[0] if configs else None)
+    is_left_to_hosts = checked.launch.runs_titan and not configs
+    batch = None if is_left_to_hosts else batch_of(checked, configs[0] if configs else None)
     absence = None if batch is None else absence_of(batch)
     if options.json:
         result = {"format": 1, "groups": groups, "faults": len(checked.chaos), "not_checked": unchecked}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -22,6 +23,33 @@ _PATH_WORD = re.compile(r"(--?[\w.-]+=)?((?:~[\w.-]*|\.{0,2}|\$\w+|\$\{\w+\})/\S
 def escape(path: str) -> str:
     """Return a text that expands to the absolute ``path``."""
     return path.replace("$", "$$")
+
+
+def for_shell(path: str, must_expand: bool = True) -> str:
+    """Return a word in which bash expands ``~`` and ``$VAR``, and nothing else.
+
+    A variable without a value ends the script if ``must_expand`` is set, and otherwise stays as text.
+    """
+    parts: list[str] = []
+    end = 0
+    if home := re.match(r"~[\w.-]*(?=/|$)", path):
+        parts.append(f'"$(echo {home[0]})"')
+        end = home.end()
+    for found in _VARIABLE.finditer(path):
+        parts.append(shlex.quote(path[end : found.start()]))
+        if name := found[1] or found[2]:
+            parts.append(f'"${{{name}:?}}"' if must_expand else f'"${{{name}:-\\${name}}}"')
+        else:
+            parts.append(shlex.quote(found[0] if found[3] else "$"))
+        end = found.end()
+    parts.append(shlex.quote(path[end:]))
+    return "".join(part for part in parts if part != "''")
+
+
+def if_path_for_shell(text: str) -> str:
+    """Like ``Expander.if_path``, but return a word for bash to expand."""
+    found = _PATH_WORD.fullmatch(text)
+    return (found[1] or "") + for_shell(found[2], must_expand=False) if found else shlex.quote(text)
 
 
 def is_path_key(key: str) -> bool:

@@ -54,9 +54,17 @@ def check(
         ["whether the Lighthouse answers"] if run.fault_tolerance.lighthouse or not run.has_launch else []
     )
     warnings = list(run.warnings)
+    # Another interpreter has other packages, and in a container it also has other programs and files.
+    hosts_differ = run.launch.cluster.host_python not in ("", sys.executable)
     if run.has_launch:
         run.security.resolve(os.environ)
-        _check_program(run)
+        try:
+            _check_program(run)
+        except ConfigError as error:
+            if not hosts_differ:
+                raise
+            warnings.append(f"the run cannot start unless its hosts have what this machine lacks: {error}")
+        _check_options(run)
         warnings += _missing_script(run) + _check_events(run)
         if run.launch.is_local:
             _check_visible_devices(run)
@@ -65,7 +73,9 @@ def check(
             unchecked.append("the hosts, their GPUs and their files")
     else:
         unchecked.append("files, GPUs and the number of ranks, since a file without [launch] runs elsewhere")
-    if run.launch.runs_titan:
+    if run.launch.runs_titan and hosts_differ and find_spec("torchtitan") is None:
+        unchecked.append("TorchTitan's tables, which are left to launch.host_python")
+    elif run.launch.runs_titan:
         # Imported here: a launcher for other trainers needs no torchtitan.
         from torchft_plus.titan.check import check_run
 
@@ -75,7 +85,7 @@ def check(
             warnings,
             thorough=thorough,
             elsewhere=not run.has_launch,
-            require_files=require_files,
+            require_files=require_files and not hosts_differ,
             on_config=on_config,
         )
     else:
@@ -154,11 +164,6 @@ def _check_program(run: RunFile) -> None:
         _check_command("launch.host_check", launch.restarts.host_check, launch.env, is_local=True)
     if launch.command:
         _check_command("launch.command", launch.command, launch.env, launch.is_local)
-        options = launch.command[1 : entry_point(launch.command)[1]]
-        if launch.patch_trainers and (option := option_without_path(options)):
-            raise ConfigError(f"launch.patch_trainers needs PYTHONPATH, which {option} turns off: remove it.")
-        if launch.copy_code:
-            versions.check_command(launch.command, launch.env)
     else:
         _check_module("launch.module is", launch.module, folders, whole=launch.is_local)
     for index, pool in enumerate(launch.workers):
@@ -167,6 +172,17 @@ def _check_program(run: RunFile) -> None:
             _check_command(
                 f"launch.workers[{index}].command", pool.command, launch.env | pool.env, launch.is_local
             )
+
+
+def _check_options(run: RunFile) -> None:
+    launch = run.launch
+    if not launch.command:
+        return
+    options = launch.command[1 : entry_point(launch.command)[1]]
+    if launch.patch_trainers and (option := option_without_path(options)):
+        raise ConfigError(f"launch.patch_trainers needs PYTHONPATH, which {option} turns off: remove it.")
+    if launch.copy_code:
+        versions.check_command(launch.command, launch.env)
 
 
 def _import_folders(env: Mapping[str, str]) -> list[str]:

@@ -152,6 +152,12 @@ NOTICE_OVERTIME = Deadline(
 SLURM_COMMAND = Deadline(
     START_S, "A SLURM command", "The run does not start, or requests its nodes again.", Cost.CALL
 )
+SLURM_CONTROLLER = Deadline(
+    300.0,
+    "SLURM's controller, before and after a launcher in a job of its own",
+    "The batch job fails.",
+    Cost.CALL,
+)
 MONARCH_CALL = Deadline(START_S, "Monarch to start an agent", "The launcher tries again.", Cost.NOTHING)
 HOST_POD = Deadline(
     START_S,

@@ -69,7 +69,7 @@ def test_check_only_warns_about_the_tokenizer_unless_files_are_required(file, ca
 def test_the_slurm_file_renders(capsys):
     script = render(SLURM, capsys)
     subprocess.run(["bash", "-n"], input=script, text=True, check=True, timeout=60)
-    assert "--nodes=16 " in script and "--gpus-per-node=8" in script
+    assert "--nodes=16\n" in script and "--gpus-per-node=8" in script
 
 
 @pytest.mark.parametrize("name", ["h100", "mi300", "mi300_diloco"])
@@ -77,7 +77,7 @@ def test_the_llama_files_render_as_shipped(name, capsys):
     file = f"configs/llama3_8b_{name}.toml"
     assert main(["slurm", file]) == 0, capsys.readouterr().err
     script = capsys.readouterr().out
-    assert "--nodes=16 " in script and "--gpus-per-node=8" in script
+    assert "--nodes=16\n" in script and "--gpus-per-node=8" in script
     assert (
         main(
             ["kubernetes", file, "--image", "trainer", "--data-claim", "data", "--job.dump_folder=/data/run"]

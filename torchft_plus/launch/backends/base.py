@@ -67,7 +67,12 @@ class AgentCommand:
 
     def log_of(self, host: str) -> Path:
         """Return the log file of the command that starts the agent."""
-        return self.folder / "logs" / f"agent-{host}.log"
+        return agent_log(self.folder, host)
+
+
+def agent_log(folder: Path, host: str) -> Path:
+    """Return ``AgentCommand.log_of`` for the run folder ``folder``."""
+    return folder / "logs" / f"agent-{host}.log"
 
 
 class Backend:

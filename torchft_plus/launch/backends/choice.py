@@ -13,6 +13,7 @@ from torchft_plus.launch.backends.base import Backend
 from torchft_plus.launch.backends.kubernetes import RUN_VARIABLE, KubernetesBackend
 from torchft_plus.launch.backends.monarch import MonarchBackend
 from torchft_plus.launch.backends.slurm import SlurmBackend
+from torchft_plus.launch.backends.slurm_nodes import FOLDER_VARIABLE, SlurmNodesBackend
 from torchft_plus.launch.backends.ssh import SshBackend
 from torchft_plus.launch.cluster.fleet import Fleet, LocalFleet
 from torchft_plus.launch.cluster.remote_fleet import RemoteFleet
@@ -44,19 +45,22 @@ def make_fleet(
     """Create a ``LocalFleet`` or a ``RemoteFleet``. Raises ConfigError."""
     if run.launch.is_local:
         return LocalFleet(run, folder, follower.environment, events, follower)
-    backend = _backend(run, environment, adopts=bool(earlier_hosts))
+    backend = _backend(run, folder, environment, adopts=bool(earlier_hosts))
     return RemoteFleet(run, folder, environment, security, backend, follower, earlier_hosts)
 
 
-def _backend(run: RunFile, environment: Mapping[str, str], adopts: bool) -> Backend:
+def _backend(run: RunFile, folder: Path, environment: Mapping[str, str], adopts: bool) -> Backend:
     options, for_workers = run.launch.cluster, run.worker_layout.host_names
     match options.backend:
+        case "slurm" if FOLDER_VARIABLE in environment:
+            return SlurmNodesBackend(Path(environment[FOLDER_VARIABLE]))
         case "slurm":
             return SlurmBackend(
                 options.slurm_job,
                 environment,
                 options.srun_options,
                 run.launch.most_hosts * bool(run.launch.max_replicas),
+                folder if options.adopt else None,
             )
         case "ssh":
             return SshBackend(options.hosts, options.ssh_command)

@@ -1,0 +1,236 @@
+"""The table of events in docs/clusters/slurm.md, in both forms of a run."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import sysconfig
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import constant_titan
+import pytest
+import test_slurm
+from cluster_run import ROOT, kill
+from forked_run import ForkedRun
+from slurm_cluster import SlurmCluster
+from test_slurm import ENVIRONMENT, TWO_JOBS, MakeRun, follow, sbatch, submit
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(3000), pytest.mark.xdist_group("network")]
+slurm = test_slurm.slurm
+both_forms = pytest.mark.parametrize("form", [(), TWO_JOBS], ids=["one-job", "two-jobs"])
+PATIENCE_S = 600
+
+
+@pytest.fixture
+def current_slurm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> SlurmCluster:
+    programs = ROOT / ".venv-slurm/bin"
+    if not programs.exists():
+        pytest.skip("run scripts/unpack-slurm .venv-slurm")
+    monkeypatch.setenv("PATH", str(programs), prepend=os.pathsep)
+    return request.getfixturevalue("slurm")
+
+
+class Events:
+    """Makes things happen to a submitted run, whose partition has exactly the groups' nodes."""
+
+    def __init__(self, slurm: SlurmCluster, run: ForkedRun) -> None:
+        self.slurm = slurm
+        self.run = run
+        self._launches = 0
+        for partition in ("train", "first"):
+            slurm.ask("scontrol", "update", f"PartitionName={partition}", f"Nodes=n[1-{len(run.names)}]")
+
+    def until(self, condition: Callable[[], object], what: str) -> None:
+        """Meanwhile start requeued jobs, which SLURM would hold back for two minutes."""
+
+        def holds() -> bool:
+            if condition():
+                return True
+            queue = self.slurm.ask("squeue", "-ho%A %T %r").splitlines()
+            time.sleep(0.5)
+            for job in (line.split()[0] for line in queue if line.endswith("PENDING BeginTime")):
+                time.sleep(1)  # SLURM refuses a start within the second of the job's end.
+                self.slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
+            return False
+
+        self.run.until(holds, what, PATIENCE_S)
+
+    def job(self) -> str:
+        return self.slurm.ask("squeue", "-ho%A", "--name=run", "--states=RUNNING")
+
+    def steps(self, after: float = 0.0) -> list[int]:
+        return [
+            one["step"] for name in self.run.names for one in self.run.events(f"{name}.0", "commit", after)
+        ]
+
+    def next_launch(self) -> int:
+        """Wait until all groups train in a new run folder, and return the step from which they began."""
+        self._launches += 1
+        self.until(lambda: len(list(self.run.directory.glob("run/*/events"))) >= self._launches, "a launch")
+        follow(self.run, self._launches)
+        self.run.until(
+            lambda: all(self.run.events(f"{one}.0", "commit") for one in self.run.names), "a step", PATIENCE_S
+        )
+        return min(self.steps()) - 1
+
+    def await_stop(self) -> int:
+        """Return the last step of the launch."""
+        self.run.until((self.run.folder / "summary.json").exists, "the summary", PATIENCE_S)
+        return max(self.steps())
+
+    def await_adoption(self, since: float) -> None:
+        run = self.run
+        self.until(
+            lambda: len(run.events("launcher", "host", since, state="up")) >= len(run.names), "the adoption"
+        )
+        self.await_step()
+        assert all(run.life(name)["time"] < since for name in run.names), "no group has restarted"
+
+    def await_step(self) -> None:
+        since = time.time()
+        self.run.until(lambda: self.steps(since), "another step", PATIENCE_S)
+
+    def kill_launcher(self) -> None:
+        [lighthouse] = self.run.events("launcher", "spawn", replica_id="lighthouse")[-1]["pids"]
+        parent = Path(f"/proc/{lighthouse}/stat").read_text().rpartition(")")[2].split()[1]
+        self.await_adoption(kill([int(parent)]))
+
+    def lose(self, node: str) -> float:
+        since = self.slurm.kill_node(node)
+        self.slurm.ask("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=SlurmdTimeout")
+        return since
+
+    def repair(self, node: str) -> None:
+        self.slurm.start_node(node)
+        self.slurm.ask("scontrol", "update", f"NodeName={node}", "State=RESUME")
+
+    def preempt(self, grace_s: int) -> None:
+        self.slurm.ask("scontrol", "update", "PartitionName=train", f"GraceTime={grace_s}")
+        self.slurm.ask("sbatch", "-pfirst", "--exclusive", "--output=/dev/null", "--wrap=true")
+
+    def await_empty_queue(self) -> None:
+        self.until(lambda: not self.slurm.ask("squeue", "-h"), "no job to be left")
+
+
+def saved_step(run: ForkedRun) -> int:
+    import torch
+
+    return torch.load(run.directory / "saved")["manager"]["step"]
+
+
+@both_forms
+def test_a_killed_launcher_a_preemption_and_scancel_lose_no_step(
+    slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
+) -> None:
+    run = make_run(1, f"stop_grace_s = 100\n{ENVIRONMENT}")
+    events = Events(slurm, run)
+    submit(slurm, run, "--no-check", "--for-hosts=--gpus-per-node=2", form=form, starts=False)
+    events.next_launch()
+    assert b"\0ROCR_VISIBLE_DEVICES=0,1\0" in Path(f"/proc/{run.agent_of('n1')}/environ").read_bytes()
+    events.kill_launcher()
+    events.preempt(grace_s=3000)
+    assert events.await_stop() == events.next_launch()
+    slurm.ask("scancel", events.job())
+    events.await_empty_queue()
+    assert saved_step(run) == events.await_stop()
+
+
+@pytest.mark.long
+def test_two_jobs_save_and_end_although_the_launchers_job_is_gone(
+    slurm: SlurmCluster, make_run: MakeRun
+) -> None:
+    run = make_run(1, ENVIRONMENT)
+    events = Events(slurm, run)
+    job = submit(slurm, run, "--no-check", starts=False)
+    events.next_launch()
+    slurm.ask("scontrol", "update", f"JobId={job}", "Requeue=0")
+    events.lose(slurm.ask("squeue", "-ho%B", "-j", job))
+    events.await_empty_queue()
+    run.folder /= "hosts/n1"
+    assert saved_step(run) == max(events.steps())
+
+
+def python_without_torchtitan(folder: Path) -> Path:
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True, timeout=120)
+    packages = next(folder.glob("lib/*/site-packages"))
+    for package in Path(sysconfig.get_path("purelib")).iterdir():
+        if not package.name.startswith("torchtitan"):
+            (packages / package.name).symlink_to(package)
+    return folder / "bin/python"
+
+
+def python_without_slurm(folder: Path) -> Path:
+    """Return a wrapper like the one for Apptainer."""
+    folder.mkdir()
+    for name in ("srun", "squeue", "scontrol", "sbatch", "scancel"):
+        (folder / name).symlink_to("/bin/false")
+    wrapper = folder / "enter"
+    wrapper.write_text(f'#!/bin/sh\nPATH={folder}:$PATH exec {sys.executable} "$@"\n')
+    wrapper.chmod(0o755)
+    return wrapper
+
+
+@pytest.mark.long
+@both_forms
+def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_after_all_events(
+    current_slurm: SlurmCluster, make_run: MakeRun, form: tuple[str, ...]
+) -> None:
+    slurm = current_slurm
+    run = make_run(2)
+    inside = python_without_slurm(run.directory / "image")
+    outside = python_without_torchtitan(run.directory / "login")
+    constant_titan.prepare(
+        run, f'backend = "slurm"\nhost_python = "{inside}"\nstop_grace_s = 100\n{ENVIRONMENT}'
+    )
+    (run.directory / "slower").touch()
+    for name, options in {"job.sh": ["--no-check", "--max-jobs=2"], "checked.sh": []}.items():
+        words = [outside, "-m", "torchft_plus", "slurm", "run.toml", *form, *options]
+        script = subprocess.check_output(words, cwd=run.directory, env=run.environment, timeout=PATIENCE_S)
+        (run.directory / name).write_bytes(script)
+    if not form:
+        outside.unlink()
+    events = Events(slurm, run)
+    job = sbatch(slurm, run)
+    events.next_launch()
+
+    events.kill_launcher()
+    events.lose("n2")
+    events.await_step()
+    events.await_step()
+    events.repair("n2")
+    slurm.ask("scontrol", "requeue", job)
+    assert events.await_stop() == events.next_launch()
+
+    events.preempt(grace_s=3000)
+    assert events.await_stop() == events.next_launch()
+    events.preempt(grace_s=0)  # KillWait is long enough for this save.
+    assert (saved := events.await_stop()) == events.next_launch()
+
+    node = slurm.ask("squeue", "-ho%B", "-j", job)
+    since = events.lose(node)
+    if form:
+        events.await_adoption(since)
+    else:
+        events.until(lambda: not events.job(), "the other node to requeue the job")
+        events.repair(node)
+        assert events.next_launch() >= saved
+
+    slurm.ask("scontrol", "update", f"JobId={job}", "EndTime=now+320")  # SLURM sends its warning.
+    last = events.await_stop()
+    assert json.loads((run.folder / "summary.json").read_text())["exit_code"] == 138
+    assert events.next_launch() == last
+    slurm.ask("scancel", events.job())
+    events.await_empty_queue()
+
+    constant_titan.hurry(run)
+    job = sbatch(slurm, run, "checked.sh")
+    assert events.await_stop() == events.next_launch()
+    events.await_empty_queue()
+    assert "whether the model fits" in (run.directory / f"slurm-{job}.out").read_text(), (
+        "the trainer's checks ran"
+    )
+    constant_titan.check_against_stock(run)

@@ -1,0 +1,102 @@
+"""The decisions of a SLURM batch job."""
+
+import argparse
+import math
+import os
+import signal
+import subprocess
+from dataclasses import replace
+from signal import SIGTERM, SIGUSR1
+
+import pytest
+
+from torchft_plus.commands.batch import decisions, hosts_job
+from torchft_plus.commands.batch.decisions import Job, Next
+from torchft_plus.commands.batch.launches import Launches
+from torchft_plus.config import ConfigError
+from torchft_plus.config.paths import Expander, for_shell, if_path_for_shell
+
+LINE = "7|RUNNING|1000|N/A|None|train|2|n[1-2]"
+JOB = Job.parse(LINE)
+
+
+@pytest.mark.parametrize(
+    ("status", "job_signal", "has_lost_nodes", "is_preempted", "expected"),
+    [
+        (0, 0, True, False, Next.END),
+        (5, 0, True, False, Next.END),
+        (1, 0, False, False, Next.END),
+        (1, 0, True, False, Next.REQUEST_NODES),
+        (143, 0, True, False, Next.REQUEST_NODES),
+        (143, SIGTERM, True, False, Next.END),
+        (138, SIGTERM, False, False, Next.END),
+        (138, 0, True, False, Next.CHAIN),
+        (138, SIGUSR1, False, True, Next.REQUEUE),
+    ],
+)
+def test_what_follows_a_launch(status, job_signal, has_lost_nodes, is_preempted, expected):
+    assert decisions.after_launch(status, job_signal, has_lost_nodes, is_preempted) is expected
+
+
+def test_the_end_of_a_grace_time_is_not_taken_for_the_time_limit():
+    jobs = (JOB, replace(JOB, state="SUSPENDED"), Job.parse(LINE.replace("N/A", "900")), None)
+    assert [decisions.stop_signal(job, 950, 60) for job in jobs] == [SIGUSR1, 0, SIGTERM, SIGTERM]
+    assert decisions.stop_signal(JOB, 930, 60) == 0
+
+
+def test_only_a_killed_launcher_is_replaced_and_not_for_ever():
+    assert [status for status in (0, 1, 137, 138, 143) if decisions.restarts_launcher(status, [0])] == [137]
+    assert not decisions.restarts_launcher(137, range(5))
+    assert decisions.restarts_launcher(137, range(0, 9000, 200))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "most", "reason", "advice"),
+    [
+        ("ab", math.inf, "Resources", "use one job"),
+        ("bcd", 1, "PartitionNodeLimit", "at most 1"),
+        ("bc", math.inf, "QOSMaxNodePerJobLimit", "--qos"),
+        ("bc", math.inf, "PartitionNodeLimit", ""),  # A node is down.
+        ("abc", math.inf, "Resources", ""),
+        ("", math.inf, "Priority", ""),
+    ],
+)
+def test_only_a_hopeless_request_is_refused(nodes, most, reason, advice):
+    text = decisions.why_never(replace(JOB, reason=reason), set(nodes), most, "a")
+    assert advice in text and bool(text) == bool(advice)
+
+
+def test_a_failed_query_does_not_mean_that_the_nodes_are_gone(monkeypatch):
+    failures = [ConfigError("the controller is down")]
+
+    def query(*_):
+        if failures:
+            raise failures.pop()
+        return LINE
+
+    monkeypatch.setattr(hosts_job, "query", query)
+    monkeypatch.setattr(hosts_job, "_RETRY_EVERY_S", 0)
+    assert hosts_job.HostsJob("run", "6", 60).find() == JOB
+
+
+def test_a_requeued_job_names_the_autosave_that_an_earlier_launch_has_left(tmp_path, monkeypatch):
+    calls = []
+    monkeypatch.setenv("TORCHFT_PLUS_CHAIN", "7")
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(Launches, "call", lambda _, words, *__, **___: calls.append(words) or 143)
+    options = argparse.Namespace(folder=str(tmp_path), max_jobs=1, share_autosave=True)
+    (tmp_path / "7-1/autosave").mkdir(parents=True)
+    for name in ("7", "7-1", "7-2", "7-3"):
+        Launches(options, ["run.toml"]).train(name, print)
+    named = [f"--fault_tolerance.autosave={tmp_path}/7-1/autosave" in words for words in calls]
+    assert named == [False, False, True, True]
+
+
+@pytest.mark.parametrize("text", ["~/$A/${A}x", "/a$$A/`id`/$(id)/'*\"", "--image=~/a", "--image=$A/b", "~"])
+def test_bash_expands_a_path_as_the_launcher_does(text):
+    paths = Expander({"HOME": "/my home", "A": "* $HOME", "PATH": os.environ["PATH"]})
+    script = f"printf '%s\\n' {for_shell(text)} {if_path_for_shell(text)}"
+    printed = subprocess.check_output(
+        ["bash", "--norc", "-c", script], env=paths.environment, text=True, timeout=60
+    )
+    assert printed.splitlines() == [paths.path(text, "key"), paths.if_path(text, "key")]

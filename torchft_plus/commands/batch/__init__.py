@@ -1,0 +1,1 @@
+"""The private programs that SLURM batch scripts call. Users keep their scripts, so the arguments must stay valid."""
