@@ -217,15 +217,19 @@ class BatchJob:
     slurm: SlurmCluster
     directory: Path
     job: str
+    lost: str = ""
 
     def run_folder(self) -> Path | None:
         return next(self.directory.glob("outputs/run/[0-9]*"), None)
 
     def lose_host(self, host: str) -> None:
+        self.lost = host
         self.slurm.kill_node(host)
 
     def exit_status(self) -> int | None:
         shown = self.slurm.ask("scontrol", "show", "job", self.job)
+        if "JobState=COMPLETING" in shown and self.lost:  # SLURM would wait five minutes for that node.
+            self.slurm.ask("scontrol", "update", f"NodeName={self.lost}", "State=DOWN", "Reason=lost")
         ended = re.search(r"JobState=(?:COMPLETED|FAILED).*? ExitCode=(\d+):(\d+)", shown, re.DOTALL)
         return int(ended[1]) or -int(ended[2]) if ended else None
 
