@@ -27,8 +27,8 @@ STEPS = 60
 PAUSE = """\
 import os, time
 
-def pause():
-    time.sleep(0 if os.path.exists("hurry") else 3)
+def pause(began=time.monotonic()):  # On a slow machine, the steps must last until the update has ended.
+    time.sleep(0 if os.path.exists("hurry") else max(3, (time.monotonic() - began) / 20))
 """
 TITAN = f"""{PAUSE}
 import contract_titan, torchtitan.trainer

@@ -253,6 +253,7 @@ def test_the_device_workload_replaces_computation_with_a_wait() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_the_lighthouse_bench_counts_the_messages_of_real_managers(tmp_path: Path) -> None:
     sizes = ["--groups", "4", "--rest", "0.1", "--rounds", "5", "--losses", "5"]
     assert bench(["lighthouse", "--systems", "torchft_plus", *sizes, "--out", str(tmp_path)]) == 0
