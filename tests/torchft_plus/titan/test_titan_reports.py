@@ -4,6 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -147,3 +148,10 @@ def test_a_trace_has_its_step_and_the_stock_jobs_rank_although_steps_are_refused
     assert counts == {step: max(0, step - 1) // 3 for step in counts}
     expected = sorted(f"iteration_{step}/rank1_trace.json.gz" for step in range(3, group.state.step + 1, 3))
     assert traces() == traces("dump/replica_1") == expected != []
+
+
+def test_a_memory_snapshot_has_its_step_and_the_stock_jobs_rank(job, monkeypatch):
+    monkeypatch.setattr("torchtitan.observability.profiler.device_module", Mock(**{"memory._snapshot": dict}))
+    flags = "--profiler.enable_memory_snapshot=true --profiler.memory_snapshot_freq=2"
+    job.train(3, CONSTANT, flags, groups=2, replica=1, faults={1: refuse})
+    assert [one.name for one in Path("dump/profiling").rglob("*.pickle")] == ["000001_step_2.pickle"]

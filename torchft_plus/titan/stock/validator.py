@@ -102,7 +102,7 @@ class DividedValidator:
         stock: Any = next(
             (one for one in kind.__mro__ if one.__module__ in _MODULES and one.__name__ == "Validator"), None
         )
-        if stock is not None:
+        if stock is not None and self._can_build_loaders(is_subclass=kind is not stock):
 
             def validate(own: Any, model_parts: Any, step: int) -> None:
                 self._divide(partial(stock.validate, own, model_parts, step), step)
@@ -112,6 +112,15 @@ class DividedValidator:
         should_validate = validator.should_validate
         validator.should_validate = lambda step: self._events.may_validate() and should_validate(step)
         validator.validate = partial(self._validate, validator.validate)
+
+    def _can_build_loaders(self, is_subclass: bool) -> bool:
+        """In 0.2 the validator holds a finished loader, which a user may have replaced. Later ones hold its config."""
+        if not self._is_0_2:
+            return True
+        if is_subclass:
+            return False
+        dataset = getattr(self._validator.validation_dataloader, "dataset", None)
+        return getattr(dataset, "dataset_name", None) == self._validator.job_config.validation.dataset.lower()
 
     def _validate(self, validate: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._stock_calls = self._logged = 0
