@@ -99,5 +99,7 @@ join_frameworks_and_cuda() {
     local folder=.venv-frameworks-cuda
     [[ -x $folder/bin/python ]] || new_environment $folder .venv/bin/python
     printf '%s\n' "$PWD" "$(site_packages .venv-frameworks)" "$(site_packages .venv)" >"$(site_packages $folder)/joined.pth"
-    ln -sf "$(site_packages .venv)"/{torchgen,functorch} "$(site_packages $folder)" # These are parts of torch.
+    # These are parts of torch. It finds its backends, such as NCCL, in its metadata.
+    rm -f "$(site_packages $folder)"/torch-*.dist-info
+    ln -sf "$(site_packages .venv)"/{torchgen,functorch,torch-*.dist-info} "$(site_packages $folder)"
 }
