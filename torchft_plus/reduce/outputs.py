@@ -17,6 +17,8 @@ _LEAVES: Any = (
     *(str, bytes, int, float, complex, type(None), type, torch.dtype, torch.device, nn.Module),
     *(FunctionType, MethodType, BuiltinFunctionType, GeneratorType, ModuleType),
 )
+_COMMON_LEAVES = frozenset({bool, int, type(None), torch.dtype, torch.device})
+"""Dismissed without a call. The cache in a language model's output has several for each layer."""
 
 
 def graph_tensors(output: object) -> Iterator[torch.Tensor]:
@@ -48,9 +50,11 @@ def _parts(value: object) -> list[object]:
     if isinstance(attributes, dict):
         parts += cast("dict[str, object]", attributes).values()
     for kind in type(value).__mro__:
-        slots = kind.__dict__.get("__slots__", ())
+        if "__slots__" not in kind.__dict__:
+            continue
+        slots = kind.__dict__["__slots__"]
         for name in (slots,) if isinstance(slots, str) else slots:
             descriptor = kind.__dict__.get(name)
             if type(descriptor).__name__ == "member_descriptor":
                 parts.append(getattr(value, name, None))
-    return list(filter(_is_wanted, parts))
+    return [part for part in parts if type(part) not in _COMMON_LEAVES and _is_wanted(part)]
