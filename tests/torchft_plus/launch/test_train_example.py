@@ -100,14 +100,14 @@ def test_the_training_example_is_killed_stopped_and_resumed(tmp_path: Path) -> N
         first.kill()
     assert list(checkpoints.glob("step-*/rank-0.safetensors"))
 
-    second = launch(tmp_path / "second", checkpoints)  # ... and resumed, and a group is killed once more
+    second = launch(tmp_path / "second", checkpoints)  # ... and resumed
     try:
         output, _ = second.communicate(timeout=900)
     finally:
         second.kill()
     assert second.returncode == 0, output
     summary = json.loads((tmp_path / "second" / "summary.json").read_text())
-    assert summary["failures"] and all(failure["healed"] for failure in summary["failures"]), output
+    assert summary["failures"] == [], "the kill of an earlier step was repeated"
     assert summary["lost_steps"] == [] and summary["digests"]["unequal"] == 0
 
     trained, reference = train.make_model(), undisturbed(train)
