@@ -27,12 +27,13 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
 from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.manager.job.services import job_of
 from torchft_plus.process import worker_signals
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
-from torchft_plus.titan.training.disk import Disk
+from torchft_plus.titan.training.disk import Disk, claim_checkpoint
 
 pytestmark = [pytest.mark.titan, pytest.mark.filterwarnings("ignore:Detected an existing checkpoint")]
 
@@ -154,6 +155,17 @@ def test_the_save_on_leaving_removes_no_checkpoint(sweep):
     port._checkpointer.interval = 1000
     sweep._disk.save_before_leaving(NEW)
     assert port.complete_steps() == [NEW, OLD, OLDEST]
+
+
+@pytest.mark.parametrize("is_claimed", [False, True], ids=["an earlier run's claim", "another group's claim"])
+def test_without_the_lighthouse_only_one_leaving_group_writes(sweep, writer, monkeypatch, is_claimed):
+    port, job = sweep._disk._context.port.checkpoints, job_of(writer)
+    port._checkpointer.interval = 1000
+    assert claim_checkpoint(port.path_of(NEW), writer.head().quorum_id - (not is_claimed))
+    monkeypatch.setattr(job._meetings._link, "ask", lambda *_, **__: None)
+    assert job.meet_leavers(holds_state=True)
+    sweep._disk.save_before_leaving(NEW)
+    assert port.complete_steps() == ([] if is_claimed else [NEW])
 
 
 def test_what_a_dead_writer_has_left_is_not_among_the_checkpoints_to_keep(sweep):

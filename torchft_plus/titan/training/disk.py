@@ -7,6 +7,7 @@ import json
 import logging
 import os
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -228,12 +229,21 @@ class Disk:
             port.stop_writing_in_background()
             is_missing = not port.is_due(step, False) or job.checkpoints.must_repeat("", step)
             if is_missing and job.role.is_leaving:
-                with port.made_due():
-                    self.save(step, False)
+                if by_leader(lambda: self._may_write_as_leaver(port.path_of(step)), context.port.device):
+                    with port.made_due():
+                        self.save(step, False)
             elif is_missing and by_leader(lambda: self._claim(port.path_of(step)), context.port.device):
                 with port.made_due():
                     self.save(step, False, every_group=True)
             self._await_upload(port)
+
+    def _may_write_as_leaver(self, path: str) -> bool:
+        """Without the Lighthouse every leaving group is the writer, and they would ruin each other's files."""
+        manager = self._context.manager
+        if not job_of(manager).role.is_self_appointed or claim_checkpoint(path, manager.head().quorum_id):
+            return True
+        logger.info("another group writes %s", path)
+        return False
 
     def _claim(self, path: str) -> bool:
         if "://" in path:
@@ -248,6 +258,18 @@ class Disk:
         if (upload := port.upload()) is not None:
             upload.exception(self._context.plugin.fault_tolerance.busy_timeout_ms / 1000)
             port.upload(forget=True)
+
+
+def claim_checkpoint(path: str, quorum_id: int) -> bool:
+    """Return False if another group has claimed the checkpoint at ``path``. An earlier run's claim does not count."""
+    if "://" in path:
+        return True  # An object store has no exclusive creation.
+    claim = Path(path, f"torchft_plus.claim-{quorum_id}")
+    with contextlib.suppress(OSError):
+        claim.parent.mkdir(parents=True, exist_ok=True)
+        claim.touch(exist_ok=False)
+        return True
+    return not os.path.exists(claim)  # Saving will then fail too, and report why.
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:

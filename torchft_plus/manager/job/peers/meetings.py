@@ -276,6 +276,7 @@ class Meetings:
             role.writer, role.term = self._settings.replica_id, role.term + 1
             # If several groups do this at once, the board names the first.
             answer = answer and self._ask_until(BARRIER, 0.0)
+        role.is_self_appointed = answer is None
         self.attend(wait=False)
         return answer is None or answer.verdict is not Verdict.RELIEVED
 

@@ -43,6 +43,8 @@ class Role:
         """Whether this group could write. If False, it is not the writer, whatever ``writer`` says."""
         self.is_leaving = False
         """The group has left the run, and no other stays. Those that have left then take over each other's saves."""
+        self.is_self_appointed = False
+        """The board has not answered this leaving group, so others may act as the writer too. Only rank 0 knows."""
         self.was_outbid = False
         """The writer before ``head`` has lost the role to a lower bid, so it was alive and has made its own saves."""
         self._failed_step = 0
