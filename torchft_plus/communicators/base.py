@@ -186,3 +186,12 @@ class Backend(Protocol):
     def release(self) -> None:
         """Free what remains of retired communicators, in the background. Call it if no build follows that would free it."""
         ...
+
+
+def carries_state(backend: Backend) -> bool:
+    """Return whether the backend's communicators of several members are a ``state.transport.link.Link``.
+
+    A backend says so with a true attribute ``carries_state``. Its ``exchange`` waits for a peer that is still computing,
+    so only an abort or ``deadlines.EXCHANGE`` ends it.
+    """
+    return getattr(backend, "carries_state", False)

@@ -21,7 +21,8 @@ import re
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -48,6 +49,8 @@ _BUILD_GRACE_MS = collectives.BUILD_MARGIN.ms
 _MAX_POLL_S = 0.01
 _NEVER = timedelta(days=365)
 _MAX_LOOK_MS = 5_000
+_EXCHANGE_TAG = 0x57A7E
+"""Keeps ``exchange`` apart from a script's own sends."""
 _DEADLINE_CHECKS = 16
 """How often the watcher looks for progress within one timeout."""
 
@@ -131,6 +134,8 @@ def _retire_all() -> None:
 class GlooCommunicator(Communicator):
     """A communicator over one gloo group, created by ``GlooBackend.create``."""
 
+    device = torch.device("cpu")
+
     def __init__(self, group: _GlooResources) -> None:
         super().__init__(group.spec)
         self._group = group
@@ -178,6 +183,32 @@ class GlooCommunicator(Communicator):
             return self._start(lambda group: group._allgather_base(output, input, options), (output, input))
 
         return self._order.post(start, place)
+
+    def exchange(
+        self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
+    ) -> None:
+        """See ``carries_state``. Raises CommunicatorError.
+
+        gloo never wakes the wait for a message of which only a part has arrived, so another thread waits.
+        """
+        works: deque[Any] = deque()
+        limit = collectives.EXCHANGE
+
+        def wait_for_all() -> None:
+            while works:
+                works.popleft().wait(timedelta(seconds=limit.s))
+
+        try:
+            if self.error is None and (group := self._group.group) is not None:
+                works.extend(group.recv([tensor], rank, _EXCHANGE_TAG) for tensor, rank in receives)
+                works.extend(group.send([tensor], rank, _EXCHANGE_TAG) for tensor, rank in sends)
+                call_within(limit.ms, wait_for_all, "gloo exchange", cancelled=self._group.disconnected)
+                return
+        except RuntimeError as failure:
+            self._break(CommunicatorError(_brief(failure), self._group.sockets.broken_peer()))
+        finally:
+            works.clear()
+        raise self.error or CommunicatorError("the communicator is retired")
 
     def progress(self) -> int:
         return self._completed + self._group.sockets.transferred_bytes()
@@ -301,6 +332,8 @@ class GlooBackend:
     Args:
         host: The local address to bind to. Defaults to ``TORCHFT_PLUS_BIND``, or else the address that routes to the store.
     """
+
+    carries_state = True
 
     def __init__(self, host: str | None = None) -> None:
         self._host = host

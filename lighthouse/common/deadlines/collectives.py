@@ -18,6 +18,12 @@ WITHIN_GROUP = Configured(
     "The rank raises an error.",
     Cost.STATE,
 )
+EXCHANGE = Deadline(
+    3600,
+    "The other side of a state transfer over the communicator, if no step's deadline has ended the wait",
+    "The state is fetched again in a new quorum.",
+    Cost.NOTHING,
+)
 BUILD_MARGIN = Deadline(
     0.5,
     "A communicator's build to report its own timeout",

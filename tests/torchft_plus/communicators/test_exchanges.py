@@ -1,10 +1,12 @@
-"""all_to_all and all_gather of real gloo communicators: they time out and abort like allreduce."""
+"""all_to_all, all_gather and exchange of real gloo communicators: they time out and abort like allreduce."""
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ from rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore
 
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
+from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.gloo import GlooBackend
 
 
@@ -188,3 +191,36 @@ def test_an_exchange_of_unequal_parts_is_rejected() -> None:
     assert results[0][0].tolist() == [0, 0, 1, 1]
     for communicator in communicators:
         communicator.retire()
+
+
+def _frozen_within_a_message(rank: Rank, first_sends: bool) -> str | None:
+    communicator = rank.communicator()
+    parcels = [(torch.empty(1 << 30, dtype=torch.uint8), 1 - rank.rank)]
+    arguments = (parcels, []) if first_sends == (rank.rank == 0) else ([], parcels)
+
+    def act_within_the_message() -> None:
+        while communicator.progress() < 1 << 20:
+            time.sleep(0.0005)
+        if rank.rank:
+            signal.raise_signal(signal.SIGSTOP)
+        else:
+            rank.hear()
+            communicator.abort("told that replica 1 is frozen")
+
+    threading.Thread(target=act_within_the_message, daemon=True).start()
+    rank.say(os.getpid())
+    with pytest.raises(CommunicatorError) as failure:
+        communicator.exchange(*arguments)
+    return str(failure.value)
+
+
+@pytest.mark.parametrize("first_sends", [False, True])
+def test_an_abort_ends_a_transfer_whose_peer_froze_within_a_message(first_sends: bool) -> None:
+    """gloo itself would wait until its timeout."""
+    with start_ranks(_frozen_within_a_message, 2, first_sends) as ranks:
+        ranks.message(0)
+        status = Path(f"/proc/{ranks.message(1)}/status")
+        while "(stopped)" not in status.read_text():
+            time.sleep(0.01)
+        ranks.tell("abort", 0)
+        assert ranks.result(0) == "told that replica 1 is frozen"

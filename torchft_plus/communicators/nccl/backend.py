@@ -81,6 +81,8 @@ def set_variables(features: frozenset[str]) -> None:
 class NcclBackend:
     """The ``Backend`` for NCCL, and for RCCL on a ROCm build of torch."""
 
+    carries_state = True
+
     def __init__(self, settings: NcclSettings, name: str = "nccl") -> None:
         self.name = name
         self._settings = settings

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 import torch
 from torch.distributed import ReduceOp
 
+from lighthouse.common.deadlines import collectives
 from torchft_plus.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.communicators.errors import CommunicatorTimeout
 from torchft_plus.communicators.nccl.api import NcclError
@@ -65,6 +66,7 @@ class NcclCommunicator(Communicator):
         super().__init__(spec)
         self.plan = plan
         self.handle = handle
+        self.device = settings.device
         self.shares_queues = settings.shares_queues
         self.stopped = threading.Event()
         """Set once the communicator has failed and none of its kernels can still read a peer's memory."""
@@ -99,6 +101,21 @@ class NcclCommunicator(Communicator):
         self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None
     ) -> PostedOperation:
         return self._start(self._calls.all_gather(output, input), place)
+
+    def exchange(
+        self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
+    ) -> None:
+        """See ``carries_state``. Returns or raises CommunicatorError only once the kernel has ended."""
+        calls = [call for tensor, rank in sends for call in self._calls.send(tensor, rank)]
+        calls += [call for tensor, rank in receives for call in self._calls.recv(tensor, rank)]
+        has_ended, end_s = threading.Event(), time.monotonic() + collectives.EXCHANGE.s
+        operation = self._start(calls)
+        operation.add_done_callback(has_ended.set)
+        while not has_ended.wait(_LOOK_S):
+            if time.monotonic() < end_s:
+                self.renew_deadline()
+        if operation.error is not None:
+            raise operation.error
 
     def process_group(self) -> NcclGroup:
         return NcclGroup(self.spec, self._settings.device, self._calls, self._start)

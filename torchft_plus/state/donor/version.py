@@ -15,7 +15,7 @@ tensors at every boundary. The manifest's digest catches writes that version cou
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from threading import Condition, Lock
@@ -33,6 +33,7 @@ from torchft_plus.state.model.checksums import (
     ranges_of,
     shared_indices,
     state_digest,
+    unshared_indices,
 )
 from torchft_plus.state.model.collection import collection_paused
 from torchft_plus.state.model.manifest import Manifest, head_name, safetensors_header
@@ -69,7 +70,7 @@ class Hold:
 
 
 class Version:
-    """The state at one head. All methods except ``manifest``, ``header`` and ``hold`` require the lock ``changed``.
+    """The state at one head. The methods for readers require the lock ``changed``, except for ``hold``.
 
     Args:
         head: The head that the state belongs to.
@@ -129,7 +130,7 @@ class Version:
         """
         with self._manifest_lock:
             if self._manifest is None:
-                self._manifest = self._describe(self._checksums())
+                self._manifest = self._describe(self._checksums(shared_indices(self._segments)))
             return self._manifest
 
     @collection_paused()
@@ -147,13 +148,30 @@ class Version:
             self._attributes,
         ).to_bytes()
 
-    def _checksums(self) -> dict[int, str]:
-        """Return the checksums of the shared segments, read in place with one wait for the accelerator.
+    def unshared_digest(self) -> bytes:
+        """Return the digest of the segments that the manifest's digest leaves out. Not for the training thread."""
+        return bytes.fromhex(state_digest(self._checksums(unshared_indices(self._segments))))
+
+    def bytes_between(self, start: int, end: int) -> torch.Tensor:
+        """Return bytes of one segment without a copy, for use on this thread's stream. Acquires the lock itself.
+
+        Raises:
+            StateError: The bytes were released or lost.
+        """
+        with self._changed:
+            piece = self.memory.read(start, end, copy=False)
+        for event in piece.written:
+            event.wait()
+        ((memory, first, last),) = piece.spans
+        return memory.tensor[first:last]
+
+    def _checksums(self, indices: Sequence[int]) -> dict[int, str]:
+        """Return the checksums of some segments, read in place with one wait for the accelerator.
 
         A range that training took back while it was read is read again. By then it is a copy, which cannot change.
         """
         hasher = Hasher()
-        ranges = unread = ranges_of(self._segments, shared_indices(self._segments))
+        ranges = unread = ranges_of(self._segments, indices)
         queued: dict[Range, Piece] = {}
         again: list[Range] = []
 

@@ -71,7 +71,7 @@ class DonorConnection(Connection):
     Args:
         address: "host:port" of the donor's state server.
         head: The version to fetch.
-        reader: The name under which the donor tracks what this joiner has received.
+        reader: The name under which the donor tracks what this joiner has received. None to read only the manifest.
         stall_ms: Timeout for connecting and for every wait for data.
         security: The credentials to present to the donor.
         patience: See ``Connection``.
@@ -87,14 +87,14 @@ class DonorConnection(Connection):
         self,
         address: str,
         head: Head,
-        reader: str,
+        reader: str | None,
         stall_ms: int,
         security: Security | None = None,
         patience: int = 1,
     ) -> None:
         super().__init__(address, stall_ms, security, patience)
         self._path = self._ROOT + head_name(head)
-        self._reader = f"reader={quote(reader)}"
+        self._reader = "" if reader is None else f"reader={quote(reader)}"
         self._asked: deque[_Asked] = deque()
         """Requests whose responses are outstanding."""
         self._channel: PieceChannel = HttpChannel(self._stream)

@@ -152,6 +152,11 @@ def shared_indices(segments: Sequence[Segment]) -> list[int]:
     return [index for index, segment in enumerate(segments) if segment.shared]
 
 
+def unshared_indices(segments: Sequence[Segment]) -> list[int]:
+    """Return the indices of the segments that may differ between replicas."""
+    return [index for index, segment in enumerate(segments) if not segment.shared]
+
+
 def state_digest(checksums: dict[int, str]) -> str:
     """Return the digest of a version, given the checksums of all its shared segments."""
     return xxhash.xxh3_128_hexdigest("".join(checksums[index] for index in sorted(checksums)).encode())

@@ -15,6 +15,7 @@ from torchft_plus.state.model.checksums import (
     passing_probe,
     shared_indices,
     state_digest,
+    unshared_indices,
 )
 from torchft_plus.state.model.composite import local_of, version_of
 from torchft_plus.state.model.copies import written
@@ -89,6 +90,11 @@ class LoadPlan:
         parts = parts_between(self._lengths, self._starts, start, end)
         return [(self._memory[index], first, last) for index, first, last in parts]
 
+    def bytes_between(self, start: int, end: int) -> torch.Tensor:
+        """Return the memory for bytes of one segment. After ``reuse``, it may be written on this thread's stream."""
+        ((memory, first, last),) = self._spans(start, end)
+        return memory.tensor[first:last]
+
     def copy_from(self, between: Callable[[int, int], torch.Tensor]) -> None:
         """Fill all tensors instead of receiving them. ``between`` returns a range of the version's data as a uint8 tensor."""
         for memory, segment in zip(self._memory, self._segments, strict=True):
@@ -133,10 +139,15 @@ class LoadPlan:
         """Record that all bytes have been received, verified and copied to their destination."""
         self._complete, self._held = True, {}
 
-    def state_digest(self) -> str:
+    def state_digest(self, on_bytes: Callable[[int], None] = lambda count: None) -> str:
         """Return the digest of the received state, to compare with the manifest's. Call after ``finish``."""
         shared = shared_indices(self._segments)
-        return state_digest(checksums_of(self._segments, shared, self._arrived))
+        return state_digest(checksums_of(self._segments, shared, self._arrived, on_bytes))
+
+    def unshared_digest(self) -> bytes:
+        """Return the digest of the segments that ``state_digest`` leaves out. Call after ``finish``."""
+        unshared = unshared_indices(self._segments)
+        return bytes.fromhex(state_digest(checksums_of(self._segments, unshared, self._arrived)))
 
     def _arrived(self, index: int) -> torch.Tensor:
         """Return a segment's bytes, from the target itself if possible, because a script may have replaced its memory."""

@@ -105,6 +105,7 @@ class StateRegistry:
         self._allocated: set[str] = set()
         """Tensors of the last load plan that are received into newly allocated memory rather than in place."""
         self._checks = 0
+        self._on_check: Callable[[Iterable[torch.Tensor]], object] = lambda tensors: None
         self._at_start: dict[str, str] = {}
         """Dtype and shape, at the first check, of the tensors that a joiner must create itself."""
         self._torn: str | None = None
@@ -375,6 +376,7 @@ class StateRegistry:
                     source.look_for_entries()
         entries = self.snapshot().entries
         self.watchlist.refresh()
+        self._on_check(entry.local for _, entry in entries)
         now = {
             name: f"{dtype_name(entry.local.dtype)}{list(entry.local.shape)}"
             for name, entry in entries
@@ -594,6 +596,7 @@ class StateRegistry:
                 f"the donor's state has {manifest.size_bytes} bytes, more than {_MAX_GROWTH} times the {held} bytes registered here"
             )
         reusable = _reusable(snapshot, manifest)
+        self._plan = None  # A GPU may not have room for the memory of two plans.
         targets: list[torch.Tensor] = []
         allocated: set[str] = set()
         for spec in manifest.tensors:
@@ -724,6 +727,11 @@ def register_for_script(state: StateRegistry, name: str, owner: Any) -> None:
 def attributes_of(state: StateRegistry) -> ChangedAttributes:
     """Return the part of ``state`` that follows the attributes of its modules."""
     return state._attributes  # pyright: ignore[reportPrivateUsage]
+
+
+def follow_checks(state: StateRegistry, on_check: Callable[[Iterable[torch.Tensor]], object]) -> None:
+    """Pass the tensors that each ``check`` finds to ``on_check``, which then needs no snapshot of its own."""
+    state._on_check = on_check  # pyright: ignore[reportPrivateUsage]
 
 
 def _reusable(own: Snapshot, manifest: Manifest) -> set[str]:

@@ -18,6 +18,8 @@ from torchft_plus.state.transport.http import Stream, Views
 
 TRANSPORTS = {"nixl": "torchft_plus.state.transport.nixl"}
 """Each transport is installed by the package extra of the same name."""
+OVER_HTTP = ("auto", "communicator", "http")
+"""The values of ``state_transport`` whose downloads need no further transport."""
 TRANSPORT_PATH = "/v1/transport/"
 _HOT_BYTES = 1 << 20
 """Bytes to checksum and send at a time, so that the second pass finds them in the level-2 cache."""
@@ -110,15 +112,15 @@ class HttpChannel:
 
 
 def piece_transport(name: str, security: Security) -> PieceTransport | None:
-    """The transport of that name; None for "http".
+    """The transport of that name; None if downloads use HTTP.
 
     Raises:
         ValueError: it is unknown or not installed, or would bypass TLS.
     """
-    if name == "http":
+    if name in OVER_HTTP:
         return None
     if name not in TRANSPORTS:
-        raise ValueError(f"state_transport is {name!r}: choose from {', '.join(['http', *TRANSPORTS])}")
+        raise ValueError(f"state_transport is {name!r}: choose from {', '.join([*OVER_HTTP, *TRANSPORTS])}")
     if security.tls is not None:
         raise ValueError(
             f'state_transport is {name!r}, which would send the state without the run\'s TLS: use "http"'
