@@ -61,7 +61,11 @@ DOUBLES = [
 ]
 FOR_THE_TEST = {
     "EventLoop.enter",
+    "Backend.carries_state",  # It is optional, so the protocol lacks it.
     "Seat.post",
+    "Seat.carrying",
+    "Seat.wait_until",
+    "Seat.move_data",
     "Server.acquire",
     "Replica.snapshot",
     "Replica.first_byte",

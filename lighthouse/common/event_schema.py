@@ -94,7 +94,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "samples_lost": {"data": str, "start": int, "end": int, "text": str},
     "refused": {"step": int, "reason": str, "waited_s": _NUMBER | None},
     "catching_up": {"base_step": int},
-    "fetch_started": {"step": int, "donors": list},
+    "fetch_started": {"step": int, "donors": list, "way": str | None, "why": str | None},
     "fetching": {"step": int, "done_bytes": int, "size_bytes": int, "seconds": _NUMBER},
     "fetched": {
         "step": int,
@@ -105,6 +105,9 @@ RANK_EVENTS: Mapping[str, Fields] = {
         # The part of size_bytes that came from other ranks of the group.
         "sibling_bytes": int | None,
         "notes": list,
+        # "download" or "communicator", and the reason.
+        "way": str | None,
+        "why": str | None,
     },
     "caught_up": {"step": int, "recorded_steps": int, "size_bytes": int},
     "replay_rejected": {"step": int, "items": list, "reason": str},

@@ -87,13 +87,19 @@ def test_a_joiner_is_in_sync_between_two_syncs_and_counts_from_its_first_full_wi
 
 
 @pytest.mark.feature("FSDP2", "diloco")
-def test_a_group_of_two_ranks_with_fsdp_dies_and_returns(make_cluster: MakeCluster) -> None:
+def test_a_group_of_two_ranks_with_fsdp_dies_and_returns_over_the_communicator(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCHFT_PLUS_STATE_TRANSPORT", "communicator")
     cluster = started(make_cluster, TWO, ranks=2, script=SCRIPT, step_ms=5)
     cluster.kill("replica_1", rank=1)
     assert cluster.wait("replica_1", 20) != 0
     cluster.start("replica_1", ranks=2)
     cluster.until_event("replica_1", "in_sync")
     end_together(cluster, TWO, ["replica_0"], ranks=2)
+    assert [cluster.events("replica_1", "fetched", rank)[-1]["way"] for rank in (0, 1)] == [
+        "communicator"
+    ] * 2
 
 
 def test_groups_of_different_speed_synchronise_by_time(make_cluster: MakeCluster) -> None:

@@ -65,6 +65,7 @@ def test_after_an_overflow_the_others_wait_for_a_download_of_three_timeouts(
     make: MakeCluster, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TORCHFT_PLUS_CATCH_UP_MAX_MB", "0.1")
+    monkeypatch.setenv("TORCHFT_PLUS_STATE_TRANSPORT", "http")
     cluster = started(make, GROUPS, state_mb=48)
     killed = cluster.kill(B)
     network.limit(B, 3_500_000)

@@ -38,11 +38,12 @@ class Options(OldOptions):
     catch_up_max_mb: float | None = number(None, 0, above=True)
     """Host memory for the gradients that a rank buffers while it downloads state. None: its share of a quarter of the RAM.
 
-    Once it is full, the others wait for the rest of the download.
+    Once it is full, the others wait for the state.
     """
     state_interfaces: tuple[str, ...] = ()
     """Network interfaces for state transfers, by local rank. Empty: the one nearest to the rank's GPU."""
-    state_transport: Literal["http", "nixl"] = "http"
+    state_transport: Literal["auto", "communicator", "http", "nixl"] = "auto"
+    """How a joiner gets the state. "auto": over the communicator if the others must wait for it anyway, else over HTTP."""
     busy_timeout_ms: int = number(DEFAULT_BUSY_TIMEOUT_MS, 1)
     """A group that keeps the others waiting this long, by saving, validating or hanging, exits and is restarted.
 

@@ -1147,7 +1147,7 @@ class Manager:
         self._refuse_unregistered()
         prepare_reductions(self.attached, self._runtime.settings.on_spike)
         self._runtime.readers.seek_now()
-        self._healing.start(windowed=self.windowed)
+        self._runtime.prepare_recoveries(self.windowed)
         note_training_thread()
         # Every rank builds the table, whatever its log level, because a script's state_dict may be a collective.
         logger.info("%s", memory_table(self.state, self.attached, self._runtime.catch_up.max_bytes))

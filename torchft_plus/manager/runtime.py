@@ -13,7 +13,7 @@ from lighthouse.common.addresses import join_address
 from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.strangers import raise_descriptor_limit
-from torchft_plus.communicators.base import Backend
+from torchft_plus.communicators.base import Backend, carries_state
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.device.threads import note_training_thread
 from torchft_plus.manager import survivor
@@ -31,7 +31,7 @@ from torchft_plus.manager.injected import faults
 from torchft_plus.manager.rank_events import RankEvents
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.manager.start import group_store, same_program
-from torchft_plus.manager.start.state_settings import StateSettings
+from torchft_plus.manager.start.state_settings import StateSettings, copy_room, why_only_downloads
 from torchft_plus.manager.training.fetcher import Fetcher
 from torchft_plus.manager.training.healing import Healing
 from torchft_plus.manager.training.outcome import RegistrationError
@@ -44,7 +44,7 @@ from torchft_plus.sentinel.sentinel import Sentinel
 from torchft_plus.sentinel.whole import WholeDigest
 from torchft_plus.state.donor.server import StateServer
 from torchft_plus.state.joiner.catch_up import CatchUp
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.model.registry import StateRegistry, follow_checks
 from torchft_plus.state.transport.pieces import PieceTransport
 
 logger = logging.getLogger(__name__)
@@ -174,6 +174,15 @@ class Runtime:
         self._counter += 1
         self._phase = phase or self._phase
 
+    def prepare_recoveries(self, windowed: bool) -> None:
+        """Find out how a joiner would get the state. Call once all state is registered and the backend is chosen."""
+        carrier = self.loop.carrier
+        self.healing.start(windowed=windowed)
+        why_not = why_only_downloads(self.settings, carries_state(self._backend))
+        carrier.start(why_not, is_forced=self.settings.state_transport == "communicator")
+        if not why_not and not windowed:  # A download that ends within a window needs no copy.
+            follow_checks(self._state, lambda tensors: carrier.set_copy_room(copy_room(tensors)))
+
     def rely_on_peers(self) -> None:
         """Declare that this group has no state to continue from. Call before the rank reports that it is ready."""
         self.has_state = False
@@ -226,6 +235,7 @@ class Runtime:
         self.fetcher.close(timeout_ms)
         self.readers.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.communicators.close(timeout_ms)
+        self.loop.carrier.close(min(timeout_ms, deadlines.COMPONENT_ENDS.ms))
         self.server.close()
         self._backend.release()
         self.events.close()

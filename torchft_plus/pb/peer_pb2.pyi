@@ -91,7 +91,7 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "check_revision")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "check_revision", "carrier")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,7 @@ class PeerHello(_message.Message):
     GROWN_BUILD_MS_FIELD_NUMBER: _ClassVar[int]
     MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
     CHECK_REVISION_FIELD_NUMBER: _ClassVar[int]
+    CARRIER_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     quorum_id: int
     replica_id: str
@@ -120,7 +121,18 @@ class PeerHello(_message.Message):
     grown_build_ms: int
     missed_steps: int
     check_revision: int
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., check_revision: _Optional[int] = ...) -> None: ...
+    carrier: CarrierOffer
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., check_revision: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ...) -> None: ...
+
+class CarrierOffer(_message.Message):
+    __slots__ = ("obstacle", "copy_room", "receives")
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    COPY_ROOM_FIELD_NUMBER: _ClassVar[int]
+    RECEIVES_FIELD_NUMBER: _ClassVar[int]
+    obstacle: str
+    copy_room: float
+    receives: bool
+    def __init__(self, obstacle: _Optional[str] = ..., copy_room: _Optional[float] = ..., receives: bool = ...) -> None: ...
 
 class SliceDigest(_message.Message):
     __slots__ = ("step", "quorum_id", "slice", "slices", "layout", "digest", "filled")
@@ -456,18 +468,20 @@ class ReaderState(_message.Message):
     def __init__(self, group_rank: _Optional[int] = ..., name: _Optional[str] = ..., position: _Optional[int] = ..., json: _Optional[str] = ...) -> None: ...
 
 class PeerWaiting(_message.Message):
-    __slots__ = ("quorum_id", "step", "round", "operations", "group_rank")
+    __slots__ = ("quorum_id", "step", "round", "operations", "group_rank", "sends_state")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     OPERATIONS_FIELD_NUMBER: _ClassVar[int]
     GROUP_RANK_FIELD_NUMBER: _ClassVar[int]
+    SENDS_STATE_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     step: int
     round: int
     operations: int
     group_rank: int
-    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., operations: _Optional[int] = ..., group_rank: _Optional[int] = ...) -> None: ...
+    sends_state: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ..., operations: _Optional[int] = ..., group_rank: _Optional[int] = ..., sends_state: bool = ...) -> None: ...
 
 class PeerMoving(_message.Message):
     __slots__ = ("step", "work", "work_ms")
@@ -542,7 +556,7 @@ class Attempt(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., step: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class RankFrame(_message.Message):
-    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery", "moving", "finished")
+    __slots__ = ("hello", "ready", "posted", "done", "configured", "boundary", "fetch_failed", "leave_wanted", "heartbeat", "bye", "poll", "waiting", "busy", "rendezvous", "events", "recovery", "moving", "finished", "carrier")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     POSTED_FIELD_NUMBER: _ClassVar[int]
@@ -561,6 +575,7 @@ class RankFrame(_message.Message):
     RECOVERY_FIELD_NUMBER: _ClassVar[int]
     MOVING_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
+    CARRIER_FIELD_NUMBER: _ClassVar[int]
     hello: RankHello
     ready: RankReady
     posted: RankPosted
@@ -579,7 +594,8 @@ class RankFrame(_message.Message):
     recovery: RankRecovery
     moving: RankMoving
     finished: RankFinished
-    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ..., moving: _Optional[_Union[RankMoving, _Mapping]] = ..., finished: _Optional[_Union[RankFinished, _Mapping]] = ...) -> None: ...
+    carrier: CarrierOffer
+    def __init__(self, hello: _Optional[_Union[RankHello, _Mapping]] = ..., ready: _Optional[_Union[RankReady, _Mapping]] = ..., posted: _Optional[_Union[RankPosted, _Mapping]] = ..., done: _Optional[_Union[RankDone, _Mapping]] = ..., configured: _Optional[_Union[RankConfigured, _Mapping]] = ..., boundary: _Optional[_Union[RankBoundary, _Mapping]] = ..., fetch_failed: _Optional[_Union[RankFetchFailed, _Mapping]] = ..., leave_wanted: _Optional[_Union[RankLeaveWanted, _Mapping]] = ..., heartbeat: _Optional[_Union[RankHeartbeat, _Mapping]] = ..., bye: _Optional[_Union[RankBye, _Mapping]] = ..., poll: _Optional[_Union[RankPoll, _Mapping]] = ..., waiting: _Optional[_Union[RankWaiting, _Mapping]] = ..., busy: _Optional[_Union[RankBusy, _Mapping]] = ..., rendezvous: _Optional[_Union[RendezvousValue, _Mapping]] = ..., events: _Optional[_Union[RankEvents, _Mapping]] = ..., recovery: _Optional[_Union[RankRecovery, _Mapping]] = ..., moving: _Optional[_Union[RankMoving, _Mapping]] = ..., finished: _Optional[_Union[RankFinished, _Mapping]] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ...) -> None: ...
 
 class RankEvents(_message.Message):
     __slots__ = ("lines",)
@@ -696,14 +712,16 @@ class ShardNorm(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., norm: _Optional[float] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class RankWaiting(_message.Message):
-    __slots__ = ("attempt", "operations", "over")
+    __slots__ = ("attempt", "operations", "over", "sends_state")
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     OPERATIONS_FIELD_NUMBER: _ClassVar[int]
     OVER_FIELD_NUMBER: _ClassVar[int]
+    SENDS_STATE_FIELD_NUMBER: _ClassVar[int]
     attempt: Attempt
     operations: int
     over: bool
-    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., operations: _Optional[int] = ..., over: bool = ...) -> None: ...
+    sends_state: bool
+    def __init__(self, attempt: _Optional[_Union[Attempt, _Mapping]] = ..., operations: _Optional[int] = ..., over: bool = ..., sends_state: bool = ...) -> None: ...
 
 class RankDone(_message.Message):
     __slots__ = ("attempt", "failure", "peer_rank")
@@ -726,20 +744,22 @@ class RankConfigured(_message.Message):
     def __init__(self, quorum_id: _Optional[int] = ..., failure: _Optional[str] = ..., peer_rank: _Optional[int] = ...) -> None: ...
 
 class RankBoundary(_message.Message):
-    __slots__ = ("fetched", "epoch", "step", "patient", "visit", "whole")
+    __slots__ = ("fetched", "epoch", "step", "patient", "visit", "whole", "fetch_ended")
     FETCHED_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PATIENT_FIELD_NUMBER: _ClassVar[int]
     VISIT_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FIELD_NUMBER: _ClassVar[int]
+    FETCH_ENDED_FIELD_NUMBER: _ClassVar[int]
     fetched: bool
     epoch: int
     step: int
     patient: bool
     visit: int
     whole: bool
-    def __init__(self, fetched: bool = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., patient: bool = ..., visit: _Optional[int] = ..., whole: bool = ...) -> None: ...
+    fetch_ended: bool
+    def __init__(self, fetched: bool = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., patient: bool = ..., visit: _Optional[int] = ..., whole: bool = ..., fetch_ended: bool = ...) -> None: ...
 
 class RankRecovery(_message.Message):
     __slots__ = ("activity",)
@@ -882,7 +902,7 @@ class SaveCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms", "histories_differ")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms", "histories_differ", "receivers", "receives", "could_receive")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -896,6 +916,9 @@ class ConfigureCommand(_message.Message):
     PREPARED_ID_FIELD_NUMBER: _ClassVar[int]
     BUILD_MS_FIELD_NUMBER: _ClassVar[int]
     HISTORIES_DIFFER_FIELD_NUMBER: _ClassVar[int]
+    RECEIVERS_FIELD_NUMBER: _ClassVar[int]
+    RECEIVES_FIELD_NUMBER: _ClassVar[int]
+    COULD_RECEIVE_FIELD_NUMBER: _ClassVar[int]
     quorum_id: int
     replica_rank: int
     replica_world_size: int
@@ -909,7 +932,10 @@ class ConfigureCommand(_message.Message):
     prepared_id: int
     build_ms: int
     histories_differ: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ..., histories_differ: bool = ...) -> None: ...
+    receivers: _containers.RepeatedScalarFieldContainer[int]
+    receives: bool
+    could_receive: bool
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ..., histories_differ: bool = ..., receivers: _Optional[_Iterable[int]] = ..., receives: bool = ..., could_receive: bool = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")
@@ -1024,14 +1050,20 @@ class JoinCommand(_message.Message):
     def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class DonorsCommand(_message.Message):
-    __slots__ = ("head", "addresses", "siblings")
+    __slots__ = ("head", "addresses", "siblings", "senders", "quorum_id", "why")
     HEAD_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     SIBLINGS_FIELD_NUMBER: _ClassVar[int]
+    SENDERS_FIELD_NUMBER: _ClassVar[int]
+    QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
     head: PeerHead
     addresses: _containers.RepeatedScalarFieldContainer[str]
     siblings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., siblings: _Optional[_Iterable[str]] = ...) -> None: ...
+    senders: _containers.RepeatedScalarFieldContainer[int]
+    quorum_id: int
+    why: str
+    def __init__(self, head: _Optional[_Union[PeerHead, _Mapping]] = ..., addresses: _Optional[_Iterable[str]] = ..., siblings: _Optional[_Iterable[str]] = ..., senders: _Optional[_Iterable[int]] = ..., quorum_id: _Optional[int] = ..., why: _Optional[str] = ...) -> None: ...
 
 class BoundaryCommand(_message.Message):
     __slots__ = ("replay", "unverified")

@@ -146,12 +146,17 @@ class RecordedOperations:
         with self._lock:
             if not self._works or self._closed or (communicator is self._communicator and not self._retry):
                 return False
+            if not self.may_repost():
+                return False
             if self._predecessor is not None:
-                if not self._is_awaited() or not self._predecessor.may_post():
-                    return False
                 self._predecessor.post(communicator)
             self._post_all(communicator)
             return True
+
+    def may_repost(self) -> bool:
+        """Return whether this is a point at which ``repost`` would launch on a new communicator."""
+        with self._lock:
+            return self._predecessor is None or (self._is_awaited() and self._predecessor.may_post())
 
     def give_up(self) -> None:
         """Stop waiting for results until the step is finished: waiters continue with their input. Call ``deliver`` next."""

@@ -173,7 +173,11 @@ class GroupShards:
                 staged.pack([], 0)
                 self.scatter(staged, 0.0)
             self.next_round()
-        if self._device.type == "cuda":  # The script's next collective must not overtake the scatters.
+        self.wait_for_scatters()  # The script's next collective must not overtake them.
+
+    def wait_for_scatters(self) -> None:
+        """On a GPU, block until the scatters that were started have ended. Any thread."""
+        if self._device.type == "cuda" and self._thread is not None:
             self._submit((scattered := PostedOperation()).finish)
             self._group.wait(scattered)
 

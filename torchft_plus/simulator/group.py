@@ -112,9 +112,7 @@ class Group(Processes):
         replica = Replica(
             life, self._state, obstacle=rank > 0 and settings.seed % 4 == 0 and not settings.window
         )
-        system = System(
-            cluster.network, life, partial(self.exit, life), partial(cluster.directory.fetch_state, life)
-        )
+        system = System(cluster.network, life, partial(self.exit, life), cluster.directory)
         try:
             runtime = SimulatedRuntime(
                 cluster, self.view, life, self._store, self._settings(rank), replica, system
@@ -167,6 +165,7 @@ class Group(Processes):
             on_spike="skip" if settings.spike_chance else "report",
             predecessor=self._predecessor,
             build_ahead=settings.build_ahead,
+            state_transport=settings.state_transport,
         )
 
     def _meet(self, life: Life, name: str) -> None:

@@ -21,6 +21,8 @@ SMALL_DRIFT = 0.0048
 LARGE_DRIFT = 0.1
 FIRST_SEED_WITH_SPIKES = 100_000
 """Tests rely on what the seeds below this one do."""
+FIRST_SEED_WITH_CARRIERS = 200_000
+"""From this seed on, the communicator may carry the state (rule M32)."""
 _ONLY_BY_NAME = ("successors", "waits")
 """No seed chooses these profiles, so that known seeds keep theirs."""
 
@@ -73,6 +75,8 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
     )
     if seed >= FIRST_SEED_WITH_SPIKES:
         settings = settings.but(store_ms=slow.choice((None, (1, 3), (1, 40))))
+    if seed >= FIRST_SEED_WITH_CARRIERS:
+        settings = settings.but(state_transport=slow.choice(("auto", "auto", "communicator", "http")))
     if profile is not None:
         changes["profile"] = profile
     settings = _fit(settings.but(**changes))

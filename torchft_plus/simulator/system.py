@@ -9,6 +9,7 @@ from typing import Any, NoReturn, cast
 
 from lighthouse.common.security import Security
 from torchft_plus.manager.agent.transport import FrameConnection
+from torchft_plus.simulator.doubles.donors import Directory
 from torchft_plus.simulator.event_loop import EventLoop
 from torchft_plus.simulator.network import LIGHTHOUSE_ADDRESS, End, Killed, Life, Network
 from torchft_plus.simulator.threads import Condition, Event, Thread
@@ -22,7 +23,7 @@ class System:
 
     Args:
         on_exit: terminates the process, given a message and an exit status.
-        fetch_state: replaces the production ``fetch_state``.
+        directory: replaces the production transfers of state.
     """
 
     def __init__(
@@ -30,7 +31,7 @@ class System:
         network: Network,
         life: Life,
         on_exit: Callable[[str, int], None],
-        fetch_state: Callable[..., object],
+        directory: Directory,
     ) -> None:
         self._network, self._life, self._on_exit = network, life, on_exit
         self._loop = EventLoop(life)
@@ -40,7 +41,9 @@ class System:
         self.spawn = partial(Thread, life)
         self.listen = partial(FrameServer, network, life, self._loop)
         self.dialer = partial(Dialer, network, life, self._loop)
-        self.fetch_state = fetch_state
+        self.fetch_state = partial(directory.fetch_state, life)
+        self.receive_state = partial(directory.receive_state, life)
+        self.send_state = directory.send_state
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         ended, task = self.event(), self._loop.create_task(main)

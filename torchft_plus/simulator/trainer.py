@@ -71,7 +71,7 @@ class Trainer:
             self.view.took_every_step = False
             if isinstance(runtime.agent, LeaderAgent):
                 runtime.agent.set_head(disk_head, disk_head)
-        runtime.healing.start(windowed=windowed)
+        runtime.prepare_recoveries(windowed)
         ready = pb.RankReady(
             initial_digest=self._replica.content,
             state_address=runtime.server.addresses[0],
@@ -254,6 +254,12 @@ class Trainer:
 
     def _forward(self, stall_ms: int = 0) -> None:
         self._meet("forward")
+        seat: Any = self.runtime.communicators.current()
+        # Without an attached reduction, a script's own reductions run beside its collectives too.
+        if seat is not None and seat.carries and not self._settings.operations:
+            self._world.fail(
+                "M32", f"{self._life.name} runs its group's collectives beside a transfer of state"
+            )
         self._maybe_hang("forward")
         pace, step = self._settings.pace, self._core.head.step + 1
         compute_ms = self._world.between(pace.compute_ms)

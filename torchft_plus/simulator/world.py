@@ -83,6 +83,7 @@ class Settings:
     canaries: bool = False
     """If True, a restarted group may be the canary of an update, whose code may compute other gradients."""
     build_ahead: bool = False
+    state_transport: Literal["auto", "communicator", "http"] = "http"
     window: int = 0
     """Inner steps between two syncs (DiLoCo); 0: every step is a sync."""
     fragments: int = 1

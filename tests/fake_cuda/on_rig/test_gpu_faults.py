@@ -198,7 +198,9 @@ def test_typical_loops_stay_bit_identical_across_a_kill(make: MakeCluster, loop:
     killed = cluster.kill("a")
     cluster.until_step("b", cluster.step("b") + 3)
     cluster.start("a")
-    cluster.until_event("a", "in_sync", after=killed)
-    cluster.until_step("a", (in_sync_at := cluster.step("a")) + 6)
+    in_sync_at = cluster.until_event("a", "in_sync", after=killed)["step"]
+    cluster.until_step("a", in_sync_at + 6)
+    # The donor has no room for a copy, which only a window can do without.
+    assert cluster.events("a", "fetched")[-1]["way"] == ("download" if loop == "diloco" else "communicator")
     cluster.assert_clean(list("ab"))
     cluster.assert_digests_equal(list("ab"), at_least=2, since=in_sync_at)

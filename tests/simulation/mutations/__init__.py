@@ -1,11 +1,12 @@
 """Planted bugs, each of which removes one rule from the code. The simulator must detect all of them."""
 
-from mutations import in_hangs, in_lighthouse, in_pauses, in_shards, in_shell, in_step_core
+from mutations import in_carriers, in_hangs, in_lighthouse, in_pauses, in_shards, in_shell, in_step_core
 from mutations.registry import MUTATIONS, Mutation
 
 __all__ = [
     "MUTATIONS",
     "Mutation",
+    "in_carriers",
     "in_hangs",
     "in_lighthouse",
     "in_pauses",

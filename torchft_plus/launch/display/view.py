@@ -14,6 +14,7 @@ from rich.text import Text
 
 from lighthouse.common.deadlines.service import LOGS_AT_EXIT
 from lighthouse.common.spool import Spool
+from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
 from lighthouse.history.model_reservations import Announcer, known_so_far
@@ -100,6 +101,8 @@ def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS, is_new: bool = Fals
             return f"quorum {quorum_number(event.integer('quorum_id'))}: {members}{_because(event)}"
         case "fetched":
             size = transfer(event.number("size_bytes"), event.number("seconds"))
+            if event.text("way") == COMMUNICATOR:
+                size += f", {describe_way(COMMUNICATOR, event.text('why'))}"
             return f"{who}.{event.group_rank} fetched the state of {unit.name(event.integer('step'))}: {size}"
         case "in_sync":
             return f"{who} is in sync{'' if is_new else ' again'} at {unit.name(event.integer('step'))}"

@@ -100,6 +100,8 @@ class LeaderAgent(Agent):
         self._disk_head: Head | None = None
         self.process = Process(settings.replica_id, settings.incarnation)
         self._readies: dict[int, pb.RankReady] = {}
+        self._early_offers: dict[int, pb.CarrierOffer] = {}
+        """The ranks' offers from before the core has started."""
         self.has_state = True
         """See ``GroupInfo``; set by the training thread before any report."""
         self.stands_by = False
@@ -317,6 +319,8 @@ class LeaderAgent(Agent):
         )
         self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
         self.core.progress = self._progress()
+        for rank, offer in self._early_offers.items():
+            self.core.rank_carrier(rank, offer)
         self._carry_out(self.core.start())
         self._spawn(self._watch_progress(self.core))
 
@@ -512,6 +516,11 @@ class LeaderAgent(Agent):
             self._readies[rank] = frame.ready
             if len(self._readies) == self._settings.group_world_size and not self._closing:
                 self._all_ready()
+        elif body == "carrier":
+            if self.core is None:
+                self._early_offers[rank] = frame.carrier
+            else:
+                self.core.rank_carrier(rank, frame.carrier)
         elif body in ("finished", "bye"):
             if body == "bye":
                 self._gone_ranks.add(rank)
@@ -677,6 +686,7 @@ class LeaderAgent(Agent):
             grown_build_ms=core.grown_build_ms,
             missed_steps=core.missed_steps,
             check_revision=REVISION,
+            carrier=core.carrier_offer,
         )
 
     async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:

@@ -25,7 +25,9 @@ from torchft_plus.communicators.deadline import call_within
 from torchft_plus.manager import survivor
 from torchft_plus.manager.agent import handshake
 from torchft_plus.process import own_stacks
+from torchft_plus.state.donor.send import send_state
 from torchft_plus.state.joiner.fetch import fetch_state
+from torchft_plus.state.joiner.receive import receive_state
 
 
 class System:
@@ -38,6 +40,8 @@ class System:
     connect = staticmethod(handshake.connect)
     dialer = Dialer
     fetch_state = staticmethod(fetch_state)
+    receive_state = staticmethod(receive_state)
+    send_state = staticmethod(send_state)
     outlives_group = staticmethod(survivor.outlives_group)
 
     def spawn(self, name: str, target: Callable[[], None]) -> threading.Thread:

@@ -28,7 +28,9 @@ class Round:
     working: int = 0
     yes: int = 0
     arrivals_ms: list[int] = field(default_factory=list[int])
-    """The arrival time of each other group's block."""
+    """When each other group was first known to wait: it has sent its block, or waits to send the state."""
+    arrived: int = 0
+    """The members that ``arrivals_ms`` counts."""
     ended: dict[tuple[int, int], int] = field(default_factory=dict[tuple[int, int], int])
     """By (replica rank, group rank): how many reductions had ended when that script began to wait for the next."""
 
@@ -41,11 +43,16 @@ class Round:
 
     def note_posted(self, ranks: int, now_ms: int) -> None:
         """Record that the other members in the bitmask ``ranks`` have sent their blocks."""
-        self.arrivals_ms += [now_ms] * (ranks & ~self.posted).bit_count()
+        self.note_arrived(ranks, now_ms)
         self.posted |= ranks
 
+    def note_arrived(self, ranks: int, now_ms: int) -> None:
+        """Record that the other members in the bitmask ``ranks`` have reached the end of their step."""
+        self.arrivals_ms += [now_ms] * (ranks & ~self.arrived).bit_count()
+        self.arrived |= ranks
+
     def peers_wait(self, least: int, since_ms: int) -> bool:
-        """True if ``least`` other groups had posted by ``since_ms``."""
+        """True if ``least`` other groups had arrived by ``since_ms``."""
         return len(self.arrivals_ms) >= least and self.arrivals_ms[least - 1] <= since_ms
 
 

@@ -1,16 +1,17 @@
-"""A group's quorum membership: adopting a quorum, fencing it, and ending (rules M4, M5). Pure."""
+"""A group's quorum membership: adopting a quorum, fencing it, and ending (rules M4, M5, M32). Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
-from lighthouse.common.messages import Fault, Head, Position, Quorum, QuorumRequest
+from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
+from torchft_plus.manager.core import carriers
 from torchft_plus.manager.core.attendance import Attendance, Intent
 from torchft_plus.manager.core.control_blocks import from_head
 from torchft_plus.manager.core.effects import Outbox, SendPeers, SendUp, TellEach, fatal
 from torchft_plus.manager.core.group_info import GroupInfo
-from torchft_plus.manager.core.replica import Replica
+from torchft_plus.manager.core.replica import Replica, Sync, Way
 from torchft_plus.manager.core.shards import assign
 from torchft_plus.manager.core.succession import Succession
 from torchft_plus.manager.core.topology import Topology
@@ -53,6 +54,8 @@ class Membership:
         self.requested = False
         """A quorum request is outstanding."""
         self.end_reason: str | None = None
+        self.rank_offers: dict[int, pb.CarrierOffer] = {}
+        """By group rank. A rank that takes part only in downloads has none."""
         self._replica = replica
         self._attendance = attendance
         self._watch = watch
@@ -66,6 +69,8 @@ class Membership:
         self.names = [member.name for member in quorum.members]
         self.succession = Succession(quorum, rank)
         self.hellos: Mapping[int, pb.PeerHello] = {}
+        self.receivers: Sequence[int] = ()
+        """The replica ranks that get the state over this quorum's communicator."""
         self.missed_steps = [0] * len(quorum.members)
         """By replica rank, how many steps each member had missed when it sent its hello."""
         self.check_revision = 0
@@ -131,7 +136,13 @@ class Membership:
         # No step can be committed without the joiner's micro-batch, so there would be nothing to record.
         self._replica.exact_recovery |= self.group.batch.wait
         self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
-        holders = [rank for rank, member in enumerate(quorum.members) if member.contributor]
+        holders = self._holders()
+        is_exact = any(hello.exact_recovery for hello in hellos.values())
+        self.receivers = [
+            rank
+            for rank, hello in sorted(hellos.items())
+            if hello.carrier.receives and self._choose(hello.carrier, is_exact).uses_communicator
+        ]
         computing = range(len(quorum.members)) if self.starts_together(quorum.base) else holders
         working = [rank for rank in computing if rank not in self.succession.successors]
         configure = pb.ConfigureCommand(
@@ -148,10 +159,13 @@ class Membership:
             prepared_id=_agreed_preparation(hellos),
             build_ms=build_ms,
             histories_differ=len(set(self.missed_steps)) > 1,
+            receivers=self.receivers if self.rank in self._senders() else (),
+            receives=self.rank in self.receivers,
+            could_receive=self._could_receive(),
         )
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:
-            self.name_donors(self._replica.base)
+            self.name_donors(self._replica.base, self._choose(hellos[self.rank].carrier, is_exact))
 
     def starts_together(self, head: Head) -> bool:
         """Return whether the step after ``head`` waits for the joiners, which compute their own micro-batches in it.
@@ -185,21 +199,85 @@ class Membership:
         if not self.unconfigured:
             self.standing, self.configuring_since_ms = Standing.READY, None
 
-    def name_donors(self, base: Head) -> None:
-        """Send each rank the addresses at which the donors' matching ranks serve the state of ``base``."""
-        members = self.quorum.members
-        holders = [hello for rank, hello in sorted(self.hellos.items()) if members[rank].contributor]
-        checked = [hello for hello in holders if not hello.awaits_trial]
-        donors = [hello.state_addresses for hello in checked or holders]
+    # --- the way of a joiner's state (rule M32) ---
+
+    @property
+    def can_carry(self) -> bool:
+        """True if all ranks of this group can send and receive the state over the communicator."""
+        return len(self.rank_offers) == self.group.group_world_size
+
+    def carrier_offer(self) -> pb.CarrierOffer | None:
+        """Return the offer for the hello of the adopted quorum."""
+        # A verdict may have arrived after the group had asked for this quorum as a holder.
+        is_wrongly_a_holder = self.rank in self._holders() and not self._replica.in_sync
+        if not self.can_carry or is_wrongly_a_holder:
+            return None
+        return self._offer(is_new_fetch=self._replica.way is Way.OPEN)
+
+    def wants_new_communicator(self) -> bool:
+        """Return True if this joiner has to start over, and would get the state over the next quorum's communicator."""
+        if self._replica.sync is not Sync.NEEDS_BASE or not self.can_carry:
+            return False
+        return self._choose(self._offer(is_new_fetch=True), self._replica.exact_recovery).uses_communicator
+
+    def _offer(self, is_new_fetch: bool) -> pb.CarrierOffer:
+        offer = carriers.group_offer(self.rank_offers.values())
+        if self._replica.was_rejected and not (offer.obstacle or self.group.windowed):
+            offer.obstacle = "this group's last replay has failed its check"
+        offer.receives = is_new_fetch and self._may_try_communicator()
+        return offer
+
+    def _may_try_communicator(self) -> bool:
+        """A failed transfer is repeated only if the members have changed. Otherwise no death explains the failure."""
+        return self._replica.tried_with != self._processes()
+
+    def _could_receive(self) -> bool:
+        donors_can = all(self.hellos[rank].HasField("carrier") for rank in self._senders())
+        return self.can_carry and donors_can and self._may_try_communicator()
+
+    def _choose(self, joiner: pb.CarrierOffer, is_exact: bool) -> carriers.Choice:
+        common_obstacle = ""
+        if self.group.batch.wait:
+            common_obstacle = 'batch is "wait"'
+        elif self.starts_together(self.quorum.base) and not self._replica.head.step:
+            common_obstacle = "all groups take the first step together"
+        elif is_exact and not self.group.windowed:
+            common_obstacle = "a replay has failed in this run"
+        return carriers.choose(joiner, [self.hellos[rank] for rank in self._donors()], common_obstacle)
+
+    def _processes(self) -> frozenset[Process]:
+        return frozenset(member.process for member in self.quorum.members)
+
+    def _holders(self) -> list[int]:
+        return [rank for rank, member in enumerate(self.quorum.members) if member.contributor]
+
+    def _donors(self) -> Sequence[int]:
+        return carriers.donors_among(self._holders(), self.hellos)
+
+    def _senders(self) -> Sequence[int]:
+        return self._donors()[: carriers.MAX_SENDERS]
+
+    def name_donors(self, base: Head, choice: carriers.Choice) -> None:
+        """Send each rank the addresses at which the donors' matching ranks serve the state of ``base``, and its way."""
+        senders = self._senders() if choice.uses_communicator else ()
+        if senders:
+            self._replica.tried_with = self._processes()
+        self._replica.way = Way.COMMUNICATOR if senders else Way.SETTLED
+        donors = [self.hellos[rank].state_addresses for rank in senders or self._donors()]
         each = (
             pb.DonorsCommand(
                 head=from_head(base),
                 addresses=[addresses[rank] for addresses in donors if rank < len(addresses)],
                 siblings=self.group.siblings_of(rank),
+                senders=senders,
+                quorum_id=self.quorum.id,
+                why=choice.why if self.can_carry else "",
             )
             for rank in range(self.group.group_world_size)
         )
         self._out.add(TellEach(tuple(pb.Command(donors=rank_donors) for rank_donors in each)))
+
+    # --- requests, fences and the end ---
 
     def send(self, frame: pb.PeerFrame) -> None:
         """Send a frame to all other leaders of the quorum."""

@@ -27,6 +27,11 @@ class Pins:
             self._kept.append(head)
             self._tell(head, on=True, readers=readers)
 
+    def add_readers(self, head: Head, readers: int) -> None:
+        """Announce the joiners that download ``head``, which was pinned without any."""
+        if head in self._kept and readers:
+            self._tell(head, on=True, readers=readers)
+
     def expect(self, head: Head | None) -> None:
         """Serve ``head`` from its step boundary on, because joiners may arrive there. None cancels this.
 

@@ -261,6 +261,7 @@ class RankCore:
         if self._reported_fetch == (fetch_ended, report.fetched):
             return []
         self._reported_fetch = (fetch_ended, report.fetched)
+        report.fetch_ended = fetch_ended
         report.epoch, report.step, report.visit = self.join_epoch, self.head.step, self._visits + 1
         return [pb.RankFrame(boundary=report)]
 

@@ -1,11 +1,11 @@
-"""The state that a group holds: its head, its vote, and its recovery (rules M2, M6, M15, M17, M29). Pure."""
+"""The state that a group holds: its head, its vote, and its recovery (rules M2, M6, M15, M17, M29, M32). Pure."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
 from typing import NamedTuple
 
-from lighthouse.common.messages import Head, Vote
+from lighthouse.common.messages import Head, Process, Vote
 from torchft_plus.manager.core.control_blocks import Summary, from_head, same_head
 from torchft_plus.manager.core.effects import Outbox
 from torchft_plus.manager.core.shards import Coverage
@@ -23,6 +23,17 @@ class Sync(Enum):
     """The group has replayed recorded steps and computes gradients, but is not a holder until its state is checked."""
     NEEDS_BASE = auto()
     """The group has no state and no usable fetch, so it starts a new fetch at the next head."""
+
+
+class Way(Enum):
+    """How the state of its base reaches a joiner (rule M32)."""
+
+    OPEN = auto()
+    """No quorum has chosen yet."""
+    COMMUNICATOR = auto()
+    """It is arriving over a quorum's communicator. That transfer does not outlast the quorum."""
+    SETTLED = auto()
+    """It has arrived, or is being downloaded."""
 
 
 class OpenVote(NamedTuple):
@@ -44,6 +55,9 @@ class Replica:
         self.open_vote: OpenVote | None = None
         self.base: Head | None = None
         """The head whose state this group is fetching, while it is a joiner."""
+        self.way = Way.SETTLED
+        self.tried_with: frozenset[Process] = frozenset()
+        """The members of the last quorum in which this joiner was to receive the state over the communicator."""
         self.at_boundary: dict[int, pb.RankBoundary] = {}
         """The ranks of a joiner that wait before their next step."""
         self.exact_recovery = False
@@ -82,6 +96,16 @@ class Replica:
         return self.sync in (Sync.IN_SYNC, Sync.UNVERIFIED)
 
     @property
+    def was_rejected(self) -> bool:
+        """True if the last replay has failed its check."""
+        return self._rejected
+
+    @property
+    def must_start_over(self) -> bool:
+        """True if this joiner has no fetch that can continue in a new quorum."""
+        return self.sync is Sync.NEEDS_BASE or self.way is Way.COMMUNICATOR
+
+    @property
     def voted(self) -> Vote | None:
         """The yes vote whose outcome is unknown, or None."""
         return self.open_vote.vote if self.open_vote else None
@@ -92,6 +116,7 @@ class Replica:
         self._miss(base.step - self.head.step)
         self.sync, self.head, self.base = Sync.FETCHING, base, base
         self.at_boundary, self.returned_at, self.arriving = {}, None, True
+        self.way = Way.OPEN
         self._joins += 1
         self._out.tell(pb.Command(join=pb.JoinCommand(head=from_head(base), epoch=self._joins)))
         self._out.emit("catching_up", base_step=base.step)
@@ -131,6 +156,16 @@ class Replica:
         if here and report.visit > self._answered_visits:
             self.at_boundary[rank] = report
 
+    def awaits_transfer(self, may_receive: bool) -> bool:
+        """Return True if no rank may leave the boundary, because the communicator does or may carry the state.
+
+        A step would launch the group's own collectives beside that transfer. Call when all ranks are at the boundary.
+        """
+        if self.way is Way.COMMUNICATOR and all(report.fetch_ended for report in self.at_boundary.values()):
+            self.way = Way.SETTLED
+        is_held = self.way is Way.COMMUNICATOR or (self.way is Way.OPEN and may_receive)
+        return is_held and self.sync is Sync.FETCHING
+
     def may_replay(self) -> bool:
         """True if all ranks at the boundary have fetched the state."""
         return self.sync is Sync.FETCHING and all(report.fetched for report in self.at_boundary.values())
@@ -169,6 +204,7 @@ class Replica:
     def accept(self) -> None:
         """Mark the group as in sync: its state is known to match the head."""
         self.sync, self.suspect, self._rejected = Sync.IN_SYNC, None, False
+        self.tried_with = frozenset()
         self._out.note(f"in sync at step {self.head.step}")
         self._out.emit("in_sync", step=self.head.step)
 

@@ -1,6 +1,6 @@
 """The step core: every decision of a replica group's leader, without I/O, clock or threads.
 
-It follows rules M1-M31 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+It follows rules M1-M32 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
 ``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
 
     StallWatch    the learned limit, and whether the group is overdue
@@ -47,7 +47,7 @@ from torchft_plus.manager.core.group_info import GroupInfo as GroupInfo
 from torchft_plus.manager.core.last_window import LastWindow
 from torchft_plus.manager.core.membership import Membership, Standing
 from torchft_plus.manager.core.pins import Pins
-from torchft_plus.manager.core.replica import Replica
+from torchft_plus.manager.core.replica import Replica, Sync, Way
 from torchft_plus.manager.core.stall_watch import StallWatch
 from torchft_plus.manager.core.voting import Voting
 from torchft_plus.pb import peer_pb2 as pb
@@ -121,6 +121,11 @@ class StepCore:
     def missed_steps(self) -> int:
         """See ``Replica.missed_steps``. Also sent in the hellos."""
         return self._replica.missed_steps
+
+    @property
+    def carrier_offer(self) -> pb.CarrierOffer | None:
+        """What this group can do for a transfer of the state over the communicator. Also sent in the hellos."""
+        return self._member.carrier_offer()
 
     @property
     def voted(self) -> Vote | None:
@@ -235,7 +240,8 @@ class StepCore:
             member.fence("the quorum formed before the Lighthouse knew that this group is busy")
         else:
             if self.in_sync and (joiners := len(quorum.members) - holders):
-                self._pins.keep(quorum.base, joiners)
+                # Readers make the ranks copy their state, and only the hellos show whether there will be any.
+                self._pins.keep(quorum.base, 0 if member.can_carry else joiners)
             self._pins.expect(None)
             if member.standing is Standing.CONFIGURING:
                 member.configuring_since_ms = now_ms
@@ -290,6 +296,11 @@ class StepCore:
             self._voting.scale_exponent = first_exponent(hello.weight for hello in hellos.values())
             self._build_limit.raise_to(max(hello.grown_build_ms for hello in hellos.values()))
             self._member.configure(hellos, layout_digest, self._voting.scale_exponent, self._build_ms())
+        if self._member.acts_under(quorum_id) and self._member.can_carry:
+            joiners = sum(not peer.contributor for peer in self._member.quorum.members)
+            self._pins.add_readers(self._member.quorum.base, joiners - len(self._member.receivers))
+            self._release_senders()
+            self._answer_boundary()
         return self._out.take()
 
     def mesh_failed(self, quorum_id: int, reason: str, peer_rank: int | None) -> list[Effect]:
@@ -355,6 +366,10 @@ class StepCore:
         last = self._attendance.ranks.threads[rank]
         self.rank_progress(rank, Progress(last.step, FINISHED, last.counter + 1))
 
+    def rank_carrier(self, rank: int, offer: pb.CarrierOffer) -> None:
+        """Record a rank's offer to carry the state over the communicator (rule M32)."""
+        self._member.rank_offers[rank] = offer
+
     def rank_configured(self, rank: int, report: pb.RankConfigured) -> list[Effect]:
         """Handle a rank's report that its communicator is built, could not be built, or has since failed."""
         if self._member.acts_under(report.quorum_id):
@@ -369,8 +384,11 @@ class StepCore:
         return self._advance(now_ms)
 
     def rank_waiting(self, rank: int, report: pb.RankWaiting, now_ms: int) -> list[Effect]:
-        """Handle a report that a rank's script has started or stopped waiting for a result within the step."""
-        self._attendance.ranks.set_waiting(rank, not report.over)
+        """Handle a report that a rank has started or stopped waiting within the step, for a result or for a joiner."""
+        if (
+            not report.sends_state
+        ):  # A rank that sends holds up none of its group's, so they can still be overdue.
+            self._attendance.ranks.set_waiting(rank, not report.over)
         if not report.over:
             # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
             for group_rank in [rank] if self._attendance.activities else range(self.group.group_world_size):
@@ -385,6 +403,7 @@ class StepCore:
                     round=attempt.round,
                     operations=ended,
                     group_rank=rank,
+                    sends_state=report.sends_state,
                 )
                 self._member.send(pb.PeerFrame(waiting=waiting))
         return self._out.take()
@@ -409,13 +428,22 @@ class StepCore:
     def rank_fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> list[Effect]:
         """The state could not be fetched: start over at the next head, in the same quorum (rule M6)."""
         self._replica.fetch_failed(rank, report)
+        self._release_senders()
         self._answer_boundary()
         return self._out.take()
+
+    def _release_senders(self) -> None:
+        """End the quorum if this joiner has given up a transfer for which its senders wait (rule M32)."""
+        replica = self._replica
+        if replica.sync is Sync.NEEDS_BASE and replica.way is Way.COMMUNICATOR and self._member.in_force():
+            self._member.fence("this group has given up receiving the state")
 
     def _answer_boundary(self) -> None:
         """Release all ranks of a joiner together, either to replay or to take a step without the state."""
         replica = self._replica
         if len(replica.at_boundary) < self.group.group_world_size:
+            return
+        if replica.awaits_transfer(self._member.can_carry):
             return
         replay = replica.may_replay()
         awaited = bool(self._voting.attempt.heard.posted)

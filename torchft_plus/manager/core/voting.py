@@ -26,6 +26,7 @@ from torchft_plus.manager.core.canary import (
     returning_canaries,
     try_canaries,
 )
+from torchft_plus.manager.core.carriers import Choice
 from torchft_plus.manager.core.control_blocks import (
     Summary,
     for_verdict,
@@ -112,7 +113,7 @@ class Voting:
     def move_to(self, base: Head) -> None:
         """Resolve the step in flight by the next quorum's base: repeat, commit or abandon it (rule M5)."""
         replica, open_vote = self._replica, self._replica.open_vote
-        if replica.sync is Sync.NEEDS_BASE:
+        if replica.must_start_over:
             self._join(base)
         elif same_head(replica.head, base):
             self._retries += bool(self.attempt.posted)
@@ -160,7 +161,10 @@ class Voting:
                 heard.note_posted(int.from_bytes(progress.posted), now_ms)
         elif body == "waiting":
             waiting = frame.waiting
-            self._rounds[waiting.step, waiting.round].ended[rank, waiting.group_rank] = waiting.operations
+            heard = self._rounds[waiting.step, waiting.round]
+            heard.ended[rank, waiting.group_rank] = waiting.operations
+            if waiting.sends_state:
+                heard.note_arrived(1 << rank, now_ms)
 
     def peer_gone(self, rank: int, lost: str | None) -> None:
         """Handle a neighbour that has fenced (``lost`` is None), or whose connection broke for the reason ``lost``."""
@@ -270,7 +274,7 @@ class Voting:
             reader_states=reader_states,
             replaced=replaced,
             abstains=abstains,
-            change_wanted=self._attendance.change_wanted,
+            change_wanted=self._attendance.change_wanted or member.wants_new_communicator(),
             scalars=merge_scalars([report.scalars for report in reports]),
             positions=positions,
             unverified=replica.unverified,
@@ -654,7 +658,7 @@ class Voting:
             member.fail(f"{member.names[first]} left after its vote", first)
         elif member.rank in summary.refetching:
             self._join(head)
-            member.name_donors(head)
+            member.name_donors(head, Choice(False, "it starts over within a quorum"))
 
     def _nonfinite_message(self, names: str) -> str:
         return (
@@ -762,6 +766,8 @@ class Voting:
         self._pins.keep_only(summary.bases)
         if summary.refetching and self._replica.in_sync and not summary.change_wanted:
             self._pins.keep(head, len(summary.refetching))
+        elif summary.refetching and self._replica.in_sync and self._member.can_carry:
+            self._pins.expect(head)  # They start over there in the next quorum (rule M32).
         if self._member.rank in summary.refetching:
             self._replica.sync = Sync.NEEDS_BASE
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,8 @@ from torchft_plus.communicators.backends import VARIABLE
 from torchft_plus.communicators.bind import numeric
 from torchft_plus.device.interfaces import describe_network, nearest_interface, pci_address
 from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.process.memory import available_bytes
+from torchft_plus.state.model.copies import spare_bytes
 from torchft_plus.state.transport.pieces import PieceTransport, piece_transport
 
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
@@ -55,6 +58,43 @@ class StateSettings:
             )
         except ValueError as error:
             raise SettingsError(str(error)) from error
+
+
+def why_only_downloads(settings: Settings, backend_carries_state: bool) -> str:
+    """Return why the state must not travel over the communicator, or an empty string if it may (rule M32).
+
+    Raises:
+        SettingsError: ``state_transport`` asks for the communicator, and the backend cannot carry the state.
+    """
+    name = settings.state_transport
+    if name not in ("auto", "communicator"):
+        return f'state_transport is "{name}"'
+    if name == "communicator" and not backend_carries_state:
+        raise SettingsError(
+            'state_transport is "communicator", but this process group cannot carry the state: use "auto", or one of'
+            " the process groups gloo, nccl and rccl"
+        )
+    if not backend_carries_state:
+        return "this process group cannot carry the state"
+    if name == "auto" and settings.security.tls is not None:
+        return "the communicator would bypass TLS"
+    if name == "auto" and settings.state_interfaces:
+        return "state_interfaces is set"
+    return ""
+
+
+def copy_room(tensors: Iterable[torch.Tensor], environment: Mapping[str, str] = os.environ) -> float:
+    """Return the share of ``tensors`` that could be copied within their own devices. It may be outside of 0 to 1."""
+    sizes_bytes: Counter[torch.device] = Counter()
+    for tensor in tensors:
+        sizes_bytes[tensor.device] += tensor.nbytes
+
+    def room_bytes(device: torch.device) -> float:
+        if device.type == "cuda":
+            return spare_bytes(device)
+        return available_bytes() / max(1, int(environment.get("LOCAL_WORLD_SIZE", 1)))
+
+    return min((room_bytes(device) / size for device, size in sizes_bytes.items() if size), default=1.0)
 
 
 def _hosts(

@@ -7,18 +7,21 @@ import socket
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
+from lighthouse.common.state_ways import COMMUNICATOR, DOWNLOAD, describe_way
 from torchft_plus.device.threads import become_helper
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.settings import SharedTimeouts
 from torchft_plus.state.errors import DigestError, StalledError, StateError
 from torchft_plus.state.joiner.fetch import FetchReport
 from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.state.transport.link import Link
 from torchft_plus.state.transport.pieces import PieceTransport
 
 logger = logging.getLogger(__name__)
@@ -26,6 +29,15 @@ logger = logging.getLogger(__name__)
 PROGRESS_EVERY_S = 1.0
 _MAX_PATIENCE = 8
 """Donors keep a version for eight times ``transfer_stall_ms`` without a request."""
+
+
+class Route(NamedTuple):
+    """The way of a state that comes over the communicator (rule M32)."""
+
+    senders: Sequence[int]
+    """The replica rank of each donor."""
+    run: Callable[[Callable[[Callable[[], Link]], None]], None]
+    """``Carrier.receive``, for this transfer."""
 
 
 class Fetcher:
@@ -66,6 +78,7 @@ class Fetcher:
         self._head: Head | None = None
         self._donors: list[str] = []
         self._siblings: Sequence[str] = ()
+        self._why = ""
         self._cancel = self._system.event()
         self._threads: list[threading.Thread] = []
         """The thread of the last fetch, and those of earlier ones that had not ended when it began."""
@@ -81,10 +94,22 @@ class Fetcher:
         self.share = 0.0
         """The share of the state that the last fetch has received."""
 
-    def start(self, head: Head, donors: list[str], siblings: Sequence[str] = ()) -> None:
+    def start(
+        self,
+        head: Head,
+        donors: list[str],
+        siblings: Sequence[str] = (),
+        why: str = "",
+        route: Route | None = None,
+    ) -> None:
         """Start fetching ``head``. A running fetch of the same head continues, and uses the new donors if it fails.
 
-        ``siblings`` are the state servers of this rank, and then of the group's other ranks on this host.
+        Args:
+            head: The version.
+            donors: The addresses of their state servers.
+            siblings: The state servers of this rank, and then of the group's other ranks on this host.
+            why: The reason for the way that the state takes, for the log.
+            route: None for a download.
         """
         with self._lock:
             self._donors, self._siblings = donors, siblings
@@ -94,7 +119,11 @@ class Fetcher:
             self._cancel.set()
             self._head, self.report, self.failed = head, None, False
             cancel = self._cancel = self._system.event()
-            self._threads = [*before, self._system.spawn("fetch", partial(self._run, head, cancel, before))]
+            self._why = why
+            run = partial(self._download, head, cancel, before)
+            if route is not None:
+                run = partial(route.run, partial(self._receive, head, donors, route.senders, cancel, before))
+            self._threads = [*before, self._system.spawn("fetch", run)]
 
     def reset(self) -> None:
         """Cancel the running fetch, because another head is wanted or the group is in sync."""
@@ -109,7 +138,24 @@ class Fetcher:
         if self._threads:
             self._threads[-1].join(timeout_ms / 1000)
 
-    def _run(self, head: Head, cancel: threading.Event, before: list[threading.Thread]) -> None:
+    def _receive(
+        self,
+        head: Head,
+        donors: list[str],
+        senders: Sequence[int],
+        cancel: threading.Event,
+        before: list[threading.Thread],
+        connect: Callable[[], Link],
+    ) -> None:
+        become_helper("state")
+        if not all(map(self._wait_for_end, before)):
+            raise StateError("the previous fetch did not stop")
+        addresses = _networks(donors)[0]
+        ranks = dict(zip(addresses, senders, strict=True))
+        receive = partial(self._system.receive_state, self._registry, head, ranks, connect)
+        self._fetch(head, addresses, cancel, COMMUNICATOR, receive)
+
+    def _download(self, head: Head, cancel: threading.Event, before: list[threading.Thread]) -> None:
         become_helper("state")
         tried: list[str] | None = None
         # A cancelled fetch writes into the same tensors until its thread ends.
@@ -125,8 +171,18 @@ class Fetcher:
                     break
             tried = donors
             for addresses in _networks(donors):
+                download = partial(
+                    self._system.fetch_state,
+                    self._registry,
+                    head,
+                    addresses,
+                    transport=self._transport,
+                    _siblings=self._siblings,
+                    _patience=self._patience,
+                    _hashes_once=not self._has_seen_damage,
+                )
                 try:
-                    self._fetch(head, addresses, cancel)
+                    self._fetch(head, addresses, cancel, DOWNLOAD, download)
                     return
                 except StalledError as error:
                     limit_s = self._patience * self._timeouts.current.transfer_stall_ms / 1000
@@ -149,8 +205,17 @@ class Fetcher:
     def _count_bytes(self, count: int) -> None:
         self.received_bytes += count
 
-    def _fetch(self, head: Head, donors: list[str], cancel: threading.Event) -> None:
-        self._events.emit("fetch_started", step=head.step, donors=donors)
+    def _fetch(
+        self,
+        head: Head,
+        donors: list[str],
+        cancel: threading.Event,
+        way: str,
+        fetch: Callable[..., FetchReport],
+    ) -> None:
+        why = self._why
+        logger.info("the state of step %d comes %s", head.step, describe_way(way, why))
+        self._events.emit("fetch_started", step=head.step, donors=donors, way=way, why=why)
         began_s = logged_s = self._system.now_s()
         self.share = 0.0
 
@@ -163,19 +228,12 @@ class Fetcher:
                     "fetching", step=head.step, done_bytes=done_bytes, size_bytes=size_bytes, seconds=seconds
                 )
 
-        report = self._system.fetch_state(
-            self._registry,
-            head,
-            donors,
+        report = fetch(
             transfer_stall_ms=self._timeouts.current.transfer_stall_ms,
             cancel=cancel,
             on_progress=log_progress,
             on_bytes=self._count_bytes,
             security=self._security,
-            transport=self._transport,
-            _siblings=self._siblings,
-            _patience=self._patience,
-            _hashes_once=not self._has_seen_damage,
         )
         self._patience = 1
         with self._lock:
@@ -190,6 +248,8 @@ class Fetcher:
             refetched_bytes=report.refetched_bytes,
             sibling_bytes=report.sibling_bytes,
             notes=list(report.notes),
+            way=way,
+            why=why,
         )
         self._wake()
 

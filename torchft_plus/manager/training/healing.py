@@ -37,6 +37,8 @@ REPLAY_SHARE = 0.25
 
 Part of the spare time was the reduction, which all groups wait for.
 """
+GIVE_UP_SHARE = 0.5
+"""A download that fills the record before it has come this far is given up, if the communicator can carry the state."""
 MAX_EQUAL_FAILURES = 8
 """A group that is catching up ends after it has failed this many times for the same reason."""
 
@@ -94,7 +96,7 @@ class Healing:
         self._find_obstacles()
         for obstacle in self._obstacles:
             logger.info(
-                "all groups will wait while a restarted group downloads the state, because %s", obstacle
+                "all groups will wait while a restarted group receives the state, because %s", obstacle
             )
 
     def add_obstacles(self, moves: Mapping[str, str]) -> None:
@@ -109,15 +111,17 @@ class Healing:
         if not self._loop.core.batch.wait:
             for message in describe_moves(moves):
                 logger.warning(
-                    "all groups will wait while a restarted group downloads the state, because %s", message
+                    "all groups will wait while a restarted group receives the state, because %s", message
                 )
 
     def _find_obstacles(self) -> None:
         self._obstacles = self._state.obstacles_to_catch_up()
         if self._state.gradient_bytes() > self._catch_up.max_bytes:
             self._obstacles += ("the gradients of one step take more than catch_up_max_mb",)
-        if self._overflowed:
-            self._obstacles += ("the recorded steps took more than catch_up_max_mb",)
+        overflow = ("the recorded steps took more than catch_up_max_mb",) * self._overflowed
+        self._obstacles += overflow
+        # A download usually ends within a window, so only an overflow shows that the others would wait for it.
+        self._loop.carrier.set_obstacle(next(iter(overflow if self._windowed else self._obstacles), ""))
 
     # --- a boundary --------------------------------------------------------------------------------------------------
 
@@ -137,11 +141,7 @@ class Healing:
         self._start_over_if_invalidated()
         self._replay_ahead(spare_ms)
         if self._is_full() and self._fetcher.report is None and not self._fetcher.failed:
-            logger.warning(
-                "the recorded steps have filled catch_up_max_mb with %.0f%% of the state received. This time, all "
-                "groups will wait for the download to finish",
-                100 * self._fetcher.share,
-            )
+            self._record_is_full()
         if not self._loop.boundary(
             self._must_wait, self._needs_all, self._has_data, self._make_room, patient=self._windowed
         ):
@@ -150,6 +150,17 @@ class Healing:
         if report is None or not self._take_values() or not self._replay(report):
             raise ManagerError("the state was fetched, but the recorded steps could not be replayed")
         return report
+
+    def _record_is_full(self) -> None:
+        """Choose between the rest of the download and the communicator. The other groups wait for either."""
+        share, quorum = self._fetcher.share, self._loop.core.quorum
+        what = f"the recorded steps have filled catch_up_max_mb with {share:.0%} of the state received"
+        if quorum is not None and quorum.could_receive and share < GIVE_UP_SHARE:
+            self._overflowed = True
+            self._find_obstacles()
+            self._start_over(what)
+        else:
+            logger.warning("%s. This time, all groups will wait for the download to finish", what)
 
     def caught_up(self) -> None:
         """Reset the recovery state, now that this group has caught up."""
@@ -290,7 +301,7 @@ class Healing:
                 if 0 < share < 1
                 else ""
             )
-            self._start_over(f"{error}{needed}. This time, all groups will wait for the download")
+            self._start_over(f"{error}{needed}. This time, all groups will wait for the state")
 
     def _take_values(self) -> bool:
         """Wait for the base's plain values and load them. Return False if the fetch fails or the wait times out."""

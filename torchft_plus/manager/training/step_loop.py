@@ -24,8 +24,9 @@ from torchft_plus.manager.agent.mailbox import Mailbox
 from torchft_plus.manager.agent.system import SYSTEM, System
 from torchft_plus.manager.core.control_blocks import to_dict, to_head
 from torchft_plus.manager.core.rank_core import Begin, Post, RankCore, RankEffect, RankPhase, Reweigh, done
+from torchft_plus.manager.training.carrier import Carrier
 from torchft_plus.manager.training.exact_step import ExactStep
-from torchft_plus.manager.training.fetcher import Fetcher
+from torchft_plus.manager.training.fetcher import Fetcher, Route
 from torchft_plus.manager.training.outcome import Ended, Left, ManagerError, Speed, StepOutcome
 from torchft_plus.manager.training.retrier import Retrier
 from torchft_plus.manager.training.spike_support import NormHistory
@@ -95,6 +96,8 @@ class StepLoop:
         whole: WholeDigest,
         system: System = SYSTEM,
     ) -> None:
+        self.carrier = Carrier(server, communicators, mailbox, agent.report, system)
+        self._first_quorum_id = 0
         self._agent = agent
         self._mailbox = mailbox
         self._communicators = communicators
@@ -137,6 +140,7 @@ class StepLoop:
         for command in self._commands(math.inf if timeout_s is None else 1000 * timeout_s):
             self._take(command)
             if self.core.quorum is not None:
+                self._first_quorum_id = self.core.quorum_id
                 return
         raise TimeoutError(f"no quorum formed within {timeout_s} s")
 
@@ -221,6 +225,8 @@ class StepLoop:
             self.exact.step_begins(self.core.batch)
         if (self.core.check_may_come or self.core.check_comes) and not self.core.catching_up:
             self._whole.step_begins(self.core.head, at_once=self.core.check_comes)
+        if self.core.quorum_id == self._first_quorum_id:
+            self._send_before_first_step()
         with self._lock:
             self._retry_failure = None
             communicator = self._adopt("configure")
@@ -228,6 +234,22 @@ class StepLoop:
         # This comes after the commands, so that joiners find the base of a new quorum at once.
         if not self.core.catching_up:
             self._server.publish(self.core.head)
+
+    def _send_before_first_step(self) -> None:
+        """Send the state now, so that the joiners compute their first step, which may be long, beside this group's.
+
+        This is safe only in the first quorum, which all ranks of the group adopt here. A later one may find a rank
+        inside a collective, where it would wait for the ranks that send.
+        """
+        quorum = self.core.quorum
+        if quorum is None or not self.carrier.may_still_send(quorum):
+            return
+        self._server.publish(self.core.head)
+        for command in self._commands(only=("left", "fatal")):
+            self._take(command)
+            if not self.carrier.may_still_send(quorum):
+                return
+            self.carrier.send(quorum)
 
     def weigh(self, weight: float, at_once: bool) -> Communicator | None:
         """Set the weight before anything of an attempt is posted, and return the current communicator, if any.
@@ -311,6 +333,7 @@ class StepLoop:
                 communicator = self._communicator()
                 if communicator is None:
                     self.without_communicator()
+                    self._send_state()
                 self._carry_out(
                     self._breakage() if communicator is None else core.communicator_ready(), communicator
                 )
@@ -353,6 +376,11 @@ class StepLoop:
 
     def _repost(self) -> None:
         communicator = self._adopt("configure", "donors")
+        quorum = self.core.quorum
+        if quorum is not None and self.carrier.may_still_send(quorum) and self._recorded.may_repost():
+            # The script may be waiting for a result, which needs the joiner.
+            self.without_communicator()
+            self.carrier.send(quorum)
         hopeless = communicator is None and self._mailbox.finished_rank is not None
         if hopeless or self._mailbox.first() in _ENDS or not self._agent.alive:
             self._recorded.give_up()
@@ -409,9 +437,15 @@ class StepLoop:
         return self._communicator()
 
     def _communicator(self) -> Communicator | None:
-        """Return the communicator of the core's current quorum, or None if it is not ready or has failed."""
+        """Return the communicator of the core's current quorum, or None if it is not ready for reductions or has failed."""
+        if self.core.quorum is not None and self.carrier.is_pending(self.core.quorum):
+            return None
         newest = self._communicators.current()
         return newest if newest is not None and newest.spec.quorum_id == self.core.quorum_id else None
+
+    def _send_state(self) -> None:
+        if self.core.quorum is not None:
+            self.carrier.send(self.core.quorum)
 
     def _breakage(self) -> list[RankEffect]:
         failure = self._communicators.broken(self.core.quorum_id)
@@ -497,8 +531,16 @@ class StepLoop:
             digests = self._whole.digests(self.core.head, command.check.max_digests)
             self._carry_out(self.core.digested(digests, command.check.with_names))
         elif body == "donors":
-            donors = command.donors
-            self._fetcher.start(to_head(donors.head), list(donors.addresses), list(donors.siblings))
+            donors, carrier = command.donors, self.carrier
+            self._fetcher.start(
+                to_head(donors.head),
+                list(donors.addresses),
+                list(donors.siblings),
+                why=donors.why or carrier.why_not,
+                route=Route(list(donors.senders), partial(carrier.receive, donors))
+                if donors.senders
+                else None,
+            )
         elif body == "left":
             raise Left(self._mailbox.save_is_wanted)
         elif body == "fatal":

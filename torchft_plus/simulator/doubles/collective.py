@@ -5,6 +5,9 @@ A *collective* is shared by rank r of every group in one quorum. A *seat* is one
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
 import torch
 
 from torchft_plus.communicators.base import CommunicatorSpec
@@ -12,7 +15,7 @@ from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.operation import PostedOperation
 from torchft_plus.simulator.content import Gradient
 from torchft_plus.simulator.network import Life, Network
-from torchft_plus.simulator.threads import Event
+from torchft_plus.simulator.threads import Event, sleep
 
 RETRY_MS = 15
 """Polling interval of a blocked operation."""
@@ -42,10 +45,17 @@ class Seat:
         self._progress = 0
         self.built = Event(life)
         """Set when the build has finished or failed."""
+        self.carries = False
+        """True while this seat sends or receives the state."""
+        self.serves: int | None = None
+        """The rank of the receiver for which this sender waits."""
+        self.has_received = False
 
     def post(self, gradient: Gradient | None, label: str, tensor: torch.Tensor | None = None) -> Operation:
         """Start an allreduce."""
         operation = Operation(gradient, label, tensor)
+        if self.carries and self.error is None:
+            self.life.world.fail("M32", f"{self.life.name} posts a reduction within a transfer of state")
         if self.spec.ahead and not self.operations:
             self.life.world.hit("a communicator that was built ahead is used")
         if self.error is not None:
@@ -57,6 +67,28 @@ class Seat:
 
     def allreduce(self, tensor: torch.Tensor, op: object = None, place: object = None) -> Operation:
         return self.post(None, f"part {tensor.numel()}", tensor)
+
+    @contextmanager
+    def carrying(self) -> Generator[None]:
+        """Mark a transfer of state. It must be the first use of the communicator."""
+        if self.operations:
+            self.life.world.fail("M32", f"{self.life.name} begins a transfer of state after a reduction")
+        self.carries = True
+        try:
+            yield
+        finally:
+            self.carries = False
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Block until ``condition`` holds and all members can be reached. Raises the error of the communicator."""
+        while self.error is None and (self.collective.is_hindered(self) or not condition()):
+            sleep(self.life, RETRY_MS)
+        if self.error is not None:
+            raise self.error
+
+    def move_data(self) -> None:
+        """Count some progress of a transfer."""
+        self._progress += 1
 
     def progress(self) -> int:
         """Return a counter that grows with every call while data for a slow operation is arriving."""
@@ -191,6 +223,8 @@ class Collectives:
 
 class Backend:
     """Test double for the communicator ``Backend`` of one process."""
+
+    carries_state = True
 
     def __init__(self, collectives: Collectives, life: Life) -> None:
         self._collectives, self._life = collectives, life

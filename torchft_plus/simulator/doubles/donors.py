@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from lighthouse.common.messages import Head
 from torchft_plus.simulator.content import TORN, State
+from torchft_plus.simulator.doubles.collective import Seat
 from torchft_plus.simulator.doubles.replica import Fetched, Replica
 from torchft_plus.simulator.doubles.sentinel import state_digest
 from torchft_plus.simulator.network import Life, Network
-from torchft_plus.simulator.threads import Event
-from torchft_plus.state.errors import StateError
+from torchft_plus.simulator.threads import Event, sleep
+from torchft_plus.state.errors import DigestError, StateError
 from torchft_plus.state.joiner import donor_choice
 
 POLL_MS = 20
@@ -65,10 +66,10 @@ class Server:
     def close(self) -> None:
         self.withdraw()
 
-    def acquire(self, head: Head) -> State | str | None:
+    def acquire(self, head: Head, readers: int = 1) -> State | str | None:
         """Return the version, None if it may still be captured, or a message that says why it is unavailable."""
         if head in self.versions:
-            self.pin(head)
+            self.pin(head, readers)
             return self.versions[head]
         if self.withdrawn:
             return "this replica serves nothing at the moment"
@@ -77,7 +78,7 @@ class Server:
             return "no joiner had requested it before the next update"
         if published is not None and head == published and self.changing:
             return "no joiner had requested it before the next update"
-        self.pin(head)
+        self.pin(head, readers)
         return None
 
     def _serve_point(self) -> None:
@@ -137,6 +138,73 @@ class Directory:
             world.hit("a transfer is bad" if bad else "a donor is lost in mid-transfer")
         world.hit("a fetch fails")
         raise StateError("no donor serves it")
+
+    def receive_state(
+        self,
+        reader: Life,
+        replica: Replica,
+        head: Head,
+        donors: Mapping[str, int],
+        connect: Callable[[], Seat],
+        *,
+        cancel: Event,
+        on_bytes: Callable[[int], None],
+        **_options: object,
+    ) -> Fetched:
+        """Test double for ``receive_state``. The bytes are those of the senders' live state."""
+        world = self._world
+        held = {donor: state for donor in donors if (state := self._manifest(reader, donor, head, cancel))}
+        if not held or cancel.is_set():
+            raise StateError("no donor serves it")
+        digests = {donor: state_digest(state) for donor, state in held.items()}
+        agreeing = [
+            donor for donor in held if digests[donor] == donor_choice.largest_set(digests, list(donors))
+        ]
+        state, updates = held[agreeing[0]], replica.updates
+        replica.first_byte(head, state)
+        seat = connect()
+        senders = [seat.collective.seats[rank] for rank in donors.values()]
+        with seat.carrying():
+            seat.wait_until(lambda: all(sender.serves == seat.spec.rank for sender in senders))
+            world.hit("the communicator carries the state")
+            self._on_transfer(world.random.choice([seat, *senders]).life)
+            total_ms = world.between(world.settings.pace.transfer_ms)
+            for done_ms in range(0, total_ms, CHUNK_MS):
+                sleep(reader, min(CHUNK_MS, total_ms - done_ms))
+                if seat.error is not None or seat.collective.is_hindered(seat):
+                    world.hit("a member is lost while the communicator carries the state")
+                seat.wait_until(lambda: True)
+                seat.move_data()
+                on_bytes(1)
+            sent = [self._servers[donor][1].read() for donor in agreeing]
+            seat.has_received = True
+        if any(live.content != state.content for live in sent):
+            world.fail("M32", "a donor has updated its state while it was sending it")
+        is_bad = not world.calm and world.chance(world.settings.bad_transfer_chance)
+        if is_bad or any(live.flips != state.flips for live in sent):
+            world.hit("the communicator delivers a wrong state")
+            raise DigestError("its digest differs from the donors'")
+        state = state if updates == replica.updates else replace(state, content=TORN)
+        return Fetched(state, [version.flips for version in held.values()])
+
+    def send_state(self, server: Server, head: Head, seat: Seat, receivers: Sequence[int]) -> None:
+        """Test double for ``send_state``."""
+        with seat.carrying():
+            for rank in receivers:
+                seat.serves = rank
+                seat.wait_until(lambda rank=rank: seat.collective.seats[rank].has_received)
+
+    def _manifest(self, reader: Life, donor: str, head: Head, cancel: Event) -> State | None:
+        """Wait for a donor's version for as long as it answers, without making it keep a copy."""
+        stall_ms, answered_ms = self._world.settings.timeouts.transfer_stall_ms, reader.now_ms
+        wait_ms = self._world.delay_ms()
+        while not cancel.wait(wait_ms / 1000) and reader.now_ms - answered_ms <= stall_ms:
+            wait_ms = POLL_MS
+            if (server := self._reach(reader, donor)) is not None:
+                answered_ms = reader.now_ms
+                if (answer := server.acquire(head, readers=0)) is not None:
+                    return answer if isinstance(answer, State) else None
+        return None
 
     def _download(
         self, reader: Life, donor: str, total_ms: int, cancel: Event, on_bytes: Callable[[int], None]

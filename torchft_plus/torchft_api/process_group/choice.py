@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from torchft_plus.communicators.backends import BACKENDS, VARIABLE, prepare
-from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec
+from torchft_plus.communicators.base import Backend, Communicator, CommunicatorSpec, carries_state
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.outcome import StepPlan
@@ -62,6 +62,11 @@ class ChosenGroup(StepObserver):
         """See ``Backend``."""
         assert self._backend is not None, "a rank is in no quorum before its first step"
         return self._backend.create(spec)
+
+    @property
+    def carries_state(self) -> bool:
+        """See ``carries_state``. Valid from the first step on."""
+        return self._backend is not None and carries_state(self._backend)
 
     def release(self) -> None:
         """See ``Backend``."""
