@@ -145,7 +145,39 @@ def kill(launch, case, group=0):
         launch.until(lambda: launch.step > SAVE_EVERY)
     _kill_and_restart(launch, case, group)
     _until_admitted(launch, group)
+    if case.has(carries_state=True, groups=3):
+        _kill_a_donor(launch, joiner=group, donor=group + 1)
     _until_whole(launch, case)
+    if case.carries_state:
+        ways = [one["way"] for one in launch.events(f"replica_{group}.0", "fetched")]
+        assert ways[-1] == "communicator", ways
+
+
+def _kill_a_donor(launch, joiner, donor):
+    """The joiner and the other donor have begun the transfer, and wait in it for the victim."""
+    started = launch.events(f"replica_{joiner}.0", "start")[-1]["time"]
+
+    def is_fetching():
+        return any(one["time"] > started for one in launch.events(f"replica_{joiner}.0", "fetch_started"))
+
+    step = launch.step
+    while not is_fetching():
+        launch.run_for(10, hold=lambda one, step=step: one.step > step, unless=is_fetching)
+        step += 1
+    base = launch.events(f"replica_{joiner}.0", "fetch_started")[-1]["step"]
+    launch.until(
+        lambda: any(one.group == donor and one.step > base for one in launch.reports),
+        hold=lambda one: one.step > base,
+    )
+    launch.run_for(2, hold=lambda one: one.group == donor and one.step > base)
+    assert not any(one["time"] > started for one in launch.events(f"replica_{joiner}.0", "fetched"))
+    starts = _starts(launch, donor)
+    victims = {one.pid for one in _ranks(launch).values() if one.group == donor}
+    os.kill(min(victims), signal.SIGKILL)
+    launch.until(
+        lambda: _starts(launch, donor) > starts, hold=lambda one: one.pid in victims or one.step > base + 2
+    )
+    _until_admitted(launch, donor)
 
 
 def _kill_and_restart(launch, case, group):

@@ -113,6 +113,7 @@ def restarts(case, stock, ours):
     count = starts - case.groups * len(ours.launches)
     by_fault = {"kill": 1, "hang": 1, "kills": case.groups, "total_loss": case.groups}
     expected = by_fault.get(case.fault, 0) + case.has(moment="recovery")
+    expected += case.has(carries_state=True, groups=3)  # A donor is killed too.
     if case.windows != "none":
         expected = case.groups
     if case.near_the_end and case.validates and not count:

@@ -241,6 +241,8 @@ def _launcher(case, folder, script):
         keys["launch.gpus_per_rank"] = 1
     if case.has(device="cuda", front_end="titan"):
         keys["fault_tolerance.process_group"] = "rccl" if case.rocm else "nccl"
+    if case.carries_state:
+        keys["fault_tolerance.state_transport"] = "communicator"
     if case.audits:
         keys |= {"fault_tolerance.audit_every": 2, "fault_tolerance.reader_state_every": 2}
     (folder / "run.toml").write_text("".join(f"{key} = {json.dumps(one)}\n" for key, one in keys.items()))

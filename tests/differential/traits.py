@@ -95,6 +95,8 @@ class Case:
     """The groups audit each other, and share the states of their readers, in every second step."""
     validates: bool = _trait(False, True)
     """TorchTitan validates, and writes its structured log, its config and on CPUs its traces. A kill strikes a validation."""
+    carries_state: bool = _trait(False, False, True, of_stock_job=False)
+    """The run file forces every recovery over the communicator. With three groups, a kill also strikes a donor within it."""
     windows: str = _trait("none", "diloco", "streaming", "local_sgd")
     """The job is stopped twice and then loses all groups, and ``jobs/outer_loop.py`` is its oracle. No seed draws this."""
     from_stock_checkpoint: bool = _trait(False, True, of_stock_job=False)
@@ -266,6 +268,11 @@ _NEEDS = [
         {"other_files": False, "clears_output": False, "condition": "none"},
     ),
     ({"other_job": "before"}, {"asks_to_resume": False}),
+    (
+        {"carries_state": True},
+        {"fault": "kill", "condition": "none", "batch": "constant", "hidden_state": False},
+    ),
+    ({"carries_state": True, "groups": 3}, {"validates": False, "clears_output": False}),
     ({"rocm": True}, {"device": "cuda", "front_end": ("plain", "titan")}),
     ({"audits": True}, {"front_end": "titan", "batch": "constant", "hidden_state": False}),
     # The other disturbances would take a validation's batch for a step's.
