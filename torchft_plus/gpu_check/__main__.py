@@ -23,6 +23,7 @@ from torchft_plus.device.runtime import is_rocm
 from torchft_plus.gpu_check.collectives import (
     availability,
     beside_fsdp,
+    carried_state,
     communicator,
     death_in_build,
     death_in_collective,
@@ -75,7 +76,12 @@ def check_backend(backend: str, size_mb: int) -> Rows:
         yield from rows
         return
     gpus = torch.cuda.device_count()
-    in_our_binding = [(queued_kernels, 2, 2), (death_in_build, 3, 3, 0.0), (death_in_build, 3, 3, 0.5)]
+    in_our_binding = [
+        (carried_state, 2, min(gpus, 3)),
+        (queued_kernels, 2, 2),
+        (death_in_build, 3, 3, 0.0),
+        (death_in_build, 3, 3, 0.5),
+    ]
     for check, least, size, *arguments in (
         (communicator, 1, 1),
         (init_time, 2, gpus),

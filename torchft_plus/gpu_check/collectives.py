@@ -18,15 +18,20 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
+from lighthouse.common.messages import Head
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.communicators.errors import CommunicatorError
 from torchft_plus.communicators.nccl.api import Nccl
 from torchft_plus.communicators.works import OperationWork
+from torchft_plus.device.threads import note_training_thread
 from torchft_plus.gpu_check.processes import FAILED, Rank, Rows, seconds
 from torchft_plus.gpu_check.rates import contexts
 from torchft_plus.reduce.reducer import GradientReducer
 from torchft_plus.reduce.sharded import GroupShards
 from torchft_plus.reduce.within_group import WithinGroup
+from torchft_plus.state import StateRegistry, StateServer
+from torchft_plus.state.donor.send import send_state
+from torchft_plus.state.joiner.receive import receive_state
 from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup
 
 
@@ -83,6 +88,33 @@ def init_time(rank: Rank) -> Rows:
         f"{count * bucket.nbytes / seconds(lambda: reduce(count), 3) / 1e9:.2f} GB/s",
     )
     yield from init_beside_allreduce(rank, group)
+    rank.barrier("done", rank.size)
+
+
+def carried_state(rank: Rank) -> Rows:
+    """Rank 0 receives a state from all other ranks over the communicator, twice, since the first time also connects."""
+    torch.cuda.set_device(rank.number)
+    rank.connect(group := rank.group(120), "state", rank.size)
+    link, store = _communicator_of(group), rank.store("donors")
+    torch.manual_seed(0)
+    expected = torch.randint(256, (rank.size_mb << 20,), dtype=torch.uint8, device="cuda")
+    memory, registry, head = expected.clone(), StateRegistry(), Head(1, 1)
+    registry.register_tensors("state", lambda: {"bytes": memory})
+    note_training_thread()
+    server = StateServer(registry)
+    server.pin(head, readers=0)
+    server.publish(head)
+    store.set(str(rank.number), server.address)
+    for what in ("first transfer of the state over the communicator", "a further transfer"):
+        if rank.number:
+            send_state(server, head, link, [0])
+            continue
+        donors = {store.get(str(donor)).decode(): donor for donor in range(1, rank.size)}
+        memory.zero_()
+        receive = partial(receive_state, registry, head, donors, lambda: link)
+        elapsed_s = seconds(partial(receive, transfer_stall_ms=60_000, cancel=threading.Event()))
+        assert memory.equal(expected), "the transferred state is corrupted"
+        yield what, f"{memory.nbytes / elapsed_s / 1e9:.2f} GB/s"
     rank.barrier("done", rank.size)
 
 

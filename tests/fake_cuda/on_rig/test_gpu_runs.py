@@ -103,6 +103,7 @@ def test_gpu_check_passes(
     rows = (
         "interface for the state of GPU 3",
         "init of 4 ranks",
+        "first transfer of the state over the communicator",
         "peer dies in a collective",
         "peer dies 0% into an init",
         "reduced during the backward",

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, cast
 
+from lighthouse.common.state_ways import DOWNLOAD
 from lighthouse.history.event import Event
 from lighthouse.history.step_unit import StepUnit
 
@@ -67,8 +68,8 @@ class Measurements:
     unit: StepUnit = field(default_factory=StepUnit)
     state_bytes: int = 0
     """The most that a rank has downloaded."""
-    download_bytes_per_s: float = 0.0
-    """The rate of the longest download."""
+    longest_transfers: dict[str, Event] = field(default_factory=dict[str, Event])
+    """The longest ``fetched`` event of each way that the state has taken."""
     networks: set[str] = field(default_factory=set[str])
     """The interfaces on which the ranks serve their state."""
     memory: Memory = field(default_factory=Memory)
@@ -108,8 +109,7 @@ class Measurements:
             case "built":
                 self._note(Span.BUILD, event.number("seconds"))
             case "fetched":
-                if event.number("seconds") > self.seconds.get(Span.DOWNLOAD, 0.0):
-                    self.download_bytes_per_s = event.integer("size_bytes") / event.number("seconds")
+                self._on_transfer(event)
                 self._note(Span.DOWNLOAD, event.number("seconds"))
                 self.state_bytes = max(self.state_bytes, event.integer("size_bytes"))
             case "saving":
@@ -151,6 +151,12 @@ class Measurements:
             self._note(Span.STALL, max(commit_s - other_steps_s, self.unit.step_s(commit_s)))
         elif group in self._restarted and event.did_its_part:
             self.seconds.setdefault(Span.RETURN, event.time - fault.time)
+
+    def _on_transfer(self, event: Event) -> None:
+        way = event.text("way") or DOWNLOAD
+        longest = self.longest_transfers.get(way)
+        if event.number("seconds") > (longest.number("seconds") if longest else 0.0):
+            self.longest_transfers[way] = event
 
     def _on_program(self, parts: Mapping[str, str]) -> None:
         for name in _PACKAGES.split():

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from lighthouse.common.state_ways import COMMUNICATOR, DOWNLOAD, describe_way
 from lighthouse.history.summary import Summary
 from lighthouse.history.summary_text import reservation_lines
 from lighthouse.history.units import duration
@@ -161,8 +162,11 @@ def _cost_rows(measured: Measurements, stock: StockTiming) -> list[tuple[str, ..
         what = f"peak GPU memory, of {_size(ours.device_bytes)}"
         rows.append((what, _size(ours.device_peak_bytes), _size(stock.memory.device_peak_bytes)))
     rows.append(("state that a rank downloads", _size(measured.state_bytes), "-"))
-    if measured.download_bytes_per_s:
-        rows.append(("rate of the longest download", f"{measured.download_bytes_per_s / 1e6:,.1f} MB/s", "-"))
+    for way in (DOWNLOAD, COMMUNICATOR):
+        rate = "not used"
+        if event := measured.longest_transfers.get(way):
+            rate = f"{event.integer('size_bytes') / event.number('seconds') / 1e6:,.1f} MB/s"
+        rows.append((f"rate of the state {describe_way(way, '')}", rate, "-"))
     return rows
 
 
