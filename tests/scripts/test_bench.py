@@ -182,7 +182,7 @@ def test_the_state_bench_runs_from_the_command_line(
     entries = {
         entry["mode"]: entry for entry in json.loads((tmp_path / "state.json").read_text())["transfer"]
     }
-    assert set(entries) == {"ours", "ours_http", "raw", "memcpy"}
+    assert set(entries) == {"ours", "ours_gloo", "ours_http", "raw", "memcpy"}
     assert all(entry["gb_s"] > 0 for entry in entries.values())
 
 

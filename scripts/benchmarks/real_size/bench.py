@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
+from dataclasses import replace
 from statistics import mean
 from typing import Any
 
 from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ROOT, run_worker
-from benchmarks.real_size.models import BUILD_S, DOWNLOAD_GB_S, MODELS, RATES
+from benchmarks.real_size.models import BUILD_S, DOWNLOAD_GB_S, FAKE_GB_S, MICRO_BATCHES, MODELS, RATES
 from benchmarks.rig.bench import ON_RIG
 from torchft_plus.goodput.failures import failures_of
 from torchft_plus.goodput.rounds import Recovery
 from torchft_plus.goodput.scenario import Scenario
 from torchft_plus.goodput.study import run_policy
 
-POLICIES = ("ours", "torchft-tuned", "checkpoint")
 HEARTBEAT_S = 5
 SEEDS = 20
 
@@ -30,8 +30,9 @@ def measure(options: Namespace) -> Result:
 
 
 def _wait_s(run: dict[str, Any]) -> float:
-    """What the survivors' steps during the return took beyond as many normal ones, at real size."""
-    extra_s = sum(run["return_s"]) - len(run["return_s"]) * run["normal_s"]
+    """What the survivors' steps during the return took beyond their own computation, at real size."""
+    later_steps = len(run["return_s"]) - run["steps_to_proof"]
+    extra_s = sum(run["return_s"]) - run["steps_to_proof"] * run["absent_s"] - later_steps * run["normal_s"]
     return max(0.0, extra_s) * MODELS[run["model"]].speed
 
 
@@ -46,15 +47,25 @@ def _goodput(run: dict[str, Any]) -> dict[str, float]:
         reconfigure_s=BUILD_S,
         apply_share=0.0,
     )
-    death_s = run["kill_s"] * real.speed - BUILD_S
+    top_up_s = run["absent_s"] - run["normal_s"]  # The goodput model adds it for a constant batch.
+    death_s = (run["kill_s"] - top_up_s) * real.speed - BUILD_S
     join_s = _wait_s(run) + (1 - scenario.reduce_share) * real.step_s - BUILD_S
     recovery = Recovery((death_s,), (death_s + HEARTBEAT_S,), (join_s,))
+    ours = scenario
+    if run["way"] == "communicator":
+        ours = replace(scenario, bandwidth_gbps=8 * FAKE_GB_S["network"])
+    columns = {
+        "ours, constant batch": ("ours", replace(ours, batch="constant", micro_batches=MICRO_BATCHES)),
+        "ours, elastic batch": ("ours", ours),
+        "torchft-tuned": ("torchft-tuned", scenario),
+        "checkpoint": ("checkpoint", scenario),
+    }
     return {
-        policy: mean(
-            run_policy(policy, scenario, failures_of(scenario, seed), recovery, seed).goodput
+        title: mean(
+            run_policy(policy, one, failures_of(scenario, seed), recovery, seed).goodput
             for seed in range(SEEDS)
         )
-        for policy in POLICIES
+        for title, (policy, one) in columns.items()
     }
 
 
@@ -68,6 +79,7 @@ def tables(result: Result) -> list[Table]:
                 "model of": real.title,
                 "normal step, s": f"{run['normal_s'] * real.speed:.1f}",
                 "kill to next commit, s": f"{run['kill_s'] * real.speed:.1f}",
+                "way of the state": run["way"],
                 "longest step of the return / normal": f"{max(run['return_s']) / run['normal_s']:.2f}",
                 "wait during the return, s": f"{_wait_s(run):.1f}",
                 "wait / download": f"{_wait_s(run) / real.download_s:.2f}",
@@ -90,8 +102,9 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    "Every figure is a model. Four groups of one rank train 4 MiB of parameters with AdamW, and computation is a sleep. "
-    "Rates and memory are scaled by the same factor as the parameters, and the 70B models run five times as fast as real time.",
+    "Every figure is a model. Four groups of one rank train 4 MiB of parameters with AdamW and a constant batch. "
+    "Computation is a sleep. Rates and memory are scaled by the same factor as the parameters, "
+    "and the 70B models run five times as fast as real time.",
     "Staging buffers are scaled less than the state, which overstates pinning. With three donors each keeps two thirds of the "
     "state, whereas 15 would keep less. The fake's own CPU time is part of every step, and its kernels run at the CPU's speed.",
     "The goodput of the other two policies comes from their assumptions in the goodput model, not from a scale model.",

@@ -7,9 +7,16 @@ from dataclasses import dataclass
 LAYERS, WIDTH = 16, 256
 GRADIENT_BYTES = 4 * LAYERS * WIDTH**2
 """Of the scale model. Its state, with AdamW, is three times as large."""
-FIXED_BYTES = {"PIECE_BYTES": 64 << 10, "RING_BUFFER_BYTES": 64 << 10, "_ACCELERATOR_BATCH_BYTES": 1 << 20}
+FIXED_BYTES = {
+    "PIECE_BYTES": 64 << 10,
+    "RING_BUFFER_BYTES": 64 << 10,
+    "_ACCELERATOR_BATCH_BYTES": 1 << 20,
+    "_ROUND_BYTES": 4 << 20,
+}
 """The library's constants, at a 64th of their size. Smaller ones would make Python the bottleneck."""
 GROUPS = "abcd"
+MICRO_BATCHES = 3
+"""Of each group. While one is away the busiest computes one more, among four groups as among 16."""
 BUILD_S = 2.0
 CATCH_UP_GB = 64
 DOWNLOAD_GB_S = 2.4

@@ -13,6 +13,7 @@ from pathlib import Path
 import torch
 
 import torchft_plus as ft
+from torchft_plus.communicators.nccl.communicator import NcclCommunicator
 from torchft_plus.state.model import staging
 from torchft_plus.state.transport.pieces import HttpChannel
 
@@ -59,6 +60,20 @@ def limit_download(bytes_per_s: int, fake: Fake) -> None:
     HttpChannel.receive = slow_receive
 
 
+def limit_receiver(bytes_per_s: int, fake: Fake) -> None:
+    """Make all senders share the receiver's link, and count their bytes. The fake CUDA charges only each sender's."""
+    exchange = NcclCommunicator.exchange
+
+    def slow_exchange(communicator, sends, receives) -> None:
+        began_s = time.monotonic()
+        exchange(communicator, sends, receives)
+        size_bytes = sum(tensor.nbytes for tensor, _ in receives if tensor.dtype == torch.uint8)
+        fake["downloaded_bytes"] += size_bytes
+        time.sleep(max(0.0, began_s + size_bytes / bytes_per_s - time.monotonic()))
+
+    NcclCommunicator.exchange = slow_exchange
+
+
 def main() -> None:
     gc.freeze()
     real, fake = models.MODELS[os.environ["TRAINER_MODEL"]], Fake()
@@ -68,6 +83,7 @@ def main() -> None:
     # The fake's memory is not limited, because the allocator's blocks and the digests' buffers cannot be scaled.
     torch.cuda.mem_get_info = lambda device=None: (real.scaled_bytes(real.room_gb), 0)
     limit_download(real.scaled_rate(models.DOWNLOAD_GB_S), fake)
+    limit_receiver(real.scaled_rate(models.FAKE_GB_S["network"]), fake)
     limit_ring(real.scaled_rate(models.NEW_PAGES_GB_S))
     torch.cuda.set_device(models.GROUPS.index(os.environ["REPLICA_ID"]))
     torch.manual_seed(0)
@@ -81,16 +97,30 @@ def main() -> None:
         catch_up_max_mb=real.scaled_bytes(models.CATCH_UP_GB) >> 20,
         build_ahead=True,
     )
-    optimizer = ft.Optimizer(manager, torch.optim.AdamW(model.parameters(), fused=True))
-    model = ft.DistributedDataParallel(manager, model)
-    torch.manual_seed(os.getpid())
-    while True:
-        optimizer.zero_grad()
-        loss = model(torch.randn(2, models.WIDTH, device="cuda")).sum()
-        if manager.is_participating():  # A TorchTitan joiner skips the computation.
-            time.sleep(real.step_s / real.speed)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    manager.state.register_module("model", model)
+    manager.state.register_optimizer("optimizer", optimizer)
+
+    def load(shard: int, position: int) -> torch.Tensor:
+        generator = torch.Generator().manual_seed(1_000_003 * shard + position)
+        return torch.randn(2, models.WIDTH, generator=generator)
+
+    def backward(rows: torch.Tensor, tokens: float) -> torch.Tensor:
+        end_s = time.monotonic() + real.step_s / real.speed / models.MICRO_BATCHES
+        loss = model(rows.cuda()).sum() / tokens
+        time.sleep(max(0.0, end_s - time.monotonic()))
         loss.backward()
-        optimizer.step()
+        return loss
+
+    shards = len(models.GROUPS) * models.MICRO_BATCHES
+    batch = ft.ConstantBatch(
+        manager, model, shards, load=load, count=lambda all_: sum(map(len, all_)), backward=backward
+    )
+    while True:
+        plan = manager.start_step()
+        optimizer.zero_grad()
+        if batch.run(plan).applied:
+            manager.record_or_step([optimizer], optimizer.step)
         manager.events.emit("fake", downloaded_bytes=fake["downloaded_bytes"])
 
 

@@ -33,24 +33,29 @@ def kill_and_return(folder: Path, model: str) -> dict[str, object]:
             cluster.start(group)
         cluster.until_step("a", 5, 120)
         killed = cluster.kill("c")
-        cluster.until_step("a", cluster.step("a") + 2)
+        cluster.until_step("a", cluster.step("a") + 3)
         cluster.start("c")
         returned = cluster.started_at["c"]
         in_sync = cluster.until_event("c", "in_sync", 180, after=returned)
-        cluster.until_step("a", in_sync["step"] + 5)
+        cluster.until_step("a", in_sync["step"] + 7)
         cluster.assert_no_step_lost("a")
         commits = cluster.events("a", "commit")
         gaps = [(after, after["time"] - before["time"]) for before, after in pairwise(commits)]
-        last = in_sync["step"] + 2  # The replayed state is checked in these steps.
+        short = [one for one in commits if one["contributors"] < len(GROUPS) and one["time"] > killed]
+        proof = short[-1]["step"] + 1
+        last = max(proof, in_sync["step"] + 2)  # The returned state is checked in these steps.
+        fetched = cluster.events("c", "fetched")[-1]
         return {
             "model": model,
             "normal_s": median(gap for one, gap in gaps if 2 < one["step"] <= 5 or one["step"] > last),
-            "kill_s": next(
-                one["time"] for one in commits if one["contributors"] < len(GROUPS) and one["time"] > killed
-            )
-            - killed,
+            "absent_s": median(
+                gap for one, gap in gaps if one["step"] > short[0]["step"] and one["time"] < returned
+            ),
+            "kill_s": short[0]["time"] - killed,
+            "steps_to_proof": sum(one["time"] > returned and one["step"] <= proof for one in commits),
             "return_s": [gap for one, gap in gaps if one["time"] > returned and one["step"] <= last],
-            "state_bytes": cluster.events("c", "fetched")[-1]["size_bytes"],
+            "state_bytes": fetched["size_bytes"],
+            "way": fetched["way"],
             "downloaded_bytes": cluster.events("c", "fake")[-1]["downloaded_bytes"],
         }
 

@@ -17,9 +17,10 @@ from benchmarks.harness.machine import OtherLoad
 from benchmarks.harness.stage import Stage
 
 MB = 1 << 20
-MODES = {"torchft_plus": ("ours", "ours_http", "raw", "memcpy"), "torchft": ("pg", "http")}
+MODES = {"torchft_plus": ("ours", "ours_gloo", "ours_http", "raw", "memcpy"), "torchft": ("pg", "http")}
 TITLES = {
     "ours": "torchft_plus",
+    "ours_gloo": "torchft_plus over the communicator",
     "ours_http": "torchft_plus HTTPTransport",
     "pg": "torchft PGTransport, in place",
     "http": "torchft HTTPTransport (default)",

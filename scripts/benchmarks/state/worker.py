@@ -10,9 +10,11 @@ import ctypes
 import importlib
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,6 +25,8 @@ from benchmarks.state.memory import PeakMemory
 
 TENSOR_BYTES = 4 << 20
 DEADLINE = timedelta(seconds=120)
+_GROUPS: list[Any] = []
+"""A process group retires its communicator when it is dropped."""
 
 
 def make_state(size_bytes: int, filled: bool) -> dict[str, torch.Tensor]:
@@ -57,9 +61,11 @@ class Donor:
         self._offers: dict[str, Callable[[int], str]] = {}
         if options["system"] == "torchft_plus":
             self._server = plus_server(self._state)
+            self._link = plus_communicator(0, options["store"])
             self._raw = socket.create_server(("127.0.0.1", 0))
             self._offers = {
                 "ours": self._offer_ours,
+                "ours_gloo": partial(self._offer_ours, readers=0),
                 "ours_http": self._offer_http,
                 "raw": self._offer_raw,
                 "memcpy": lambda _: "",
@@ -76,6 +82,9 @@ class Donor:
         """The donor's side of a transfer, for transports that block its thread."""
         if mode == "pg":
             self._pg.send_checkpoint([1], step, self._state, DEADLINE)
+        elif mode == "ours_gloo":
+            send = importlib.import_module("torchft_plus.state.donor.send")
+            send.send_state(self._server, plus_head(step), self._link, [1])
         elif mode == "raw":
             connection, _ = self._raw.accept()
             with connection:
@@ -88,11 +97,10 @@ class Donor:
         if mode in ("http", "ours_http"):
             self._http.disallow_checkpoint()
 
-    def _offer_ours(self, step: int) -> str:
-        messages = importlib.import_module("lighthouse.common.messages")
-        head = messages.Head(step, 1)
+    def _offer_ours(self, step: int, readers: int = 1) -> str:
+        head = plus_head(step)
         self._server.before_update()
-        self._server.pin(head, 1)
+        self._server.pin(head, readers)
         self._server.publish(head)
         return self._server.address
 
@@ -112,11 +120,13 @@ class Receiver:
         self._http = http_transport(options["system"])
         if options["system"] == "torchft_plus":
             self._registry = plus_registry(self._state)
+            self._link = plus_communicator(1, options["store"])
             self._source = list(make_state(options["size_bytes"], filled=True).values())
         else:
             self._pg = torchft_transport(1, options["store"], self._state)
         self._modes: dict[str, Callable[[int, str], Any]] = {
             "ours": self._ours,
+            "ours_gloo": self._ours_gloo,
             "ours_http": self._receive_http,
             "raw": self._receive_raw,
             "memcpy": self._memcpy,
@@ -139,8 +149,14 @@ class Receiver:
 
     def _ours(self, step: int, offer: str) -> None:
         state = importlib.import_module("torchft_plus.state")
-        messages = importlib.import_module("lighthouse.common.messages")
-        report = state.fetch_state(self._registry, messages.Head(step, 1), [offer], _hashes_once=True)
+        self._apply(state.fetch_state(self._registry, plus_head(step), [offer], _hashes_once=True))
+
+    def _ours_gloo(self, step: int, offer: str) -> None:
+        receive = importlib.import_module("torchft_plus.state.joiner.receive").receive_state
+        options = {"transfer_stall_ms": 60_000, "cancel": threading.Event()}
+        self._apply(receive(self._registry, plus_head(step), {offer: 0}, lambda: self._link, **options))
+
+    def _apply(self, report: Any) -> None:
         self._registry.apply_values(report.plan.manifest.values)
         self._registry.apply_tensors(report.plan)
 
@@ -170,6 +186,19 @@ def plus_registry(state: dict[str, torch.Tensor]) -> Any:
     registry = importlib.import_module("torchft_plus.state").StateRegistry()
     registry.register_tensors("state", lambda: state)
     return registry
+
+
+def plus_head(step: int) -> Any:
+    """Our name of a version."""
+    return importlib.import_module("lighthouse.common.messages").Head(step, 1)
+
+
+def plus_communicator(rank: int, store: str) -> Any:
+    """Our gloo communicator between the donor and the receiver."""
+    group = importlib.import_module("torchft_plus").ProcessGroupGloo(timeout=DEADLINE)
+    group.configure(store, f"replica_{rank}", rank, 2)
+    _GROUPS.append(group)
+    return group.communicator
 
 
 def plus_server(state: dict[str, torch.Tensor]) -> Any:
