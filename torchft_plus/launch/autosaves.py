@@ -1,4 +1,7 @@
-"""Removes a run's autosaves when it has ended. Without a launcher, the ranks do that."""
+"""Tells before a run whether its autosave would be refused, and removes the autosaves when the run has ended.
+
+Without a launcher, the ranks remove them.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +9,61 @@ import os
 import re
 import threading
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 from lighthouse.common import ownership
 from lighthouse.history.event import Event
-from torchft_plus.config import RunFile
+from lighthouse.history.programs import some
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.config.autosave_location import expand_autosave
+from torchft_plus.config.paths import Expander
 from torchft_plus.config.urls import local_path, without_password
-from torchft_plus.process.autosave_layout import OWNER, RECORD, SUBFOLDER, parse
+from torchft_plus.launch.updates.program import entry_point
+from torchft_plus.manager.job.autosaves.identity import (
+    SCRIPT,
+    TO_CONTINUE,
+    changes_between,
+    identity_of,
+    parse_identity,
+)
+from torchft_plus.manager.job.autosaves.named_files import named_files
+from torchft_plus.process.autosave_layout import OWNER, RECORD, SUBFOLDER, SUSPECT, parse
 
 _STEP = re.compile(r"step-([0-9]+)-[0-9]+")
+
+
+def preview(run: RunFile) -> list[str]:
+    """Compare a run with its named autosave as far as that needs no script, and return warnings.
+
+    Args:
+        run: with its paths expanded by ``run_paths.for_launcher``.
+
+    Raises:
+        ConfigError: the ranks would refuse the autosave.
+    """
+    if not run.fault_tolerance.names_autosave:
+        return []
+    location = expand_autosave(run.fault_tolerance.autosave, Expander({}), "fault_tolerance.autosave")
+    name = without_password(location)
+    found: list[tuple[str, list[str]]] = []
+
+    def read() -> None:
+        try:
+            found.append(_Folder(location).objections(run))
+        except Exception as error:  # noqa: BLE001 - the libraries behind fsspec have their own exceptions
+            found.append(
+                ("", [f"the run cannot start unless its hosts can read the autosave in {name}: {error}"])
+            )
+
+    thread = threading.Thread(target=read, name="autosave reader", daemon=True)
+    thread.start()
+    thread.join(run.fault_tolerance.timeout_ms / 1000)
+    refusal, warnings = found[0] if found else ("", [f"the autosave folder {name} does not answer"])
+    if refusal and not run.fault_tolerance.lighthouse:
+        raise ConfigError(f"{refusal}.")
+    # Groups that already train on that Lighthouse would give this run their state.
+    return [refusal] if refusal else warnings
 
 
 def clean_up(run: RunFile, announced: Iterable[Event], has_succeeded: bool) -> list[str]:
@@ -61,6 +110,42 @@ class _Folder:
         self._files = opened[0]
         self._root: str = self._local or opened[1].rstrip("/")
         self._own = f"{self._root}/{SUBFOLDER}"
+
+    def objections(self, run: RunFile) -> tuple[str, list[str]]:
+        """Return why the ranks are sure to refuse this folder, if they are, and why they might."""
+        place = f"{self._name}/{SUBFOLDER}"
+        if self._files.exists(f"{self._own}/{SUSPECT}"):
+            return (
+                f"the states in {place} may be bad: remove the steps that you do not trust, and then {SUSPECT}",
+                [],
+            )
+        record = self._read(RECORD)
+        environment = {**os.environ, **run.launch.env}
+        action = run.fault_tolerance.on_program_change or environment.get("TORCHFT_PLUS_ON_PROGRAM_CHANGE")
+        chain = environment.get("TORCHFT_PLUS_CHAIN")
+        is_own_chain = bool(chain) and record.get("launch") == chain
+        command = run.launch.command
+        if not record or not command or action == "warn" or is_own_chain:
+            return "", []
+        kind, start = entry_point(command)
+        if kind == "unknown" or not os.path.basename(command[0]).startswith("python"):
+            return "", []  # A wrapper may give the script any arguments.
+        old = parse_identity(record["identity"])
+        new = identity_of(command[start:], os.getcwd(), environment, named_files(command[start:]))
+        then, now = old.options or {}, new.options or {}
+        if kind == "module":  # Its ranks have recorded the name of its file.
+            now[SCRIPT] = then.get(SCRIPT, "")
+        changes = changes_between(old, new)
+        # A script may add to its own arguments or remove some, so only other values are certain.
+        certain = changes_between(
+            old, replace(new, options=then | {name: now[name] for name in then.keys() & now})
+        )
+        remedy = f"To continue from it, {TO_CONTINUE}. To start over, name another autosave folder, or remove {place}"
+        if certain.numbers:
+            return f"the autosave is of another job: it differs in {some(certain.numbers)}. {remedy}", []
+        if doubts := [*changes.numbers, *changes.values, *changes.paths, *changes.flags]:
+            return "", [f"the autosave may be refused, since the command differs in {some(doubts)}. {remedy}"]
+        return "", []
 
     def after_success(self, events: list[Event]) -> list[str]:
         """Remove the autosaves, unless a run of another epoch has taken the folder."""

@@ -19,6 +19,8 @@ from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.chaos import event_kinds
 from torchft_plus.config.run_file import NO_FILE
 from torchft_plus.device.environment import VISIBLE, slice_devices
+from torchft_plus.launch import autosaves
+from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.launch.updates import versions
 from torchft_plus.launch.updates.program import entry_point, option_without_path
 
@@ -39,7 +41,8 @@ def check(
 
     Args:
         run: the run file, with its paths expanded by ``run_paths.for_launcher``.
-        thorough: include the checks that import torch and torchtitan, which takes seconds. ``run`` leaves them to the ranks.
+        thorough: include the checks that read the autosave, or import torch and torchtitan, which takes seconds. ``run``
+            leaves them to the ranks.
         require_files: with False, a cluster run's missing tokenizer or dataset is only a warning, since this machine may
             not be part of the cluster.
         on_config: gets TorchTitan's completed config, if the run has one.
@@ -66,6 +69,8 @@ def check(
             warnings.append(f"the run cannot start unless its hosts have what this machine lacks: {error}")
         _check_options(run)
         warnings += _missing_script(run) + _check_events(run)
+        if thorough:
+            warnings += autosaves.preview(run)
         if run.launch.is_local:
             _check_visible_devices(run)
             warnings += _shared_gpus(run)
@@ -106,7 +111,7 @@ def check(
 
 def check_for_elsewhere(run: RunFile) -> None:
     """Check a run that is about to wait in a queue, without its files, and print its warnings. Raises ConfigError."""
-    warnings = [*run.warnings, *_check_events(run)]
+    warnings = [*run.warnings, *_check_events(run), *_autosave_here(run)]
     if run.launch.runs_titan and find_spec("torchtitan") is None:
         warnings.append("TorchTitan's tables are not checked, since it is not installed here")
     elif run.launch.runs_titan:
@@ -114,6 +119,18 @@ def check_for_elsewhere(run: RunFile) -> None:
 
         check_run(run, warnings, thorough=True, elsewhere=True)
     _warn(warnings)
+
+
+def _autosave_here(run: RunFile) -> list[str]:
+    """Only warn, because the job may get other variables and files than this process has."""
+    try:
+        expanded = for_launcher(run, os.environ)
+    except ConfigError:
+        return []
+    try:
+        return autosaves.preview(expanded)
+    except ConfigError as error:
+        return [str(error)]
 
 
 def _warn(warnings: list[str]) -> None:

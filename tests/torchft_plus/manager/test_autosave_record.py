@@ -17,15 +17,16 @@ from torchft_plus.manager.job.autosaves.evidence import (
     Start,
     compare_results,
     compare_starts,
+    compare_with_loaded,
 )
 from torchft_plus.manager.job.autosaves.identity import changes_between, identity_of
 from torchft_plus.manager.job.saves.folder import RankFolder
 
-COMMAND = ["/a/train.py", "--hub_token", "secret", "--epochs=3"]
+COMMAND = ["/a/train.py", "--hub_token", "secret", "--clip=3"]
 
 
 def identity(argv=COMMAND, **program):
-    return identity_of(argv, "/a", program, {})
+    return replace(identity_of(argv, "/a", {"SEED": "secret"}, {}), program=program)
 
 
 @pytest.mark.parametrize(
@@ -33,11 +34,11 @@ def identity(argv=COMMAND, **program):
     [
         (identity(["/b/train.py", "--local_rank", "1", *COMMAND[1:], "--launch.folder=x"]), "", None),
         (identity([*COMMAND, "--output_dir", "out", "hydra.run.dir=x"], **{"train.py": "2"}), "", None),
-        (identity([*COMMAND[:3], "--epochs=4"]), "--epochs", Answer.SAME),
+        (identity([*COMMAND[:3], "--clip=4"]), "--clip", Answer.SAME),
         (identity([*COMMAND[:2], "other", COMMAND[3]]), "--hub_token", Answer.UNCLEAR),
         (identity(**{"sft.yaml": "2"}), "sft.yaml", Answer.SAME),
         (identity([*COMMAND, "--dropout"]), "--dropout", Answer.UNTESTED),
-        (identity(COMMAND[:3]), "--epochs", Answer.SAME),
+        (identity(COMMAND[:3]), "--clip", Answer.SAME),
         (identity([*COMMAND, "--log_lr", "-3"]), "--log_lr", Answer.SAME),
         (identity([*COMMAND, "--tokens=2000000000"]), "--tokens", Answer.SAME),
         (identity([*COMMAND, "--config", "b.yaml"]), "--config", Answer.SAME),
@@ -66,6 +67,20 @@ def test_another_pretrained_model_is_told_from_weights_without_a_seed():
     assert answer([drawn() for _ in base]) is Answer.UNCLEAR
     assert answer([drawn() for _ in base], Seeding.USED) is Answer.DIFFERENT
     assert answer([*base[:3], drawn()], Seeding.USED) is Answer.UNCLEAR
+
+    def explained(weights, trained, frozen=()):
+        starts = (Start("a", 0, Seeding.USED, values) for values in (base, weights))
+        finding = compare_with_loaded(*starts, trained[::-1], frozen)
+        return finding and finding.answer
+
+    early = [drawn(values, 0.03) for values in base]
+    middle = [drawn(values, 0.1) for values in early]
+    late = [drawn(values, 0.1) for values in middle]
+    other = [drawn(values, 0.03) for values in base]
+    assert explained(middle, late) is Answer.SAME
+    assert explained(early, late) is Answer.UNCLEAR
+    assert explained(other, late) is None
+    assert explained(other, [], frozen=other) is None
 
 
 @pytest.mark.parametrize(

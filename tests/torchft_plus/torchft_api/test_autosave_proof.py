@@ -1,12 +1,17 @@
 """A named autosave resumes its own job, and no other. The oracle is the same job without an interruption."""
 
 import contextlib
+import functools
 import itertools
+import json
+import math
 import os
 import random
+import shutil
 import signal
 import threading
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -16,10 +21,14 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from torchft_plus import GracefulExit, SettingsError, prepare
+from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.launch.check import check, check_for_elsewhere
 from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.services import job_of
 
 STEPS = 8
+RECORD = Path("saves/torchft-plus-autosave/job.json")
+WARN = {"TORCHFT_PLUS_ON_PROGRAM_CHANGE": "warn"}
 
 
 @pytest.fixture(autouse=True)
@@ -34,14 +43,14 @@ def project(tmp_path, monkeypatch):
 
 class Rows(Dataset):
     def __init__(self, job):
-        self.job = job
+        self.job = replace(job, rates=[])  # That list would be a change to the data.
 
     def __len__(self):
         return 32
 
     def __getitem__(self, index):
         row = torch.arange(16.0).mul(index + 1).sin() + self.job.data_noise * random.SystemRandom().random()
-        return row, self.job.label * row[1:2], os.path.abspath(f"{index}.png")
+        return row, self.job.label * row[1:2], os.path.abspath(f"{index}.png"), index + self.job.first_id
 
 
 @dataclass(frozen=True)
@@ -56,6 +65,15 @@ class Job:
     data_noise: float = 0.0
     flat: bool = False
     arguments: str = "--clip 1"
+    variables: dict = field(default_factory=dict)
+    files: dict = field(default_factory=dict)
+    first_id: int = 0
+    torch_version: str = torch.__version__
+    loads_own_weights: bool = False
+    rate: float = 0.01
+    schedule: object = None
+    rates: list = field(default_factory=list)
+    """Gets the rate of each update."""
 
     def build(self):
         torch.seed()
@@ -66,12 +84,25 @@ class Job:
             parameter.data *= self.gain
         if self.seed is not None and self.seeds_late:
             torch.manual_seed(self.seed)
+        if self.loads_own_weights and os.path.exists("latest.pt"):
+            net.load_state_dict(torch.load("latest.pt"))
         return net
+
+    @contextlib.contextmanager
+    def launched(self):
+        for name, text in self.files.items():
+            Path(name).write_text(text)
+        with (
+            mock.patch("sys.argv", ["train.py", *self.arguments.split()]),
+            mock.patch.dict(os.environ, self.variables),
+            mock.patch("torch.__version__", type(torch.__version__)(self.torch_version)),
+        ):
+            yield
 
     def run(self, ending="", steps=STEPS):
         """Return the weights, the number of forwards and the reservations. ``ending`` is "leave" or "crash"."""
         reservations, forwards, committed = [], 0, []
-        with mock.patch("sys.argv", ["train.py", *self.arguments.split()]), lone_manager() as manager:
+        with self.launched(), lone_manager() as manager:
             job_of(manager).listeners.append(lambda _, fields: reservations.append(fields.get("reservation")))
             net = self.build()
             layout = (
@@ -79,13 +110,18 @@ class Job:
                 if self.flat
                 else {"batch": "constant", "virtual_groups": 2, "accumulate": 2}
             )
-            parts = net, torch.optim.AdamW(net.parameters(), 0.01), DataLoader(Rows(self), 4, shuffle=True)
+            parts = (
+                net,
+                torch.optim.AdamW(net.parameters(), self.rate),
+                DataLoader(Rows(self), 4, shuffle=True),
+            )
+            scheduler = self.schedule and self.schedule(parts[1])
             model, optimizer, loader = prepare(manager, *parts, **layout)
             flat = ([batch] for _ in loader.epochs(1000) for batch in loader)
             with contextlib.suppress(GracefulExit):
                 for step in flat if self.flat else loader.steps(1000):
                     optimizer.zero_grad()
-                    for rows, targets, _ in step:
+                    for rows, targets, *_ in step:
                         forwards += 1
                         with torch.autocast("cpu", enabled=self.bf16):
                             output = model(rows)
@@ -94,7 +130,12 @@ class Job:
                         )
                         warm_up = manager.current_step() + 1
                         (warm_up * noise * (output - self.scale * targets).square()).mean().backward()
+                    self.rates.append(optimizer.param_groups[0]["lr"])
                     optimizer.step()
+                    if scheduler:
+                        scheduler.step()
+                    if self.loads_own_weights and len(committed) == 0:
+                        torch.save(net.state_dict(), "latest.pt")
                     committed.append({name: value.clone() for name, value in net.state_dict().items()})
                     if len(committed) == 1 and ending == "leave":
                         manager._on_sigterm(signal.SIGTERM, None)
@@ -125,37 +166,242 @@ def test_the_same_job_resumes_with_a_new_flag_and_computes_no_batch_twice(ending
     )
 
 
+def options(first, second, **both):
+    return Job(arguments=first, **both), Job(arguments=second, **both)
+
+
+def in_file(name, first, second, seeds=(0, 0)):
+    return [
+        Job(seed, arguments=f"--config {name}", files={name: text})
+        for seed, text in zip(seeds, (first, second), strict=True)
+    ]
+
+
+def seeds(first, second, seed=1):
+    return Job(variables=first), Job(seed, variables=second)
+
+
+def cosine(steps):
+    return lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+
+
+def warm_up_and_cosine(steps):
+    def build(optimizer):
+        parts = [torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=1), cosine(steps)(optimizer)]
+        return torch.optim.lr_scheduler.SequentialLR(optimizer, parts, [1])
+
+    return build
+
+
+IN_JOB = {"SLURM_JOB_ID": "8101"}
+REQUEUED = IN_JOB | {"SLURM_RESTART_COUNT": "1"}
+NOISY = {"seed": None, "bf16": True, "kernel_noise": 1e-3}
+SAME = "same"
+"""The job gets the undisturbed model, and no reservation that concerns it."""
+CONTINUES = "continues"
+REFUSED = "refused"
+# Each row has the two launches, the outcome, and a part of the reservation or the refusal.
+CHANGES = {
+    "nothing": (Job(), Job(), SAME, ""),
+    "output folder": (*options("--output_dir a", "--output_dir b"), SAME, ""),
+    "job id": (*options("--slurm_id 8101", "--slurm_id 8102"), SAME, ""),
+    "checkpoint interval": (*options("--checkpoint_every 500", "--checkpoint_every 100"), SAME, ""),
+    "interval in a file": (
+        *in_file("a.toml", "checkpoint.interval = 5", "checkpoint.interval = 9"),
+        SAME,
+        "",
+    ),
+    "comment": (*in_file("a.yaml", "clip: 1\nb: x", "b: x\nclip: 1.0  # works well"), SAME, ""),
+    "own weights": (Job(loads_own_weights=True), Job(loads_own_weights=True), SAME, ""),
+    "next task of a chained array": (
+        *seeds({"SLURM_ARRAY_TASK_ID": "1"}, {"SLURM_ARRAY_TASK_ID": "2"}, 0),
+        SAME,
+        "",
+    ),
+    "time limit": (*options("--max_minutes 230", "--max_minutes 110"), CONTINUES, "change in --max_minutes"),
+    "more steps": (*options("--max-steps 8", "--max-steps 9"), CONTINUES, "change in --max-steps"),
+    "more epochs in a file": (
+        *in_file("a.yaml", "trainer: {max_epochs: 1}", "trainer: {max_epochs: 2}"),
+        CONTINUES,
+        "max_epochs",
+    ),
+    "moved data": (*options("--data s/1", "--data s/2"), CONTINUES, "change in --data"),
+    "moved data, flat loop": (*options("--data s/1", "--data s/2", flat=True), CONTINUES, "change in --data"),
+    "moved data in a file": (*in_file("a.yaml", "data: /s/1", "data: /s/2"), CONTINUES, "data in a.yaml"),
+    "rounding": (Job(), Job(label=1.0001), CONTINUES, "rounding may explain"),
+    "new torch": (Job(), Job(label=1.000001, torch_version="9.0"), CONTINUES, "not proven"),
+    "drawn seed": (*seeds({}, {}, 7311), CONTINUES, "may have drawn"),
+    "drawn seed, new job": (
+        *seeds(IN_JOB, {"SLURM_JOB_ID": "8102", "SHLVL": "7"}),
+        CONTINUES,
+        "may have drawn",
+    ),
+    "drawn seed, Lightning": (
+        *seeds({"PL_GLOBAL_SEED": "0"}, {"PL_GLOBAL_SEED": "1"}),
+        CONTINUES,
+        "may have drawn",
+    ),
+    "seed counts restarts": (
+        *seeds({"SLURM_RESTART_COUNT": "0"}, {"SLURM_RESTART_COUNT": "1"}),
+        CONTINUES,
+        "may have drawn",
+    ),
+    "requeue draws a variable": (
+        *seeds(IN_JOB | {"SEED": "0"}, REQUEUED | {"SEED": "1"}),
+        CONTINUES,
+        "may have drawn",
+    ),
+    "requeue draws a flag": (
+        Job(arguments="--seed 0", variables=IN_JOB),
+        Job(1, arguments="--seed 1", variables=REQUEUED),
+        CONTINUES,
+        "change in --seed",
+    ),
+    "seed by flag": (Job(arguments="--seed 0"), Job(1, arguments="--seed 1"), REFUSED, "--seed"),
+    "seed by YAML": (*in_file("a.yaml", "seed: 0", "seed: 1", (0, 1)), REFUSED, "seed in a.yaml"),
+    "seed by JSON": (*in_file("a.json", '{"seed": 0}', '{"seed": 1}', (0, 1)), REFUSED, "file of --config"),
+    "seed by variable": (*seeds({}, {"SEED": "1"}), REFUSED, "the seed is 1 instead of 0"),
+    "seed by any variable": (*seeds({"REP": "4"}, {"REP": "5"}), REFUSED, "change in REP"),
+    "seed by array": (
+        *seeds({"SLURM_ARRAY_TASK_ID": "0"}, {"SLURM_ARRAY_TASK_ID": "1"}, 1000),
+        REFUSED,
+        "ARRAY_TASK_ID",
+    ),
+    "seeds in one allocation": (
+        *seeds(IN_JOB | {"SEED": "0"}, IN_JOB | {"SEED": "1"}),
+        REFUSED,
+        "change in SEED",
+    ),
+    "other weights": (Job(), Job(gain=1.1), REFUSED, "the initial weights differ"),
+    "other targets": (Job(), Job(label=1.02, torch_version="9.0"), REFUSED, "other data"),
+    "other integers": (Job(flat=True), Job(flat=True, first_id=1), REFUSED, "other data"),
+    "other data in a requeue": (
+        Job(variables=IN_JOB),
+        Job(label=-1.0, variables=REQUEUED),
+        REFUSED,
+        "other data",
+    ),
+    "other data set": (
+        Job(flat=True, arguments="--data s/1"),
+        Job(flat=True, arguments="--data s/2", label=-1.0),
+        REFUSED,
+        "other data",
+    ),
+    "other loss": (Job(), Job(scale=1.01), REFUSED, "another gradient"),
+    "other loss, with noise": (Job(**NOISY), Job(scale=-1.0, **NOISY), REFUSED, "another gradient"),
+    "other number": (*options("--clip 1", "--clip 2"), REFUSED, "differs in --clip"),
+    "other warm-up": (*options("--warmup-steps 1", "--warmup-steps 2"), REFUSED, "differs in --warmup-steps"),
+    "other text in a file": (
+        *in_file("a.yaml", "run: {decay: cos}", "run: {decay: exp}"),
+        REFUSED,
+        "run.decay in a.yaml",
+    ),
+    "new flag, flat loop": (*options("", "--mixup", flat=True), REFUSED, "differs in --mixup"),
+    "lower rate": (Job(), Job(rate=0.005), REFUSED, "lr of the optimizer"),
+    "longer schedule": (Job(schedule=cosine(8)), Job(schedule=cosine(20)), REFUSED, "T_max"),
+}
+
+
+@functools.cache
+def undisturbed():
+    return Job(variables={"TORCHFT_PLUS_AUTOSAVE": "off"}).run()[0]
+
+
+@pytest.fixture(scope="module")
+def crash(tmp_path_factory):
+    """Leave the files of a job that has crashed after its autosave of step 2. Equal jobs run only once."""
+    folders = {}
+
+    def leave_files(job):
+        if (key := repr(replace(job, rates=[]))) in folders:
+            shutil.copytree(folders[key], ".", dirs_exist_ok=True)
+        else:
+            job.run("crash")
+            folders[key] = shutil.copytree(".", tmp_path_factory.mktemp("crashed"), dirs_exist_ok=True)
+
+    return leave_files
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_change_between_two_launches(name, crash):
+    first, second, outcome, text = CHANGES[name]
+    crash(first)
+    if outcome == REFUSED:
+        remedies = "TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn.*remove saves/torchft-plus-autosave"
+        with pytest.raises(SettingsError, match=f"{text}.*{remedies}"):
+            second.run()
+        second = replace(second, variables=second.variables | WARN)
+    weights, _, reservations = second.run(steps=STEPS if outcome == SAME else 0)
+    assert reservations[-1].startswith("the job resumed by itself from step 2")
+    assert any(text in one for one in reservations), reservations
+    assert any("has changed since" in one for one in reservations) == (outcome == REFUSED)
+    if outcome == SAME:
+        assert reservations == ["the job resumed by itself from step 2"]
+        assert weights == undisturbed()
+
+
+@pytest.mark.parametrize("name", ["own weights", "job id", "new torch", "drawn seed", "seed by variable"])
+def test_a_change_after_a_launch_of_the_last_release(name):
+    first, second, outcome, _ = CHANGES[name]
+    first.run("leave")
+    record = json.loads(RECORD.read_text())
+    record["identity"] = {
+        key: record["identity"][key] for key in ("command", "program", "settings", "options")
+    }
+    record["identity"]["options"] |= {"--slurm_id": "number 0"} if name == "job id" else {}
+    del record["new_settings"], record["samples"][0]["batch"]
+    RECORD.write_text(json.dumps(record))
+    with (
+        pytest.raises(SettingsError, match="another job") if outcome == REFUSED else contextlib.nullcontext()
+    ):
+        assert any("resumed by itself" in text for text in second.run(steps=0)[2])
+
+
 @pytest.mark.parametrize(
-    ("ending", "job", "change", "cause"),
+    ("schedule", "factor"),
     [
-        ("leave", Job(), {"seed": 1}, "the seed is 1 instead of 0"),
-        ("leave", Job(), {"gain": 1.01}, "the initial weights differ"),
-        ("leave", Job(), {"label": -1.0}, "other data"),
-        ("leave", Job(), {"scale": 1.01}, "another gradient"),
-        ("crash", Job(seed=None, bf16=True, kernel_noise=1e-3), {"scale": -1.0}, "another gradient"),
-        ("crash", Job(), {"arguments": "--clip 2"}, "differs in --clip"),
-        ("leave", Job(flat=True), {"label": -1.0}, "other data"),
-        ("crash", Job(flat=True), {"arguments": "--clip 1 --mixup"}, "differs in --mixup"),
+        (lambda _: None, lambda _: 1),
+        (cosine, lambda step: (1 + math.cos(math.pi * step / 20)) / 2),
+        (warm_up_and_cosine, lambda step: (1 + math.cos(math.pi * (step - 1) / 20)) / 2),
     ],
 )
-def test_another_job_is_refused(ending, job, change, cause):
-    job.run(ending)
-    with pytest.raises(
-        SettingsError, match=f"{cause}.*on_program_change.*remove saves/torchft-plus-autosave"
-    ):
-        replace(job, **change).run()
+def test_a_job_that_continues_on_purpose_has_its_new_rate_and_schedule(schedule, factor):
+    Job(schedule=schedule(8)).run("crash")
+    second = Job(rate=0.005, schedule=schedule(20), variables=WARN)
+    second.run("crash")
+    assert second.rates == pytest.approx([0.005 * factor(step) for step in (2, 3, 4)])
+    # The record now has the new values, but the only state that is left has the old ones.
+    for file in RECORD.parent.glob("step-4-*/*"):
+        file.unlink()
+    third = Job(rate=0.005, schedule=schedule(20))
+    third.run()
+    assert third.rates == pytest.approx([0.005 * factor(step) for step in range(2, STEPS)])
 
 
-@pytest.mark.parametrize(
-    ("change", "cause"),
-    [({"scale": 1.01}, "another gradient"), ({"arguments": "--clip 2"}, "differs in --clip")],
-)
-def test_another_job_continues_on_purpose_and_is_then_the_known_one(change, cause, monkeypatch):
-    Job().run("leave")
-    monkeypatch.setenv("TORCHFT_PLUS_ON_PROGRAM_CHANGE", "warn")
-    assert any(cause in text for text in Job(**change).run("leave")[2])
-    monkeypatch.delenv("TORCHFT_PLUS_ON_PROGRAM_CHANGE")
-    assert not any(cause in text for text in Job(**change).run()[2])
+def test_check_tells_what_the_launch_would(capsys):
+    def checked(arguments, clip=1, setting="", function=lambda run: check(run, thorough=True)):
+        Path("a.yaml").write_text(f"clip: {clip}")
+        command = json.dumps(["python", "train.py", "a.yaml", *arguments.split()])
+        Path("run.toml").write_text(
+            f'[launch]\ncommand = {command}\n[fault_tolerance]\nautosave = "saves"\n{setting}'
+        )
+        function(RunFile.load(Path("run.toml"), []))
+        return capsys.readouterr().err
+
+    Path("train.py").touch()
+    assert "autosave" not in checked("--lr 2")
+    Job(arguments="a.yaml --lr 1 --steps 8 --data s/1", files={"a.yaml": "clip: 1"}).run("leave")
+    assert "autosave" not in checked("--lr 1 --steps 9 --data s/1 --slurm_id 4", clip="1  # good")
+    assert "may be refused, since the command differs in --data" in checked("--lr 1 --data s/2")
+    with pytest.raises(ConfigError, match=r"differs in --lr, clip in a\.yaml.*on_program_change"):
+        checked("--lr 2 --data s/1", clip=2)
+    assert "differs in --lr" in checked("--lr 2 --data s/1", function=check_for_elsewhere)
+    assert "autosave" not in checked("--lr 2", setting='on_program_change = "warn"')
+    RECORD.write_text("{")
+    assert "job.json is damaged" in checked("--lr 1 --data s/1")
+    RECORD.with_name("suspect.json").write_text("{}")
+    with pytest.raises(ConfigError, match="may be bad"):
+        checked("--lr 1 --data s/1")
 
 
 @pytest.mark.parametrize("job", [Job(kernel_noise=0.3), Job(data_noise=1.0), Job(seeds_late=True)])
@@ -176,10 +422,11 @@ def test_a_batch_that_is_computed_again_counts_once():
 def test_a_chain_continues_whatever_differs_but_another_chain_does_not(monkeypatch):
     monkeypatch.setenv("TORCHFT_PLUS_CHAIN", "7")
     Job().run("leave")
-    assert any("the seed is 1" in text for text in Job(seed=1, label=2.0).run(steps=0)[2])
+    other = Job(seed=1, label=2.0, variables={"SEED": "1"})
+    assert any("the seed is 1" in text for text in other.run(steps=0)[2])
     monkeypatch.setenv("TORCHFT_PLUS_CHAIN", "8")
     with pytest.raises(SettingsError, match="the seed is 1"):
-        Job(seed=1).run()
+        other.run()
 
 
 @pytest.mark.long

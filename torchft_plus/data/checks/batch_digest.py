@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -18,6 +19,8 @@ LABEL_BITS = (1 << 32) - 1
 _MAX_ELEMENTS = 1 << 14
 """Larger tensors and arrays are sampled evenly, so that a batch of images costs microseconds."""
 _MAX_DEPTH = 8
+_MAX_SKETCHES = 32
+_SKETCH_SIZE = 8
 _SCALARS = (bool, int, float, complex, str, type(None))
 
 
@@ -38,7 +41,8 @@ class Contents(NamedTuple):
 def contents_of(batch: object) -> Contents:
     """Hash ``batch``."""
     labels, signals = xxhash.xxh3_64(), xxhash.xxh3_64()
-    _add(labels, signals, batch, 0)
+    for is_signal, part in _parts(batch, 0):
+        (signals if is_signal else labels).update(_bytes(part))
     return Contents(labels.intdigest(), signals.intdigest())
 
 
@@ -50,27 +54,44 @@ def digest_of(batch: object) -> int:
         return 0
 
 
-def _add(labels: xxhash.xxh3_64, signals: xxhash.xxh3_64, value: object, depth: int) -> None:
-    if type(value) in _SCALARS:
-        digest = signals if isinstance(value, float | complex) else labels
-        digest.update(repr(value).encode(errors="backslashreplace"))
-    elif isinstance(value, bytes | bytearray):
-        labels.update(value)
+def sketches_of(batch: object) -> list[list[float]]:
+    """Return a few projections of each of the first ``Contents.signals``. Unlike a hash, they barely change with rounding."""
+    sketches: list[list[float]] = []
+    with contextlib.suppress(RuntimeError, TypeError, ValueError):
+        for part in [part for is_signal, part in _parts(batch, 0) if is_signal][:_MAX_SKETCHES]:
+            values = part.real.double().numpy() if isinstance(part, torch.Tensor) else np.ravel(part).real
+            # This generator's numbers are the same in all versions of NumPy.
+            directions = np.random.RandomState(0).standard_normal((_SKETCH_SIZE, len(values)))
+            sketches.append((directions @ np.nan_to_num(values, posinf=0, neginf=0)).tolist())
+    return sketches
+
+
+def _parts(value: object, depth: int) -> Iterator[tuple[bool, Any]]:
+    """Yield the scalars and the sampled arrays in ``value``, each after whether it is a signal."""
+    if type(value) in _SCALARS or isinstance(value, bytes | bytearray):
+        yield isinstance(value, float | complex), value
     elif isinstance(value, torch.Tensor):
         for leaf in leaves(value):
             is_image = leaf.dtype == torch.uint8 and leaf.dim() > 2
-            digest = signals if is_image or leaf.is_floating_point() or leaf.is_complex() else labels
-            digest.update(plain(_sample(leaf.detach()).cpu()).numpy().data)
+            yield is_image or leaf.is_floating_point() or leaf.is_complex(), _sample(leaf.detach()).cpu()
     elif hasattr(value, "__array_interface__"):  # NumPy values and PIL images
         array = np.asarray(value)
         if array.dtype.hasobject:
-            _add(labels, signals, _sample(array).tolist(), depth + 1)
+            yield from _parts(_sample(array).tolist(), depth + 1)
         else:
             is_image = array.dtype == np.uint8 and array.ndim > 2
-            (signals if is_image or array.dtype.kind in "fc" else labels).update(_sample(array).tobytes())
+            yield is_image or array.dtype.kind in "fc", _sample(array)
     elif depth < _MAX_DEPTH:
         for item in _items(value):
-            _add(labels, signals, item, depth + 1)
+            yield from _parts(item, depth + 1)
+
+
+def _bytes(part: Any) -> Any:
+    if isinstance(part, torch.Tensor):
+        return plain(part).numpy().data
+    if isinstance(part, np.ndarray):
+        return part.tobytes()
+    return part if isinstance(part, bytes | bytearray) else repr(part).encode(errors="backslashreplace")
 
 
 def _sample(array: Any) -> Any:

@@ -13,16 +13,35 @@ from collections.abc import Callable, Sequence
 import torch
 from torch.utils._pytree import tree_leaves
 
-from torchft_plus.data.checks.batch_digest import digest_of
+from torchft_plus.data.checks.batch_digest import LABEL_BITS, digest_of, sketches_of
 from torchft_plus.data.checks.fingerprint import gradient_result
 from torchft_plus.data.randomness.seeding import seed_of
 from torchft_plus.data.sources.source import Read
 from torchft_plus.manager.core.proof import REPEATS, THOROUGH_REPEATS
 from torchft_plus.manager.job.autosaves.autosave import Autosave
-from torchft_plus.manager.job.autosaves.evidence import Answer, Finding, Result, Sample, compare_results
+from torchft_plus.manager.job.autosaves.evidence import (
+    Answer,
+    Batch,
+    Finding,
+    Result,
+    Sample,
+    compare_results,
+)
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
 from torchft_plus.state.model.registry import attributes_of
+
+
+def _kernels() -> str:
+    return (
+        f"{torch.cuda.get_device_name() if torch.cuda.is_initialized() else 'cpu'}, torch {torch.__version__}"
+    )
+
+
+def _first_batch(reads: Sequence[Read]) -> list[object]:
+    """The paths in a batch are left out, because a project may move."""
+    leaves: list[object] = tree_leaves([read.batch for read in reads[:1]])
+    return [leaf for leaf in leaves if not (isinstance(leaf, str) and leaf.startswith("/"))]
 
 
 class ResumeSample:
@@ -52,6 +71,10 @@ class ResumeSample:
         self._has_own_seed = has_own_seed
         self._digests: dict[int, int] = {}
         """By virtual group, that of the first batch in a step that is recorded or compared. 0 if a rank has none."""
+        self._batches: dict[int, Batch] = {}
+        """Those batches, by virtual group."""
+        self._has_same_data = True
+        """Rounding explains any difference in the compared batch."""
         self._of_data = Finding()
         self._results: list[Result] = []
         self.wants_repeat = False
@@ -76,7 +99,17 @@ class ResumeSample:
         if not self._concerns(shard):
             return reads
         digest = self._digests[shard] = self._digest(reads)
-        if self.expected is None or digest == self.expected.data:
+        batch = self._batches[shard] = self._batch(reads)
+        if (expected := self.expected) is None or digest == expected.data:
+            return reads
+        if expected.batch is None:
+            self._has_same_data = any(self._job.exchange(expected.result.kernels != _kernels()))
+        else:
+            self._has_same_data = expected.batch.is_near(batch)
+        if self._has_same_data:
+            self._of_data = Finding(
+                Answer.UNCLEAR, "the next batch has other data, which rounding may explain"
+            )
             return reads
         self._of_data = Finding(Answer.UNCLEAR, "the next batch has other data, which may be random")
         if any(
@@ -105,8 +138,9 @@ class ResumeSample:
         result = self._result(gradients, loss, ends_turn)
         if (expected := self.expected) is None:
             head = self._manager.head()
+            digest, batch = self._digests[shard], self._batches[shard]
             self._autosave.note_sample(
-                Sample(head.step, head.quorum_id, self._name, shard, self._digests[shard], result)
+                Sample(head.step, head.quorum_id, self._name, shard, digest, result, batch)
             )
             return
         self._results.append(result)
@@ -121,7 +155,7 @@ class ResumeSample:
         elif finding.answer is Answer.DIFFERENT:
             self.wants_repeat = self._proof.may_refuse and len(self._results) < THOROUGH_REPEATS
         if not self.wants_repeat:
-            self._proof.compared(finding)
+            self._proof.compared(finding, self._has_same_data)
 
     def _result_may_vary(self) -> bool:
         has_new_seed = self._has_own_seed and not self._proof.is_seeded
@@ -132,19 +166,26 @@ class ResumeSample:
         )
 
     def _digest(self, reads: Sequence[Read]) -> int:
-        """The paths in a batch are left out, because a project may move."""
-        leaves: list[object] = tree_leaves([read.batch for read in reads[:1]])
-        kept = [leaf for leaf in leaves if not (isinstance(leaf, str) and leaf.startswith("/"))]
-        digests = self._job.exchange(digest_of(kept) if reads else None)
+        digests = self._job.exchange(digest_of(_first_batch(reads)) if reads else None)
         return 0 if None in digests else seed_of(*digests)
+
+    def _batch(self, reads: Sequence[Read]) -> Batch:
+        own = _first_batch(reads)
+        labels, sketches = zip(
+            *self._job.exchange([digest_of(own) & LABEL_BITS, sketches_of(own)]), strict=True
+        )
+        # Sums keep the record small in a large group.
+        signals = [
+            list(map(math.fsum, zip(*of_ranks, strict=True))) for of_ranks in zip(*sketches, strict=False)
+        ]
+        return Batch(seed_of(*labels), signals)
 
     def _result(self, gradients: Sequence[torch.Tensor], loss: float, ends_turn: bool) -> Result:
         own = gradient_result(gradients, 1.0, (), self._manager.ranks.rank).gradient
         on_gpu = torch.cuda.is_initialized()
-        kernels = f"{torch.cuda.get_device_name() if on_gpu else 'cpu'}, torch {torch.__version__}"
         processor = "" if on_gpu else f"{socket.gethostname()} {torch.get_num_threads()};"
         losses, bins, resolutions, kinds, processors = zip(
-            *self._job.exchange([loss, list(own.bins), own.resolution, kernels, processor]), strict=True
+            *self._job.exchange([loss, list(own.bins), own.resolution, _kernels(), processor]), strict=True
         )
         sketch: list[float] = [sum(column) for column in zip(*bins, strict=True)]
         mean: float = sum(losses) / len(losses)

@@ -8,6 +8,7 @@ version compare theirs before they join.
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import json
 import logging
@@ -39,6 +40,7 @@ _LAYOUT = "layout"
 _NAMED, _MOST_CHARS = 4, 80
 _as_built: weakref.WeakKeyDictionary[object, dict[str, str]] = weakref.WeakKeyDictionary()
 """The values of the optimizers and schedulers that have since loaded a checkpoint."""
+_originals: weakref.WeakKeyDictionary[object, list[dict[str, Any]]] = weakref.WeakKeyDictionary()
 
 
 @functools.cache
@@ -90,18 +92,39 @@ def built_values(state: StateRegistry) -> dict[str, str]:
     """Return, by name, the values with which the registered optimizers and their schedulers were built."""
     found: dict[str, str] = {}
     optimizers = state.optimizers()
-    groups = {id(group) for part in optimizers for group in part.param_groups}
     for index, optimizer in enumerate(optimizers):
         owner = f"optimizer {index}" if len(optimizers) > 1 else "the optimizer"
         found |= {f"{key} of {owner}": text for key, text in _values_of(optimizer).items()}
     merged: defaultdict[str, set[str]] = defaultdict(set)  # The heap has no order.
-    for scheduler in instances_of(LRScheduler):
-        if any(
-            id(group) in groups for group in getattr(vars(scheduler).get("optimizer"), "param_groups", ())
-        ):
-            for key, text in _values_of(scheduler).items():
-                merged[f"{key} of {type(scheduler).__name__}"].add(text)
+    for scheduler in schedulers_in(state):
+        for key, text in _values_of(scheduler).items():
+            merged[f"{key} of {type(scheduler).__name__}"].add(text)
     return found | {name: "; ".join(sorted(texts)) for name, texts in merged.items()}
+
+
+def schedulers_in(state: StateRegistry) -> list[LRScheduler]:
+    """Return the schedulers of the registered optimizers, with the nested ones."""
+    groups = {id(group) for part in state.optimizers() for group in part.param_groups}
+    return [
+        scheduler
+        for scheduler in instances_of(LRScheduler)
+        if any(id(group) in groups for group in getattr(vars(scheduler).get("optimizer"), "param_groups", ()))
+    ]
+
+
+def as_built(owner: Optimizer | LRScheduler) -> list[dict[str, Any]]:
+    """Return the options of each parameter group, or a scheduler's attributes, as they were at the first call or load."""
+    if owner not in _originals:
+        tables = owner.param_groups if isinstance(owner, Optimizer) else [vars(owner)]
+        _originals[owner] = [
+            {
+                key: copy.deepcopy(value)
+                for key, value in table.items()
+                if _is_plain(value) or (isinstance(value, torch.Tensor) and value.is_leaf)
+            }
+            for table in tables
+        ]
+    return _originals[owner]
 
 
 def differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
@@ -133,6 +156,7 @@ def _keeping(load: Callable[..., Any]) -> Callable[..., Any]:
     def load_state_dict(self: Optimizer | LRScheduler, *args: Any, **kwargs: Any) -> Any:
         with contextlib.suppress(TypeError):  # A subclass may be unhashable.
             _as_built[self] = _values_of(self)
+            as_built(self)
         return load(self, *args, **kwargs)
 
     return load_state_dict

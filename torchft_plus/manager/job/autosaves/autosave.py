@@ -23,6 +23,8 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
+import torch
+
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
@@ -256,9 +258,9 @@ class Autosave(StepObserver):
             self._stage = _Stage.OFF
             return None
         reshard_all()
-        self.proof.note_identity(state)
         if not self._runtime.loop.core.head.step:
-            self.proof.note_start(tensor for part in self._attached for _, tensor in part.held_parameters())
+            self.proof.note_start(self._parameters())
+        self.proof.note_identity(state)
         self._frozen_at_start = checksums(untrained(state.snapshot()))
         if isinstance(self._folder.storage, LocalStorage) and not self.is_named:
             self._free_bytes = start_reading(
@@ -271,16 +273,21 @@ class Autosave(StepObserver):
             return None
         try:
             if self.is_named:
-                self.proof.compare_start(self._record)
+                self.proof.compare_start(self._record, state)
             if problem := self._obstacle(has_saved):
                 raise SettingsError(problem)
-            return self._load() if has_saved else None
+            head = self._load() if has_saved else None
+            self.proof.loaded((head or self._runtime.loop.core.head).step, state, self._parameters())
+            return head
         except (OSError, StateError, FormatError, SettingsError) as error:
             if self.is_named:
                 raise SettingsError(str(error)) from error
             self._stage = _Stage.OFF
             job.warn(f"autosave is off: {error}")
             return None
+
+    def _parameters(self) -> list[torch.Tensor]:
+        return [tensor for part in self._attached for _, tensor in part.held_parameters()]
 
     def _obstacle(self, has_saved: bool) -> str:
         job, folder, settings = self._job, self._folder, self._settings

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -9,6 +10,7 @@ from enum import IntEnum
 from itertools import combinations
 from typing import NamedTuple
 
+from lighthouse.history.programs import some
 from torchft_plus.manager.core.gradient_check import (
     LEAST_TOLERANCE,
     NOISE_FACTOR,
@@ -19,6 +21,9 @@ from torchft_plus.manager.core.gradient_check import (
 _OTHER_PROCESSOR = 0.03
 """The most by which another host may change a loss, or a gradient on a CPU."""
 _WEIGHT_ROUNDING = 1e-4
+_DATA_ROUNDING = 5e-3
+"""Covers data that a script computes in 16 bits."""
+_CLEARLY_NEARER = 0.9
 _LEAST_VALUES = 128
 _RELATED = 0.6
 """Two independent draws of ``_LEAST_VALUES`` numbers have this correlation less than once in a billion."""
@@ -83,6 +88,23 @@ class Result:
 
 
 @dataclass(frozen=True, slots=True)
+class Batch:
+    """The data of a batch, over the ranks of a group, in a form that tells rounding from a change."""
+
+    labels: int
+    """A digest of its integers and text."""
+    signals: list[list[float]]
+    """A sketch of each of its floating-point tensors."""
+
+    def is_near(self, other: Batch) -> bool:
+        """Return whether rounding explains any difference."""
+        return (self.labels, len(self.signals)) == (other.labels, len(other.signals)) and all(
+            relative_distance(*pair) <= _DATA_ROUNDING
+            for pair in zip(self.signals, other.signals, strict=True)
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class Sample:
     """The first batch of one virtual group in the step after an autosave. A job that resumes from there computes it anyway."""
 
@@ -92,19 +114,25 @@ class Sample:
     shard: int
     data: int
     result: Result
+    batch: Batch | None = None
+    """Release 0.5.0 has recorded only the exact digest, ``data``."""
 
 
-def compare_starts(old: Start, new: Start) -> Finding:
-    """Compare the seeds and the initial weights."""
-    if old.group != new.group:  # A script may seed each group differently.
+def has_other_seed(old: Start, new: Start) -> bool:
+    """Return whether both have set a seed, and not the same. A script may seed each group differently."""
+    return old.group == new.group and None not in (old.seed, new.seed) and old.seed != new.seed
+
+
+def compare_starts(old: Start, new: Start, seed_sources: Sequence[str] = ()) -> Finding:
+    """Compare the seeds and the initial weights. See ``Changes`` for ``seed_sources``."""
+    if old.group != new.group:
         return Finding()
-    if None not in (old.seed, new.seed) and old.seed != new.seed:
-        return Finding(Answer.DIFFERENT, f"the seed is {new.seed} instead of {old.seed}")
-    pairs = [
-        (then, now)
-        for then, now in zip(old.weights, new.weights, strict=False)
-        if len(then) == len(now) and len({*then, *now}) > 1
-    ]
+    if has_other_seed(old, new):
+        text = f"the seed is {new.seed} instead of {old.seed}"
+        if seed_sources:
+            return Finding(Answer.DIFFERENT, f"{text}, after a change in {some(seed_sources)}")
+        return Finding(Answer.UNCLEAR, f"{text}, which the script may have drawn")
+    pairs = _comparable(old, new)
     changed = [pair for pair in pairs if relative_distance(*pair) > _WEIGHT_ROUNDING]
     if not changed:
         return Finding()
@@ -117,6 +145,38 @@ def compare_starts(old: Start, new: Start) -> Finding:
     if is_other:
         return Finding(Answer.DIFFERENT, "the initial weights differ")
     return Finding(Answer.UNCLEAR, "the initial weights differ, and may have no seed")
+
+
+def compare_with_loaded(
+    old: Start, new: Start, trained: Sequence[list[float]], frozen: Sequence[list[float]]
+) -> Finding | None:
+    """Explain other initial weights if they lie on the job's way, as those of its own checkpoints do. Else return None.
+
+    ``trained`` and ``frozen`` have the first values of each parameter in the state from which the job resumes. A framework
+    may have reordered or sharded the parameters since the start, so each sample is compared with the nearest of them.
+    """
+    changed = [pair for pair in _comparable(old, new) if relative_distance(*pair) > _WEIGHT_ROUNDING]
+    if 2 * sum(now in frozen for _, now in changed) > len(changed):  # Training has not moved those.
+        return None
+    gaps_then: list[float] = []
+    gaps_now: list[float] = []
+    for then, now in changed:
+        if candidates := [values for values in trained if len(values) == len(now)]:
+            gaps_then.append(min(math.dist(then, values) for values in candidates))
+            gaps_now.append(min(math.dist(now, values) for values in candidates))
+    if math.hypot(*gaps_now) < _CLEARLY_NEARER * math.hypot(*gaps_then):
+        return Finding()
+    if math.hypot(*gaps_now) < math.hypot(*gaps_then) or not gaps_now:
+        return Finding(Answer.UNCLEAR, "the initial weights differ, and may be from an early checkpoint")
+    return None
+
+
+def _comparable(old: Start, new: Start) -> list[tuple[list[float], list[float]]]:
+    return [
+        (then, now)
+        for then, now in zip(old.weights, new.weights, strict=False)
+        if len(then) == len(now) and len({*then, *now}) > 1
+    ]
 
 
 def _may_be_redrawn(then: Sequence[float], now: Sequence[float]) -> bool:

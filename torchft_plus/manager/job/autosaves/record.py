@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from lighthouse.common.formats import FormatError
-from torchft_plus.manager.job.autosaves.evidence import Result, Sample, Seeding, Start
-from torchft_plus.manager.job.autosaves.identity import Identity
+from torchft_plus.manager.job.autosaves.evidence import Batch, Result, Sample, Seeding, Start
+from torchft_plus.manager.job.autosaves.identity import Identity, parse_identity
 from torchft_plus.manager.job.saves.folder import RankFolder
 from torchft_plus.process.autosave_layout import FORMAT, MOST_BYTES, RECORD, Damaged, parse
 
@@ -30,6 +30,8 @@ class Record:
     """Identifies the launch, or the chain of SLURM jobs, that wrote last. Empty without a launcher."""
     continues_earlier: bool = False
     """The job began in release 0.4.0, whose files are one folder up."""
+    new_settings: dict[str, int] = field(default_factory=dict[str, int])
+    """The settings that were changed on purpose, each with the last step whose saves have its old value."""
 
 
 def read_record(folder: RankFolder) -> Record | None:
@@ -38,13 +40,14 @@ def read_record(folder: RankFolder) -> Record | None:
         return None
     try:
         return Record(
-            _identity(**document["identity"]),
+            parse_identity(document["identity"]),
             {name: int(position) for name, position in document["positions"].items()},
             [(int(step), int(quorum), str(path)) for step, quorum, path in document["checkpoints"]],
             _start(**document["start"]) if document.get("start") else None,
             [_sample(**sample) for sample in document.get("samples", ())],
             str(document.get("launch", "")),
             bool(document.get("continues_earlier")),
+            {name: int(step) for name, step in document.get("new_settings", {}).items()},
         )
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
         raise Damaged(f"{folder.name}/{RECORD}") from error
@@ -61,26 +64,18 @@ def read_earlier_record(folder: RankFolder) -> Record | None:
     return replace(record, continues_earlier=True)
 
 
-def _identity(command: Any, program: Any, settings: Any, options: Any = None) -> Identity:
-    return Identity(
-        list(command), _texts(program), _texts(settings), None if options is None else _texts(options)
-    )
-
-
-def _texts(table: Mapping[str, object]) -> dict[str, str]:
-    return {name: str(value) for name, value in table.items()}
-
-
 def _start(group: Any, seed: Any, seeding: Any, weights: Any, generator: Any) -> Start:
     return Start(
         str(group), seed, Seeding(seeding), [list(map(float, values)) for values in weights], str(generator)
     )
 
 
-def _sample(result: Any, shard: Any, **place: Any) -> Sample:
+def _sample(result: Any, shard: Any, batch: Any = None, **place: Any) -> Sample:
     numbers = {name: float(result[name]) for name in ("loss", "resolution")}
     checked: dict[str, Any] = {**result, **numbers, "sketch": list(map(float, result["sketch"]))}
-    return Sample(result=Result(**checked), shard=int(shard), **place)
+    if batch is not None:
+        batch = Batch(int(batch["labels"]), [list(map(float, sketch)) for sketch in batch["signals"]])
+    return Sample(result=Result(**checked), shard=int(shard), batch=batch, **place)
 
 
 def write_record(folder: RankFolder, record: Record) -> None:
