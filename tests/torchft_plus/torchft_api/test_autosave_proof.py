@@ -115,6 +115,7 @@ class Job:
                 torch.optim.AdamW(net.parameters(), self.rate),
                 DataLoader(Rows(self), 4, shuffle=True),
             )
+            parts[1].load_state_dict(parts[1].state_dict())  # As Accelerate does.
             scheduler = self.schedule and self.schedule(parts[1])
             model, optimizer, loader = prepare(manager, *parts, **layout)
             flat = ([batch] for _ in loader.epochs(1000) for batch in loader)

@@ -112,18 +112,26 @@ def schedulers_in(state: StateRegistry) -> list[LRScheduler]:
     ]
 
 
+def keep_built(owner: Optimizer | LRScheduler) -> None:
+    """Call before a load. The first call counts, unless an unused optimizer has got a scheduler since."""
+    tables = owner.param_groups if isinstance(owner, Optimizer) else [vars(owner)]
+    if kept := _originals.get(owner):
+        # Accelerate loads an optimizer's own state, to move it to the device.
+        has_new_scheduler = "initial_lr" in tables[0] and "initial_lr" not in kept[0]
+        if not has_new_scheduler or getattr(owner, "state", None):
+            return
+    _originals[owner] = [
+        {
+            key: copy.deepcopy(value)
+            for key, value in table.items()
+            if _is_plain(value) or (isinstance(value, torch.Tensor) and value.is_leaf)
+        }
+        for table in tables
+    ]
+
+
 def as_built(owner: Optimizer | LRScheduler) -> list[dict[str, Any]]:
-    """Return the options of each parameter group, or a scheduler's attributes, as they were at the first call or load."""
-    if owner not in _originals:
-        tables = owner.param_groups if isinstance(owner, Optimizer) else [vars(owner)]
-        _originals[owner] = [
-            {
-                key: copy.deepcopy(value)
-                for key, value in table.items()
-                if _is_plain(value) or (isinstance(value, torch.Tensor) and value.is_leaf)
-            }
-            for table in tables
-        ]
+    """Return what ``keep_built`` has kept: the options of each parameter group, or a scheduler's attributes."""
     return _originals[owner]
 
 
@@ -156,7 +164,7 @@ def _keeping(load: Callable[..., Any]) -> Callable[..., Any]:
     def load_state_dict(self: Optimizer | LRScheduler, *args: Any, **kwargs: Any) -> Any:
         with contextlib.suppress(TypeError):  # A subclass may be unhashable.
             _as_built[self] = _values_of(self)
-            as_built(self)
+            keep_built(self)
         return load(self, *args, **kwargs)
 
     return load_state_dict

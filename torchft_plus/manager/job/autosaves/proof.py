@@ -194,7 +194,7 @@ class ResumeProof:
         self._due_settings = job.from_leader(lambda: changed_parts(old, new))
         if self._due_settings or record.new_settings:
             for owner in (*state.optimizers(), *fixed_settings.schedulers_in(state)):
-                fixed_settings.as_built(owner)
+                fixed_settings.keep_built(owner)
 
     def loaded(self, step: int, state: StateRegistry, parameters: Sequence[torch.Tensor]) -> None:
         """Call when ``state`` is that of ``step``, from which the job continues."""
