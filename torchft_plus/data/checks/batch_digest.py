@@ -59,7 +59,7 @@ def sketches_of(batch: object) -> list[list[float]]:
     sketches: list[list[float]] = []
     with contextlib.suppress(RuntimeError, TypeError, ValueError):
         for part in [part for is_signal, part in _parts(batch, 0) if is_signal][:_MAX_SKETCHES]:
-            values = part.real.double().numpy() if isinstance(part, torch.Tensor) else np.ravel(part).real
+            values = part.real.double().numpy() if isinstance(part, torch.Tensor) else np.real(np.ravel(part))
             # This generator's numbers are the same in all versions of NumPy.
             directions = np.random.RandomState(0).standard_normal((_SKETCH_SIZE, len(values)))
             sketches.append((directions @ np.nan_to_num(values, posinf=0, neginf=0)).tolist())
