@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Any
 
 
 class Concern(StrEnum):
@@ -19,8 +20,19 @@ class Concern(StrEnum):
     """Only the duration or the operation of the run."""
 
 
+class Certainty(StrEnum):
+    """How much the run knows about a reservation."""
+
+    KNOWN = "known"
+    """The run has seen something that does not happen in the stock job."""
+    SUSPECTED = "suspected"
+    """A check could not be made, or what the run has seen also has a harmless explanation."""
+    UNKNOWN = "unknown"
+    """The code is another release's."""
+
+
 class Code(StrEnum):
-    """The kind of a reservation. It concerns the model unless ``_CONCERNS`` says otherwise."""
+    """The kind of a reservation. It is known and concerns the model, unless the tables below say otherwise."""
 
     # Data
     SHORT_STEPS = "short_steps"
@@ -125,6 +137,13 @@ class Code(StrEnum):
         """What the reservations with this code are about."""
         return _CONCERNS.get(self, Concern.MODEL)
 
+    @property
+    def certainty(self) -> Certainty:
+        """The most that a reservation with this code shows."""
+        if self is Code.UNKNOWN:
+            return Certainty.UNKNOWN
+        return Certainty.SUSPECTED if self in _SUSPECTED else Certainty.KNOWN
+
 
 _CONCERNS = {
     Code.STALL: Concern.TIME,
@@ -139,6 +158,35 @@ _CONCERNS = {
     Code.VALIDATION_DIFFERS: Concern.TIME,
     Code.UNKNOWN: Concern.UNKNOWN,
 }
+_SUSPECTED = {
+    Code.OTHER_ORDER,
+    Code.SPLIT_BY_GROUP_RANK,
+    Code.DATA_NOT_REPEATABLE,
+    Code.DATA_CHANGE_MISSED,
+    Code.DATA_CHANGE_LATE,
+    Code.DATA_CHANGE_RESTARTED,
+    Code.OTHER_LOSS_SCALE,
+    Code.OTHER_WORLD_SIZE,
+    Code.STEPS_FOR_ONE_GROUP,
+    Code.HOOK_REPEATED,
+    Code.FORWARD_CHANGES_STATE,
+    Code.BARRIER_SKIPPED,
+    Code.PROOF_UNTESTED,
+    Code.PROOF_NOISY,
+    Code.PROOF_OTHER_DATA,
+    Code.PROOF_DRIFTS,
+    Code.PROOF_NEAR,
+    Code.RESUMED_AFTER_CHANGE,
+    Code.AUTOSAVE_UNPROVEN,
+    Code.AUTOSAVE_LOADED_LATE,
+    Code.SPIKES_APPLIED,
+    Code.STATE_NOT_COMPARED,
+    Code.REPLICAS_NOT_COMPARED,
+    Code.EVENTS_DROPPED,
+    Code.OWN_COUNTER,
+    Code.LATE_WRITER,
+    Code.INCOMPLETE_TAKEOVER,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,17 +195,30 @@ class Reservation:
 
     code: Code
     text: str
+    is_guess: bool = False
+    """This one is only suspected, although its code can also stand for a known difference."""
+
+    @property
+    def certainty(self) -> Certainty:
+        """Whether the difference is known or suspected."""
+        return Certainty.SUSPECTED if self.is_guess else self.code.certainty
 
     def __str__(self) -> str:
         return self.text if self.code is Code.UNKNOWN else f"{self.text} [{self.code}]"
 
     def as_json(self) -> dict[str, str]:
         """Return an entry of ``coded_reservations`` in summary.json and the report."""
-        return {"code": self.code.value, "concerns": self.code.concerns.value, "text": self.text}
+        return {
+            "code": self.code.value,
+            "concerns": self.code.concerns.value,
+            "certainty": self.certainty.value,
+            "text": self.text,
+        }
 
 
-def warning_fields(text: str, reservation: Reservation | None = None) -> dict[str, str]:
+def warning_fields(text: str, reservation: Reservation | None = None) -> dict[str, Any]:
     """Return the fields of a ``warning`` event. This is the only way for a process to raise a reservation."""
     if reservation is None:
         return {"text": text}
-    return {"text": text, "reservation": reservation.text, "code": reservation.code.value}
+    fields = {"text": text, "reservation": reservation.text, "code": reservation.code.value}
+    return fields | {"guess": True} if reservation.is_guess else fields

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, count, repeat
 
-from lighthouse.common.reservations import Code, Concern, Reservation
+from lighthouse.common.reservations import Certainty, Code, Concern, Reservation
+from lighthouse.history.event import Event
 from lighthouse.history.record import RunRecord
 
 HEADING = "THE MODEL OR ITS SAVES MAY BE AFFECTED"
+SUSPICION_HEADING = "A difference is suspected, not proven"
 _OF_INCIDENTS = {
     "skip": Reservation(Code.STEPS_SKIPPED, "steps were skipped"),
     "nonfinite": Reservation(Code.NONFINITE_BATCHES, "batches were lost"),
@@ -31,6 +34,31 @@ RANK_KINDS = {
     "quorum",
 }
 """The events of one rank that bear on a reservation. With DiLoCo or LocalSGD, commits do too."""
+
+
+def heading_of(reservation: Reservation) -> str:
+    """Return the words that introduce a reservation that may concern the model."""
+    return SUSPICION_HEADING if reservation.certainty is Certainty.SUSPECTED else HEADING
+
+
+def labels_of(reservations: Iterable[Mapping[str, str]]) -> list[str]:
+    """Return the distinct codes of entries of ``coded_reservations``, for a status line."""
+    labels = (
+        f"{one['code']} (suspected)" if one.get("certainty") == Certainty.SUSPECTED else one["code"]
+        for one in reservations
+    )
+    return list(dict.fromkeys(labels))
+
+
+def reservations_in(over: Event) -> list[Reservation]:
+    """Return the reservations that a launcher has stored in its last event."""
+    # Releases up to 0.4.0 stored no codes, and did not tell the model from the time.
+    codes = chain(map(Code.read, over.texts("reservation_codes")), repeat(Code.UNKNOWN))
+    guesses = over.texts("guesses")
+    return [
+        Reservation(code, text, str(place) in guesses)
+        for place, code, text in zip(count(), codes, over.texts("reservations"))
+    ]
 
 
 def recorded(record: RunRecord, is_over: bool) -> Iterator[Reservation]:
@@ -95,5 +123,5 @@ class Announcer:
             key = reservation if reservation in record.reservations else reservation.code
             if self._told.isdisjoint((key, reservation)):
                 self._told.update((key, reservation))
-                messages.append(f"{HEADING}: {reservation}. See docs/reservations.md")
+                messages.append(f"{heading_of(reservation)}: {reservation}. See docs/reservations.md")
         return messages

@@ -91,7 +91,8 @@ class Programs:
             traces = ", and that version's gradients are in the result" * (version in self._counted)
             traces += ", and a group has restarted since without an audit" * (version in self._unaudited)
             code = Code.UPDATE_LEFT_TRACES if traces else Code.UPDATE_NOT_APPLIED
-            found.append(Reservation(code, f"the update to version {version} {outcome}{traces}"))
+            is_guess = version in self._unaudited and version not in self._counted
+            found.append(Reservation(code, f"the update to version {version} {outcome}{traces}", is_guess))
         if self._groups:
             found.append(
                 Reservation(

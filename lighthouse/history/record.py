@@ -220,7 +220,8 @@ class RunRecord:
                 self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
             case "warning" if event.text("reservation") and len(self.reservations) < KEPT:
                 code = Code.read(event.text("code"))
-                self.reservations[Reservation(code, event.text("reservation"))] = None
+                is_guess = bool(event.fields.get("guess"))
+                self.reservations[Reservation(code, event.text("reservation"), is_guess)] = None
             case "spike":
                 self._spike(event)
             case "slow":

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from itertools import chain, repeat
-
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.charts import Charts
 from lighthouse.history.event import Event
+from lighthouse.history.model_reservations import reservations_in
 from lighthouse.history.output import writer_failed
 from lighthouse.history.progress import ReplicaProgress, RunProgress
 from lighthouse.history.record import RunRecord
@@ -137,14 +136,10 @@ class RunHistory:
             end is None and self.over is not None
         ):  # The launcher has also seen what is rotated out of the logs.
             summary.exit_code = self.over.integer("exit_code")
-            texts = (
-                self.over.texts("reservations")
-                if "reservations" in self.over.fields
-                else summary.reservations
-            )
-            # Releases up to 0.4.0 stored no codes, and did not tell the model from the time.
-            codes = chain(map(Code.read, self.over.texts("reservation_codes")), repeat(Code.UNKNOWN))
-            summary.set_reservations(map(Reservation, codes, texts))
+            if "reservations" in self.over.fields:
+                summary.set_reservations(reservations_in(self.over))
+            else:
+                summary.set_reservations(Reservation(Code.UNKNOWN, text) for text in summary.reservations)
         return summary
 
     def _of_launcher(self, event: Event) -> None:

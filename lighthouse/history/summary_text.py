@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from lighthouse.common.reservations import Concern, Reservation
 from lighthouse.history.digests import DigestVerdict, Divergence
-from lighthouse.history.model_reservations import HEADING
+from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, heading_of
 from lighthouse.history.record import Incident
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.summary import ExitCode, Summary
@@ -16,7 +16,7 @@ from lighthouse.history.timeline import Failure
 _IN_FULL = 8
 """With more failures than this, each gets one line instead of its timeline."""
 _ROWS = 40
-_HEADINGS = {Concern.MODEL: HEADING, Concern.UNKNOWN: "Not classified", Concern.TIME: "Time and operation"}
+_OTHER_HEADINGS = {Concern.UNKNOWN: "Not classified", Concern.TIME: "Time and operation"}
 
 
 def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = True) -> list[str]:
@@ -90,12 +90,13 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
 
 
 def reservation_lines(reservations: Sequence[Reservation]) -> list[str]:
-    """Return one sentence for each concern that has reservations, beginning with the model."""
-    return [
-        f"{_HEADINGS[concern]}: {listed}."
-        for concern in Concern
-        if (listed := "; ".join(str(one) for one in reservations if one.code.concerns is concern))
-    ]
+    """Return a sentence each for the known differences of the model, the suspected ones, and the other concerns."""
+    listed: dict[str, list[str]] = {
+        heading: [] for heading in (HEADING, SUSPICION_HEADING, *_OTHER_HEADINGS.values())
+    }
+    for one in reservations:
+        listed[_OTHER_HEADINGS.get(one.code.concerns) or heading_of(one)].append(str(one))
+    return [f"{heading}: {'; '.join(texts)}." for heading, texts in listed.items() if texts]
 
 
 def _commits(unit: StepUnit) -> str:
@@ -233,6 +234,8 @@ def _good_verdict(reservations: Sequence[Reservation]) -> str:
     if Concern.UNKNOWN in concerns and Concern.MODEL not in concerns:
         return f"the run finished, but {'; '.join(map(str, reservations))}"
     listed = " ".join(reservation_lines(reservations)).removesuffix(".")
+    if listed.startswith(SUSPICION_HEADING):
+        return f"the run finished, but {listed[0].lower()}{listed[1:]}"
     if Concern.MODEL in concerns:
         return f"the run finished, but {listed}"
     return f"the run finished with no reservation about the model. {listed}"

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from lighthouse.common import event_link
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from lighthouse.history.model_reservations import HEADING, known_so_far
+from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, Announcer, known_so_far
 from lighthouse.history.report import report_of
 from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
@@ -51,9 +51,15 @@ def test_the_manual_gives_each_code_a_meaning_and_a_remedy_under_its_concern():
     listed = [
         (code, concerns[section.partition("\n")[0]])
         for section in (ROOT / "docs/reservations.md").read_text().split("\n## ")
-        for code in re.findall(r"(?m)^\| `(\w+)` \| [^|]+ \| [^|]+ \|$", section)
+        for code in re.findall(r"(?m)^\| `(\w+)` \|(?: \w+ \|)? [^|]+ \| [^|]+ \|$", section)
     ]
     assert sorted(listed) == sorted(CATALOGUE.items())
+
+
+def test_the_manual_says_of_each_code_about_the_model_whether_it_is_known():
+    manual = (ROOT / "docs/reservations.md").read_text().replace("| either |", "| known |")
+    listed = dict(re.findall(r"(?m)^\| `(\w+)` \| (known|suspected) \|", manual))
+    assert listed == {code.value: code.certainty for code in Code if code.concerns == "model"}
 
 
 def test_every_code_is_raised_and_no_event_gets_a_reservation_without_one():
@@ -81,10 +87,38 @@ def test_a_stall_and_a_doubt_about_the_model_read_differently(tmp_path):
     assert both.summary["reservations"] == ["a doubt", "healthy groups stalled for up to 20.0 s"]
 
 
+@pytest.mark.parametrize(
+    "suspicion",
+    [
+        Reservation(Code.FORWARD_CHANGES_STATE, "a hunch"),
+        Reservation(Code.LOSS_USES_COLLECTIVE, "a hunch", is_guess=True),
+    ],
+)
+def test_a_suspicion_and_a_known_difference_read_differently(suspicion, tmp_path):
+    listed = f"a hunch [{suspicion.code}]."
+    history = run_with(event("a", 30, "warning", **warning_fields("", suspicion)))
+    alone = verdict_of(history.summary(FINISHED), tmp_path)
+    assert f"0: the run finished, but a difference is suspected, not proven: {listed} Time" in alone.message
+    assert HEADING not in alone.message and alone.model_codes == (suspicion.code,)
+    assert Announcer().news(history.record)[0].startswith(f"{SUSPICION_HEADING}: {listed}")
+    history.add(event("a", 31, "warning", **DOUBT))
+    both = verdict_of(history.summary(FINISHED), tmp_path)
+    assert f"but {HEADING}: a doubt [same_data]. {SUSPICION_HEADING}: {listed} Time" in both.message
+    assert [one["certainty"] for one in both.summary["coded_reservations"]] == ["suspected", "known", "known"]
+
+
+@pytest.mark.parametrize(("stored", "certainty"), [({"guesses": [1]}, "suspected"), ({}, "known")])
+def test_a_report_takes_the_certainty_from_the_launchers_last_event(stored, certainty):
+    codes = ["loss_uses_collective"] * 2
+    over = event("launcher", 30, "over", reservations=["x", "y"], reservation_codes=codes, **stored)
+    found = report_of(run_with(over))["coded_reservations"]
+    assert [one["certainty"] for one in found] == ["known", certainty]
+
+
 def test_a_run_that_goes_on_or_has_failed_shows_its_reservations_too():
     history = run_with(event("a", 30, "warning", **DOUBT))
     report = report_of(history)
-    assert report["coded_reservations"] == [{"code": "same_data", "concerns": "model", "text": "a doubt"}]
+    assert report["coded_reservations"] == [{"code": "same_data", "concerns": "model", "certainty": "known", "text": "a doubt"}]
     assert report["reservations"] == []
     for lines in (report["summary"], summary_lines(history.summary(End(False, "stopped")))):
         assert f"{HEADING}: a doubt [same_data]." in lines

@@ -18,6 +18,7 @@ from lighthouse.calls import LighthouseUnreachable, fetch_report
 from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, seconds
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.reservations import Concern
+from lighthouse.history.model_reservations import labels_of
 from lighthouse.common.security import Security
 from lighthouse.history.comparison import with_baseline
 from lighthouse.history.report import SCHEMA, report_of, with_training_steps
@@ -208,7 +209,7 @@ def _screen(report: Report, rows: int) -> Group:
         )
     heading = Text(f"{report['job_id']} {_glance(report)}".strip())
     reservations = report.get("coded_reservations", ())
-    if codes := dict.fromkeys(one["code"] for one in reservations if one["concerns"] == Concern.MODEL):
+    if codes := labels_of(one for one in reservations if one["concerns"] == Concern.MODEL):
         heading.append(f"; reservations about the model: {', '.join(codes)}", "bold red")
     workers = [Text(), _workers(report, rows - len(groups) - 3)] if report.get("workers") else []
     return Group(heading, Text(), table, *map(Text, _slow(report)), *workers)

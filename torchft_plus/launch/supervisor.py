@@ -350,6 +350,7 @@ class Supervisor:
             unfired=unfired,
             reservations=summary.reservations,
             reservation_codes=[one.code.value for one in summary.coded_reservations],
+            guesses=[place for place, one in enumerate(summary.coded_reservations) if one.is_guess],
         )
         self._poll(self._clock.now_s())
         return summary

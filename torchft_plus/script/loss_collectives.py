@@ -296,7 +296,8 @@ class LossCollectives(StepObserver):
     def _report(self, problem: str, reservation: str) -> None:
         self.stop()
         logger.warning("%s", _explained(problem))
-        job_of(self._manager).warn(_explained(problem), Reservation(Code.LOSS_USES_COLLECTIVE, reservation))
+        raised = Reservation(Code.LOSS_USES_COLLECTIVE, reservation, is_guess=reservation == _POSSIBLE)
+        job_of(self._manager).warn(_explained(problem), raised)
 
 
 def _explained(problem: str) -> str:

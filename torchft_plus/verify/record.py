@@ -6,7 +6,8 @@ import bisect
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from lighthouse.common.reservations import Code, Reservation
+from lighthouse.common.reservations import Reservation
+from lighthouse.history.model_reservations import reservations_in
 from lighthouse.history.event import Event
 from torchft_plus.process.verify_orders import Kill
 from torchft_plus.verify.testimony import Testimony
@@ -119,8 +120,7 @@ def record_of(events: Iterable[Event]) -> Record:
             if not event.fields.get("skipped"):
                 sizes[step] = event.integer("micro_batches") or event.integer("contributors")
         elif event.kind == "over":
-            codes = map(Code.read, event.texts("reservation_codes"))
-            record.reservations = list(map(Reservation, codes, event.texts("reservations")))
+            record.reservations = reservations_in(event)
         elif event.kind == "save_due":
             due.add((event.integer("commit"), bool(event.fields.get("last"))))
         elif event.kind in ("saving", "saved"):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from lighthouse.common import ownership
 from lighthouse.common.reservations import Concern
+from lighthouse.history.model_reservations import heading_of
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.cluster import ClusterOptions
 from torchft_plus.config.run_file import LighthouseTable
@@ -83,7 +84,7 @@ def _run_and_judge(trials: Trials, options: Options) -> Verdict:
         _say(f"  steps: {record.last_step - record.first_step}, files: {len(output.files)}")
         for reservation in record.reservations:
             if reservation.code.concerns is not Concern.TIME:
-                _say(f"  reservation about the model or its saves: {reservation}")
+                _say(f"  {heading_of(reservation)}: {reservation}")
         return output
 
     groups = trials.run.replica_ids

@@ -16,11 +16,15 @@ function drawVerdict(report) {
   const verdict = byId("verdict");
   const ofModel = (report.coded_reservations ?? []).filter((one) => one.concerns === "model");
   const sentences = report.state === "running" ? [] : [report.summary.at(-1)];
-  if (ofModel.length && report.exit_code !== 0) { // With status 0, the last line lists them.
-    sentences.push(`THE MODEL OR ITS SAVES MAY BE AFFECTED: ${ofModel.map((one) => `${one.text} [${one.code}]`).join("; ")}.`);
+  const known = ofModel.filter((one) => one.certainty !== "suspected");
+  const suspected = ofModel.filter((one) => one.certainty === "suspected");
+  for (const [heading, listed] of [["THE MODEL OR ITS SAVES MAY BE AFFECTED", known], ["A difference is suspected, not proven", suspected]]) {
+    if (listed.length && report.exit_code !== 0) { // With status 0, the last line lists them.
+      sentences.push(`${heading}: ${listed.map((one) => `${one.text} [${one.code}]`).join("; ")}.`);
+    }
   }
   verdict.hidden = !sentences.length;
-  verdict.className = report.exit_code || ofModel.length ? "bad" : report.reservations?.length ? "busy" : "good";
+  verdict.className = report.exit_code || known.length ? "bad" : suspected.length || report.reservations?.length ? "busy" : "good";
   update(verdict, sentences.join(" "));
 }
 

@@ -207,18 +207,21 @@ def test_a_loss_that_depends_on_a_collective_is_a_reservation(train, loss_of):
     [(text, reservation)] = train(loss_of)
     assert "test_loss_collectives.py" in text and "--replicas 1" in text
     assert reservation.code == "loss_uses_collective" and "may" not in reservation.text.split()
+    assert reservation.certainty == "known"
 
 
 @pytest.mark.parametrize("loss_of", [number, guarded, guarded_and_logged, full_graph])
 def test_a_likely_dependence_is_a_reservation(train, loss_of):
     [(_, reservation)] = train(loss_of)
     assert reservation.code == "loss_uses_collective" and "may" in reservation.text.split()
+    assert reservation.certainty == "suspected"
 
 
 def test_a_gather_that_a_stored_size_skips_is_a_reservation(train):
     [(text, reservation)] = train(lambda model, y, manager: y.sum(), kind=StoredSize)
     assert text.startswith("keys() in")
     assert reservation.code == "loss_uses_collective" and "may" in reservation.text.split()
+    assert reservation.certainty == "suspected"
 
 
 def test_a_skipped_gather_outside_the_forward_is_not_reported(train):

@@ -17,7 +17,7 @@ from lighthouse.common.spool import Spool
 from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.core.ids import quorum_number
 from lighthouse.history.event import Event
-from lighthouse.history.model_reservations import Announcer, known_so_far
+from lighthouse.history.model_reservations import Announcer, known_so_far, labels_of
 from lighthouse.history.programs import Programs
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress
 from lighthouse.history.run import RunHistory
@@ -301,7 +301,7 @@ class View:
         self._shown_at = now
         if self._live is not None:
             status = Text("\n").join(self._status(history))
-            if codes := list(dict.fromkeys(one.code.value for one in known_so_far(history.record))):
+            if codes := labels_of(one.as_json() for one in known_so_far(history.record)):
                 status.append(f"\nreservations about the model: {_some(codes)}", _MODEL_STYLE)
             self._printer.submit(partial(self._live.update, status, refresh=True), len(status))
         elif progress.step and not all(group.done for group in progress.included.values()):
