@@ -47,6 +47,14 @@ def close_board_links():
 
 
 @pytest.fixture
+def own_state_folder(tmp_path_factory, monkeypatch):
+    """Keep the results of ``verify`` and of rehearsals out of the user's home folder."""
+    folder = tmp_path_factory.mktemp("state")
+    monkeypatch.setenv("XDG_STATE_HOME", str(folder))
+    return folder
+
+
+@pytest.fixture
 def full_shutdown(monkeypatch):
     """Forked processes go through the interpreter's teardown when they exit."""
     monkeypatch.setenv(FINALIZE, "1")

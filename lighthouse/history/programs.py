@@ -72,6 +72,20 @@ class Programs:
             f"{event.replica_id} runs another program than the run began with: it differs in {some(changed)}"
         )
 
+    def only_one(self) -> dict[str, str]:
+        """Return the fingerprint of the run's program. It is empty if the ranks have reported none, or several."""
+        if self._changed or len(self._first) != 1:
+            return {}
+        (parts,) = self._first.values()
+        return {name: str(value) for name, value in parts.items()}
+
+    def changed_from(self, earlier: Mapping[str, str]) -> set[str]:
+        """Return the parts in which any rank's program differs from an ``earlier`` fingerprint."""
+        changed = {name for parts in self._first.values() for name in changed_parts(earlier, parts)}
+        if len(self._first) > 1:  # An update can also change the arguments, which no fingerprint has.
+            changed.add("an update")
+        return changed | self._changed
+
     def _count(self, version: int, step: int, quorum_id: int) -> None:
         """Note a contribution. If a later quorum repeats all of a version's steps, the run has resumed from before them."""
         self._counted = {

@@ -19,6 +19,7 @@ from lighthouse.history.saves import Saves
 from lighthouse.history.shares import OwnShares
 from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
 from lighthouse.history.step_unit import StepUnit
+from lighthouse.history.stock_comparison import StockComparison
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.workers import WorkerRecords
 
@@ -65,6 +66,7 @@ class RunRecord:
         self.workers = WorkerRecords()
         self.shares = OwnShares()
         self.programs = Programs()
+        self.stock_comparison: StockComparison | None = None
         self.saves = Saves()
         self.output = Output()
         self.incidents: dict[str, Incident] = {}
@@ -166,6 +168,8 @@ class RunRecord:
                 self._count(event, event.text("text"))
             case "quorum" if event.fields.get("reload") and "lighthouse" not in self._writers:
                 self._reload(event)
+            case "stock_comparison":
+                self.stock_comparison = StockComparison.read(event)
             case "autosaving":
                 self.autosave_folders.append(event)
             case "autoresumed":

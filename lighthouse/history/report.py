@@ -108,6 +108,7 @@ def report_of(
         "decisions": [{"time": moment, "text": text} for moment, text in charts.decisions],
         "reservations": summary.reservations if is_over else [],
         "coded_reservations": [one.as_json() for one in summary.coded_reservations],
+        "stock_comparison": summary.stock_comparison and asdict(summary.stock_comparison),
         "summary": summary_lines(summary, is_over),
     }
     return with_training_steps(report)

@@ -15,6 +15,7 @@ from lighthouse.history.progress import loss_of
 from lighthouse.history.record import Incident, RunRecord
 from lighthouse.history.stack_text import Finding
 from lighthouse.history.stalls import Stall
+from lighthouse.history.stock_comparison import StockComparison
 from lighthouse.history.stragglers import Stragglers
 from lighthouse.history.timeline import Failure
 
@@ -115,6 +116,8 @@ class Summary:
     """Failures of the communicator between the groups that removed no group. ``failures`` does not list them."""
     coded_reservations: list[Reservation] = field(default_factory=list[Reservation])
     """``reservations`` with their codes."""
+    stock_comparison: StockComparison | None = None
+    """Whether the script has passed a comparison with its stock job. None for TorchTitan, and without a launcher."""
 
     @property
     def is_refused_start(self) -> bool:
@@ -189,6 +192,7 @@ def summarise(
         incidents=list(record.incidents.values()),
         rolled_back_step_count=record.rolled_back_steps,
         stragglers=stragglers.delays_s(),
+        stock_comparison=record.stock_comparison,
         workers={
             name: {"state": worker.state, "restarts": worker.restarts}
             for name, worker in record.workers.items()

@@ -57,6 +57,8 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         f"The others waited {s:.1f} s for {name}, which is slow." for name, s in summary.stragglers.items()
     ]
     lines += [f"NOT INJECTED: {text}." for text in summary.missed_faults if is_over]
+    if summary.stock_comparison is not None:
+        lines += summary.stock_comparison.lines()
     if summary.expected_contributions:
         lines.append(
             f"Contributions missing from the syncs: {summary.missing_contributions} of {summary.expected_contributions}."

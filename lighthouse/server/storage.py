@@ -268,11 +268,19 @@ def finished_in(value: Any) -> FinishedRun | None:
     return FinishedRun(int(quorum_id), int(step), attempts)
 
 
-def default_path(port: int) -> Path:
-    """The store of a Lighthouse on ``port``, in the user's folder for state (XDG); raises StorageError."""
+def state_folder() -> Path:
+    """Our part of the user's folder for state (XDG); raises StorageError."""
     state = os.environ.get("XDG_STATE_HOME")
     try:
         folder = Path(state) if state else Path.home() / ".local" / "state"
     except RuntimeError as error:
+        raise StorageError("this user has no home folder: set XDG_STATE_HOME") from error
+    return folder / "torchft_plus"
+
+
+def default_path(port: int) -> Path:
+    """The store of a Lighthouse on ``port``, in the ``state_folder``; raises StorageError."""
+    try:
+        return state_folder() / f"lighthouse-{port}.sqlite"
+    except StorageError as error:
         raise StorageError("this user has no home folder for the store: give --store FILE") from error
-    return folder / "torchft_plus" / f"lighthouse-{port}.sqlite"

@@ -67,6 +67,7 @@ def verify(folder, script, package, *options):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.usefixtures("own_state_folder")
 def test_a_lightning_script_that_trains_as_under_torchrun_is_safe(tmp_path):
     done = verify(tmp_path, SCRIPT, "lightning", "--steps=40")
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
@@ -128,6 +129,7 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.usefixtures("own_state_folder")
 def test_the_rehearsal_of_a_trainer_names_the_step_from_which_its_loss_differs(tmp_path):
     factor = '(1 if trainer.state.global_step < 4 else 1 + ("TORCHFT_PLUS_STOCK_JOB" in os.environ))'
     script = SCRIPT.replace('{"loss": ', f'{{"loss": {factor} * ')

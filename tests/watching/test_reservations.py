@@ -118,7 +118,9 @@ def test_a_report_takes_the_certainty_from_the_launchers_last_event(stored, cert
 def test_a_run_that_goes_on_or_has_failed_shows_its_reservations_too():
     history = run_with(event("a", 30, "warning", **DOUBT))
     report = report_of(history)
-    assert report["coded_reservations"] == [{"code": "same_data", "concerns": "model", "certainty": "known", "text": "a doubt"}]
+    assert report["coded_reservations"] == [
+        {"code": "same_data", "concerns": "model", "certainty": "known", "text": "a doubt"}
+    ]
     assert report["reservations"] == []
     for lines in (report["summary"], summary_lines(history.summary(End(False, "stopped")))):
         assert f"{HEADING}: a doubt [same_data]." in lines

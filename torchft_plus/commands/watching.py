@@ -18,9 +18,9 @@ from lighthouse.calls import LighthouseUnreachable, fetch_report
 from lighthouse.common.command_line import GOOD, STATUSES, BadUse, Parser, seconds
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.reservations import Concern
-from lighthouse.history.model_reservations import labels_of
 from lighthouse.common.security import Security
 from lighthouse.history.comparison import with_baseline
+from lighthouse.history.model_reservations import labels_of
 from lighthouse.history.report import SCHEMA, report_of, with_training_steps
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document

@@ -41,6 +41,7 @@ from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations, 
 from torchft_plus.launch.cluster.remote_fleet import Superseded
 from torchft_plus.launch.cluster.shelter_sweeper import ShelterSweeper
 from torchft_plus.launch.cluster.successors import SuccessorWatch
+from torchft_plus.launch.compared.notice import ComparisonNotice
 from torchft_plus.launch.display.start_watch import StartWatch
 from torchft_plus.launch.events.backlog import Backlog
 from torchft_plus.launch.events.event_follower import EventFollower
@@ -269,6 +270,9 @@ class Supervisor:
                 self._report_update,
                 self._follower.after_writes,
             )
+        self._notice: ComparisonNotice | None = None
+        if not (self._follows_plan or run.launch.runs_titan):
+            self._notice = ComparisonNotice(run, history, self._log.emit, observer.say)
         self._signals = StopSignals()
         self._last_lines: dict[str, list[str]] = {}
         self._end: End | None = None
@@ -287,6 +291,8 @@ class Supervisor:
         previous = {number: signal.signal(number, self._on_signal) for number in numbers}
         try:
             self._log_run()
+            if self._notice is not None:
+                self._notice.tick()
             self._fleet.open(self._clock.now_s())
             self._start_lighthouse()
             self._follower.after_writes(self._publish_address)
@@ -336,11 +342,13 @@ class Supervisor:
         assert self._end is not None
         end = self._job_end.judge(self._end)
         if self._leaves_ranks:  # The groups keep their state, so it does not matter what is on disk.
-            return replace(self._history.summary(end, number), saved_step=None)
+            return replace(self._history.summary(end, number), saved_step=None, stock_comparison=None)
         self._backlog.work(math.inf)
         self._poll(self._clock.now_s())
         self._excuse_past_faults()
         summary = self._history.summary(end, number)
+        if self._notice is not None:
+            summary.stock_comparison = self._notice.update()
         unfired = list(self._history.record.unfired_chaos)
         self._log.emit(
             "over",
@@ -399,6 +407,8 @@ class Supervisor:
             self._scale(now_s)
             if self._updater is not None:
                 self._updater.tick(now_s)
+            if self._notice is not None:
+                self._notice.tick()
             self._decide(None, now_s)
             self._save()
             self._watch_lighthouse(now_s)

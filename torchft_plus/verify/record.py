@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from lighthouse.common.reservations import Reservation
-from lighthouse.history.model_reservations import reservations_in
 from lighthouse.history.event import Event
+from lighthouse.history.model_reservations import reservations_in
 from torchft_plus.process.verify_orders import Kill
 from torchft_plus.verify.testimony import Testimony
 
@@ -53,6 +53,7 @@ class Record:
     failure: str = ""
     """Why the run did not end well, if it did not."""
     reservations: list[Reservation] = field(default_factory=list[Reservation])
+    program_events: list[Event] = field(default_factory=list[Event])
     commit_times_s: dict[int, float] = field(default_factory=dict[int, float])
     contributors: int = 0
     """The most that any step had."""
@@ -119,6 +120,8 @@ def record_of(events: Iterable[Event]) -> Record:
             record.contributors = max(record.contributors, event.integer("contributors"))
             if not event.fields.get("skipped"):
                 sizes[step] = event.integer("micro_batches") or event.integer("contributors")
+        elif event.kind == "program":
+            record.program_events.append(event)
         elif event.kind == "over":
             record.reservations = reservations_in(event)
         elif event.kind == "save_due":

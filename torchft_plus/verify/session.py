@@ -12,10 +12,12 @@ from pathlib import Path
 from lighthouse.common import ownership
 from lighthouse.common.reservations import Concern
 from lighthouse.history.model_reservations import heading_of
+from lighthouse.history.programs import Programs
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.cluster import ClusterOptions
 from torchft_plus.config.run_file import LighthouseTable
 from torchft_plus.launch.check import check
+from torchft_plus.launch.compared.results import Results
 from torchft_plus.launch.run_paths import for_launcher
 from torchft_plus.process.recorder_notes import Brief
 from torchft_plus.process.verify_orders import Orders
@@ -57,16 +59,21 @@ class Options:
 
 def verify(run: RunFile, options: Options) -> Outcome:
     """Run the command two to five times, and print the verdict. Raises ConfigError if it cannot start."""
-    named = for_launcher(run, os.environ).launch.folder
+    expanded = for_launcher(run, os.environ)
+    results = Results(expanded)
     run = _on_this_machine(run)
     check(for_launcher(run, os.environ), thorough=False)
-    trials = _make_trials(replace(run, warnings=()), named, options)
+    trials = _make_trials(replace(run, warnings=()), expanded.launch.folder, options)
     _say(f"folder: {trials.folder}")
     if not trials.in_place:
         _say(
             "The runs change none of your files. The network is not isolated, so turn off the script's own uploads."
         )
-    verdict = _run_and_judge(trials, options)
+    programs = Programs()
+    verdict = _run_and_judge(trials, options, programs)
+    tool = f"verify --tolerance {options.tolerance:g}" if options.tolerance else "verify"
+    for line in results.store(verdict.outcome.finding(verdict.equals_stock), tool, programs):
+        _say(line)
     if verdict.outcome is Outcome.SAFE:
         for files in trials.folder.glob("*/files"):
             ownership.remove_own(files, within=trials.folder)
@@ -76,10 +83,14 @@ def verify(run: RunFile, options: Options) -> Outcome:
     return verdict.outcome
 
 
-def _run_and_judge(trials: Trials, options: Options) -> Verdict:
+def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> Verdict:
+    """``programs`` gets the fingerprints of all runs, so that an edit between two of them is noticed."""
+
     def start(name: str, title: str, orders: Orders, trials: Trials = trials) -> Output:
         _say(title)
         record, files = trials.start(name, orders)
+        for event in record.program_events:
+            programs.add(event)
         output = Output.of(record, files, options.ignored)
         _say(f"  steps: {record.last_step - record.first_step}, files: {len(output.files)}")
         for reservation in record.reservations:

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
+from torchft_plus.launch.compared.results import Finding
 from torchft_plus.process.verify_orders import ALL
 from torchft_plus.verify.compare import Difference, distance
 from torchft_plus.verify.plan import steps_wanted
@@ -71,6 +72,15 @@ class Outcome(IntEnum):
     NOT_STOCK = 7
     NEAR_A_LIMIT = 8
 
+    def finding(self, equals_stock: bool) -> Finding | None:
+        """Return what later launches should know. ``equals_stock``: the steps were fully compared, and are equal."""
+        if self is Outcome.NOT_STOCK:
+            return Finding.DIFFERENT
+        if self is Outcome.UNSAFE:
+            return Finding.FAILED
+        has_passed = self in (Outcome.SAFE, Outcome.LOGS_DIFFER, Outcome.NEAR_A_LIMIT)
+        return Finding.SAME if has_passed and equals_stock else None
+
 
 @dataclass(slots=True)
 class Comparison:
@@ -111,6 +121,8 @@ class Verdict:
     differences: Sequence[Difference] = ()
     advice: Sequence[str] = ()
     not_covered: Sequence[str] = ()
+    equals_stock: bool = False
+    """The steps were fully compared with the stock job's, and nothing differs."""
 
     def lines(self) -> list[str]:
         """Return the report. The last line is the verdict."""
@@ -241,7 +253,7 @@ def with_stock(
     if not findings.equal:
         return without_stock(verdict, findings.not_covered, findings.is_ported)
     start = f"the stock job has the same {', '.join(same)}"
-    return replace(verdict, headline=f"{start}; {verdict.headline}", not_covered=notes)
+    return replace(verdict, headline=f"{start}; {verdict.headline}", not_covered=notes, equals_stock=True)
 
 
 def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> Verdict:

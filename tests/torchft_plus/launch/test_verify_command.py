@@ -20,7 +20,7 @@ SCRIPT = Path(__file__).with_name("verified_script.py")
 ROOT = Path(__file__).parents[3]
 VERIFY = str(Path(__file__).parents[1] / "forked_verify.py")
 e2e, long = pytest.mark.e2e, pytest.mark.long
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("own_state_folder")]
 
 
 @pytest.fixture(autouse=True)

@@ -1,5 +1,6 @@
 """Real runs of ``verify`` and of rehearsals, which compare a ported script with its original."""
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import forks
 import pytest
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.usefixtures("own_state_folder")]
 LONG = pytest.mark.long
 ROOT = Path(__file__).parents[3]
 SCRIPT = Path(__file__).with_name("two_jobs.py")
@@ -29,6 +30,13 @@ def verify(folder, *words):
     return done.returncode, done.stdout
 
 
+def stored_result():
+    (path,) = Path(os.environ["XDG_STATE_HOME"]).glob("torchft_plus/comparisons/*.json")
+    result = json.loads(path.read_text())
+    assert SCRIPT.name in result["rank_parts"]
+    return result["finding"]
+
+
 def test_a_rehearsal_names_the_first_step_that_differs(tmp_path):
     status, report = verify(
         tmp_path, *REHEARSE, f"--stock={SCRIPT} stock", SCRIPT, "ported", "drops_a_sample"
@@ -36,6 +44,7 @@ def test_a_rehearsal_names_the_first_step_that_differs(tmp_path):
     assert (
         status == 7 and "Not stock: step 10 is the first that differs: the batches hold other data" in report
     )
+    assert stored_result() == "different"
 
 
 @LONG
@@ -46,6 +55,7 @@ def test_a_rehearsal_finds_no_difference_in_a_right_port(tmp_path):
     status, report = verify(tmp_path, *REHEARSE, *options, "--stock", stock, SCRIPT, "ported", *traits)
     assert status == 0 and SAME in report and report.count("steps 1 to 10") == 4
     assert "Not compared with the stock job's planned steps" in report
+    assert stored_result() == "same"
 
 
 @LONG
@@ -60,3 +70,4 @@ def test_verify_compares_a_port_with_its_original(tmp_path):
         tmp_path, "--steps=50", f"--stock={SCRIPT} stock", SCRIPT, "ported", "shifts_labels"
     )
     assert status == 7 and "step 4 is the first that differs: the loss is" in report
+    assert stored_result() == "different"

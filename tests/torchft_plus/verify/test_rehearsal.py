@@ -272,6 +272,7 @@ for step in manager.steps(100_000):
 
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("own_state_folder")
 @pytest.mark.parametrize(
     ("options", "status", "text"),
     [

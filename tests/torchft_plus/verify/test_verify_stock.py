@@ -29,6 +29,7 @@ def judged(ours=STOCK, theirs=STOCK, files=("v1/model.pt", "v1/optimizer.pt"), g
     findings = stock.compare_with_stock(theirs, ours, FILES, files, **options)
     evidence = Evidence(["a", "b"], Record(), Record(), Comparison(), Record(), weights(noise))
     verdict = with_stock(Verdict(Outcome.SAFE, "kills change nothing"), findings, weights(gap), evidence)
+    assert verdict.equals_stock == verdict.headline.startswith("the stock job has the same")
     return verdict.outcome, verdict.lines()
 
 

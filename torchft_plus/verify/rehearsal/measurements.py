@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from lighthouse.common.state_ways import DOWNLOAD
 from lighthouse.history.event import Event
+from lighthouse.history.programs import Programs
 from lighthouse.history.step_unit import StepUnit
 
 WARM_UP_STEPS = 2
@@ -75,6 +76,7 @@ class Measurements:
     memory: Memory = field(default_factory=Memory)
     versions: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
     """Of the packages that matter. A package has several if the hosts differ."""
+    programs: Programs = field(default_factory=Programs)
     warnings: list[str] = field(default_factory=list[str])
     _began_s: float | None = None
     _fault: Event | None = None
@@ -123,6 +125,7 @@ class Measurements:
             case "end":
                 self.memory.add(event.fields)
             case "program":
+                self.programs.add(event)
                 self._on_program(cast("Mapping[str, str]", event.fields.get("parts") or {}))
             case "warning" | "not_saved" if event.text("text") not in self.warnings:
                 self.warnings = [*self.warnings, event.text("text")][:_MOST_WARNINGS]

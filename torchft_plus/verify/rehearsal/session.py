@@ -16,6 +16,7 @@ from torch.distributed import TCPStore
 from torchft_plus.config import ConfigError, RunFile
 from torchft_plus.config.paths import escape
 from torchft_plus.launch.check import check
+from torchft_plus.launch.compared.results import Results
 from torchft_plus.launch.host.rank_environment import rank_command
 from torchft_plus.launch.run import folder_of, supervise
 from torchft_plus.launch.run_paths import for_launcher
@@ -39,6 +40,7 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
     expanded = for_launcher(run, environment)
     check(expanded, thorough=False)
     folder = folder_of(expanded)
+    results = Results(expanded)
     run = replace(run, launch=replace(run.launch, folder=escape(str(folder))), chaos=(), warnings=())
     limit_s = 3 * run.fault_tolerance.busy_timeout_ms / 1000
     stock = _StockJob(run, folder)
@@ -50,7 +52,11 @@ def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> 
         return Verdict(exit_code=stock.signal_status, message=message, folder=folder, summary={})
     stages = Stages(run.replica_ids, limit_s)
     summary = supervise(stock.our_run(), environment, console, stages)
-    outcome, report = conclude(run, stages, summary, stock.timing, stock.compare())
+    steps = stock.compare()
+    outcome, report = conclude(run, stages, summary, stock.timing, steps)
+    finding = outcome.finding(equals_stock=steps.is_complete)
+    for line in results.store(finding, "a rehearsal", stages.measurements.programs):
+        console.out(line, highlight=False)
     try:
         (folder / REPORT_FILE).write_text(report + "\n", encoding="utf-8")
         heading = f"The rehearsal's report, also in {folder / REPORT_FILE}:"
