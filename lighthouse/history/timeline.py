@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from lighthouse.common.state_ways import COMMUNICATOR, describe_way
 from lighthouse.history.event import Event
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.units import transfer
@@ -20,7 +21,7 @@ _LABELS = {
     "woken": "group resumed",
     "program up": "trainer started",
     "in a quorum": "group rejoined the quorum",
-    "state fetched": "state downloaded from peers",
+    "state fetched": "state received from peers",
     "in sync": "group caught up",
     HEALED: "group contributed again",
 }
@@ -181,12 +182,15 @@ class Timeline:
             self._mark(HEALED, event)
 
     def _mark_fetch(self, event: Event) -> None:
-        """Combine the downloads of all ranks into one moment."""
+        """Combine the transfers of all ranks into one moment."""
         step = event.integer("step")
         parts = self._fetched = [*(e for e in self._fetched if e.integer("step") == step), event]
         size, seconds = sum(e.number("size_bytes") for e in parts), max(e.number("seconds") for e in parts)
         self.failure.moments = [moment for moment in self.failure.moments if moment.name != "state fetched"]
-        self._mark("state fetched", event, f"step {self._unit.steps(step)}, {transfer(size, seconds)}")
+        note = f"step {self._unit.steps(step)}, {transfer(size, seconds)}"
+        if event.text("way") == COMMUNICATOR:
+            note += f", {describe_way(COMMUNICATOR, '')}"
+        self._mark("state fetched", event, note)
 
     def _mark(self, name: str, event: Event, note: str = "") -> None:
         if not self.has(name):

@@ -109,7 +109,7 @@ def test_an_operator_watches_a_kill_drains_a_group_and_stops_the_run(
     }
     logged = {
         "group restarted": run.life("replica_1"),
-        "state downloaded from peers": run.events("replica_1.0", "fetched", since)[0],
+        "state received from peers": run.events("replica_1.0", "fetched", since)[0],
         "group caught up": run.events("replica_1.0", "in_sync", since)[0],
         "group contributed again": run.events("replica_1.0", "commit", since, contributed=True)[0],
     }

@@ -67,6 +67,13 @@ KILLED = [
 ]
 
 
+def test_the_timeline_does_not_call_a_transfer_over_the_communicator_a_download() -> None:
+    events = [replace(one, fields=one.fields | {"way": "communicator"}) for one in KILLED]
+    text = "\n".join(summary_lines(judge(events)))
+    assert "state received from peers  (step 6, 100.0 MB, 500 MB/s, over the communicator)" in text
+    assert "download" not in text
+
+
 def test_the_summary_has_the_timeline_of_a_kill() -> None:
     summary = judge(KILLED)
     assert (summary.exit_code, summary.steps, summary.loss) == (0, 8, 1.5)

@@ -29,7 +29,7 @@ class Span(Enum):
     BUILD = "building a communicator"
     STEP = "a step before the first fault"
     STALL = "a survivor's step after the kill"
-    DOWNLOAD = "downloading the state"
+    DOWNLOAD = "receiving the state"
     RETURN = "from the kill to the group's next step"
     SAVE = "writing a checkpoint"
     STOP = "from SIGTERM to the last exit"
@@ -68,7 +68,7 @@ class Measurements:
     """The times of one group's steps before the first fault. With DiLoCo or LocalSGD, each is the mean of a window."""
     unit: StepUnit = field(default_factory=StepUnit)
     state_bytes: int = 0
-    """The most that a rank has downloaded."""
+    """The most that a rank has received."""
     longest_transfers: dict[str, Event] = field(default_factory=dict[str, Event])
     """The longest ``fetched`` event of each way that the state has taken."""
     networks: set[str] = field(default_factory=set[str])

@@ -161,7 +161,7 @@ def _cost_rows(measured: Measurements, stock: StockTiming) -> list[tuple[str, ..
     if ours.device:
         what = f"peak GPU memory, of {_size(ours.device_bytes)}"
         rows.append((what, _size(ours.device_peak_bytes), _size(stock.memory.device_peak_bytes)))
-    rows.append(("state that a rank downloads", _size(measured.state_bytes), "-"))
+    rows.append(("state that a rank receives", _size(measured.state_bytes), "-"))
     for way in (DOWNLOAD, COMMUNICATOR):
         rate = "not used"
         if event := measured.longest_transfers.get(way):
