@@ -165,7 +165,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "own_counter": {"text": str},
     "took_over": {"step": int, "previous": str, "complete": bool},
     "stacks": _STACKS,
-    "warning": {"text": str, "reservation": str | None, "code": str | None},
+    "warning": {"text": str, "reservation": str | None, "code": str | None, "guess": bool | None},
     "dropped": {"lines": int, "unseen": int},
     "end": {
         "step": int,
@@ -291,6 +291,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     "killing": {"replica_id": str, "incarnation": str, "cause": str, "reason": str},
     "stopping": {"replica_id": str},
     "chaos": {"action": str, "target": str, "step": int, "entry": int | None},
+    "stock_comparison": {"state": str, "text": str, "command": str},
     "over": {
         "finished": bool,
         "reason": str,
@@ -302,6 +303,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "unfired": _LIST | None,
         "reservations": _LIST | None,
         "reservation_codes": _LIST | None,
+        "guesses": _LIST | None,
     },
     **_OF_ANY_LOG,
 }
