@@ -154,6 +154,8 @@ class Identity:
     """How often that process has restarted the group."""
     is_named: bool = False
     """The user has chosen the ``job_id``, and thereby says which groups train together."""
+    command: str = ""
+    """A digest of the command and its folders, which no edit of a file changes. Empty if our launcher restarts the group."""
 
 
 @dataclass(frozen=True, slots=True)

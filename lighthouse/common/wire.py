@@ -443,7 +443,11 @@ def _hello_out(hello: Hello) -> pb.Hello:
 
 def _identity_out(identity: Identity) -> pb.Identity:
     return pb.Identity(
-        traits=identity.traits, launch=identity.launch, attempt=identity.attempt, is_named=identity.is_named
+        traits=identity.traits,
+        launch=identity.launch,
+        attempt=identity.attempt,
+        is_named=identity.is_named,
+        command=identity.command,
     )
 
 
@@ -456,7 +460,8 @@ def _identity_in(identity: pb.Identity) -> Identity:
         for name, value in identity.traits.items()
     }
     launch = identity.launch and name_in(identity.launch, f"{field}.launch")
-    return Identity(traits, launch, identity.attempt, identity.is_named)
+    command = identity.command and name_in(identity.command, f"{field}.command")
+    return Identity(traits, launch, identity.attempt, identity.is_named, command)
 
 
 def finish_in(finish: pb.Finish) -> Finish:

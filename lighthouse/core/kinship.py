@@ -55,3 +55,8 @@ def signs_of_another_run(new: Traits, run: Collection[Traits]) -> list[str]:
     if OPTIMIZER in signs:
         signs = differences(new, run)  # Here even a trait that each group has for itself is a second sign.
     return signs if len(signs) > 1 else []
+
+
+def may_be_own(signs: Collection[str]) -> bool:
+    """Return whether one group of a run may differ from all others in ``signs``: it has its own flags and its own seed."""
+    return set(signs) == {COMMAND, SEED}

@@ -41,6 +41,12 @@ class _Group:
     process: Process
     identity: Identity
     arrived_ms: int
+    launched_with: Traits
+    """Its traits when its torchrun first started it. Files may have been edited since."""
+    standard: Traits
+    """What it adds to the traits on which the run agrees. A group that is admitted as an exception changes none of these."""
+    is_guest: bool = False
+    """It has come under a new name, with flags and a seed that no other group has."""
     stage: _Stage = _Stage.UNFINISHED
     step: int = 0
     """The step at which it has stopped training."""
@@ -74,7 +80,7 @@ class Runs:
         self.waiting = ""
         """What the next quorum must wait for, as of the last ``apply``; empty if nothing."""
         self._groups: dict[str, _Group] = {}
-        """Those of the present run, dead or alive, in the order in which their names first appeared."""
+        """Those of the present run, dead or alive, in the order in which their names first appeared with their traits."""
         self._arrivals: dict[str, _Group] = {}
         """Those that have come while the run was ending. They may belong to the next one."""
         self._rivals: deque[tuple[str, Traits]] = deque(maxlen=_MAX_RIVALS)
@@ -124,15 +130,19 @@ class Runs:
                 return Retired(_has_finished(self.finished.step), left=True, finished=True)
         if self._roster.is_training(process, hello.quorum) or self._has_stopped():
             return None
-        if (signs := self._signs(process, identity)) and self._is_live():
-            return Retired(_another_run(signs), refused=True)
-        return None
+        if not ((signs := self._reasons_to_refuse(process, identity)) and self._is_live()):
+            return None
+        if self._is_rival(process, identity) and self._signs(identity):
+            # That run has now claimed two names, so neither was a replacement that started too early.
+            self._bar(process.replica_id, identity.traits)
+        return Retired(_another_run(signs), refused=True)
 
     def admitted(self, process: Process, hello: Hello) -> None:
         """Record a process that the roster has accepted."""
         if not (hello.identity.traits or self._groups):
             return
-        new = _Group(process, hello.identity, self._roster.timer.now_ms)
+        traits = hello.identity.traits
+        new = _Group(process, hello.identity, self._roster.timer.now_ms, traits, traits)
         if self._find(process) is not None:
             return
         if self._roster.is_training(process, hello.quorum):
@@ -142,6 +152,7 @@ class Runs:
                 self._doubt_finish()
             earlier.stage = _Stage.UNFINISHED
             new.failed_step = earlier.failed_step
+            new.launched_with = earlier.launched_with
             self._remember(new)
         elif self._last_step is not None:
             self._arrivals[process.replica_id] = new
@@ -159,7 +170,11 @@ class Runs:
             return
         older = next(traits for traits in self._traits() if traits in (group.traits, challenger.traits))
         rival = challenger.traits if older == group.traits else group.traits
-        intruders = {other.process for other in self._groups.values() if other.traits == rival}
+        self._expel(holder.replica_id, rival, signs)
+
+    def _expel(self, name: str, rival: Traits, signs: list[str]) -> None:
+        """Remove the groups that have the traits of another run, which has claimed ``name``."""
+        intruders = {other.process for other in self._groups.values() if other.launched_with == rival}
         if intruders & self._roster.ranks.keys():
             self._decisions.announce(
                 f"groups of two runs have been in one quorum (they differ in {_listed(signs)}): {_OWN_JOB_ID}",
@@ -168,11 +183,14 @@ class Runs:
             members = self._roster.members()
             if all(p.process in intruders or p.lost or self._roster.is_joiner(p) for p in members):
                 return  # They may hold the only state.
-        if (holder.replica_id, rival) not in self._rivals:
-            self._rivals.append((holder.replica_id, rival))
+        self._bar(name, rival)
         for process in sorted(intruders):
             del self._groups[process.replica_id]
             self._foreign[process] = signs
+
+    def _bar(self, name: str, rival: Traits) -> None:
+        if (name, rival) not in self._rivals:
+            self._rivals.append((name, rival))
 
     def closing(self, peer: Peer) -> None:
         """Record that a group has shut its Manager down."""
@@ -291,12 +309,26 @@ class Runs:
             self._add(group)
 
     def _add(self, new: _Group) -> None:
-        if signs := self._signs(new.process, new.identity):
+        name = new.process.replica_id
+        if signs := self._reasons_to_refuse(new.process, new.identity):
             self._foreign[new.process] = signs
             return
-        if len(run := self._traits()) > 1 and (signs := kinship.surprises(new.traits, run)):
+        if self._is_second_guest(new):
+            signs = [kinship.COMMAND, kinship.SEED]
+            self._foreign[new.process] = signs
+            self._expel(name, new.traits, signs)
+            return
+        signs = self._signs(new.identity)
+        if self._is_restart(new.process, new.identity):
+            if changes := signs or kinship.surprises(new.traits, self._traits()):
+                self._decisions.announce(
+                    f"{name} returns with other settings than the run began with ({_listed(changes)}), and gets"
+                    f" the run's state. If it belongs to another run, {_OWN_JOB_ID}"
+                )
+        elif len(run := self._traits()) > 1 and (changes := signs or kinship.surprises(new.traits, run)):
+            new.is_guest = bool(signs) and name not in self._groups
             self._decisions.announce(
-                f"{new.process.replica_id} joins although it differs from all other groups ({_listed(signs)})."
+                f"{name} joins although it differs from all other groups ({_listed(changes)})."
                 f" If it belongs to another run, {_OWN_JOB_ID}"
             )
         self._remember(new)
@@ -318,8 +350,14 @@ class Runs:
     def _remember(self, group: _Group) -> None:
         if not group.traits:
             return
-        self._groups[group.process.replica_id] = group
-        for rival in [rival for rival in self._rivals if rival[1] == group.traits]:
+        name = group.process.replica_id
+        earlier = self._groups.get(name)
+        if kinship.signs_of_another_run(group.traits, self._standards()):
+            group.standard = {} if earlier is None else earlier.standard
+        if earlier is not None and earlier.traits != group.traits:
+            del self._groups[name]  # It must not pass for the older run in a contest.
+        self._groups[name] = group
+        for rival in [rival for rival in self._rivals if rival[1] == group.launched_with]:
             self._rivals.remove(rival)
         if len(self._groups) > MAX_REMEMBERED:
             del self._groups[next(iter(self._groups))]
@@ -344,16 +382,55 @@ class Runs:
     def _traits(self) -> list[Traits]:
         return [group.identity.traits for group in self._groups.values()]
 
-    def _signs(self, process: Process, identity: Identity) -> list[str]:
+    def _standards(self) -> list[Traits]:
+        return [group.standard for group in self._groups.values() if group.standard]
+
+    def _reasons_to_refuse(self, process: Process, identity: Identity) -> list[str]:
         """Return the differences that keep a group out of the present run."""
-        if identity.is_named:
-            return []
-        # A contest for its own name proves nothing: a replacement with other flags may have started too early.
-        if any(traits == identity.traits and name != process.replica_id for name, traits in self._rivals):
+        if self._is_rival(process, identity):
             return kinship.differences(identity.traits, self._traits()) or [kinship.COMMAND]
-        signs = kinship.signs_of_another_run(identity.traits, self._traits())
+        signs = self._signs(identity)
+        has_explanation = not signs or kinship.may_be_own(signs) or self._is_restart(process, identity)
+        return [] if has_explanation else signs
+
+    def _signs(self, identity: Identity) -> list[str]:
+        """Return the differences that suggest another run, unless the user or a torchrun vouches for the group."""
+        unseen = {
+            name: identity.traits[name] for name in kinship.differences(identity.traits, self._traits())
+        }
+        signs = kinship.signs_of_another_run(unseen, self._standards())
+        return signs if signs and not self._is_vouched_for(identity) else []
+
+    def _is_vouched_for(self, identity: Identity) -> bool:
         launches = (group.identity.launch for group in self._groups.values() if group.identity.launch)
-        return signs if signs and identity.launch not in launches else []
+        return identity.is_named or identity.launch in launches
+
+    def _is_rival(self, process: Process, identity: Identity) -> bool:
+        """Whether a process with these traits has competed for the name of another group."""
+        # A contest for its own name proves nothing: a replacement with other flags may have started too early.
+        is_barred = any(
+            traits == identity.traits and name != process.replica_id for name, traits in self._rivals
+        )
+        return is_barred and not self._is_vouched_for(identity)
+
+    def _is_restart(self, process: Process, identity: Identity) -> bool:
+        """Whether it has the name, command and folders of a group of the run. ``name_contested`` follows if that is alive."""
+        if not identity.command:
+            return False
+        if (earlier := self._groups.get(process.replica_id)) is not None:
+            return earlier.identity.command == identity.command
+        # A Lighthouse that has restarted knows only the names of the groups that are away.
+        is_known = any(
+            one.replica_id == process.replica_id for one in (*self._roster.ranks, *self._roster.gone)
+        )
+        return is_known and any(group.identity.command == identity.command for group in self._groups.values())
+
+    def _is_second_guest(self, new: _Group) -> bool:
+        """Whether ``new`` shares the flags and the seed of a running guest. They are then not its own, but another run's."""
+        if new.process.replica_id in self._groups:
+            return False
+        guests = (group for group in self._groups.values() if group.is_guest and group.traits == new.traits)
+        return any(map(self._is_present, guests)) and not self._is_vouched_for(new.identity)
 
     def _earlier_attempt(self, process: Process, identity: Identity) -> _Group | None:
         """Return the group that torchrun has restarted as ``process``. A group without a fixed name has got a new one."""
@@ -367,7 +444,8 @@ class Runs:
         earlier = self._groups.get(new.process.replica_id)
         if earlier is None or not earlier.is_unsupervised or earlier.stage is not _Stage.UNFINISHED:
             return False
-        return new.traits == earlier.traits and new.arrived_ms < self._stopped_ms + service.LATE_RESTART.ms
+        is_same = new.traits == earlier.traits or self._is_restart(new.process, new.identity)
+        return is_same and new.arrived_ms < self._stopped_ms + service.LATE_RESTART.ms
 
     def _is_next_run(self, new: _Group) -> bool:
         """Whether ``new`` replaces a run that has not finished, and of which no group is connected."""
@@ -376,9 +454,8 @@ class Runs:
         if kinship.LAUNCHER in kinship.surprises(new.traits, run):
             return True
         follows_launcher = new.is_unsupervised and all(kinship.LAUNCHER in traits for traits in run)
-        return bool(self._signs(new.process, new.identity)) or (
-            follows_launcher and self._roster.run_has_ended()
-        )
+        differs = bool(self._signs(new.identity)) or self._is_rival(new.process, new.identity)
+        return differs or (follows_launcher and self._roster.run_has_ended())
 
     def _is_present(self, group: _Group) -> bool:
         peer = self._roster.peer(group.process)

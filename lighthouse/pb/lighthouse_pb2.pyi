@@ -100,7 +100,7 @@ class Position(_message.Message):
     def __init__(self, fenced_id: _Optional[int] = ..., head: _Optional[_Union[Head, _Mapping]] = ..., voted: _Optional[_Union[Vote, _Mapping]] = ..., in_sync: bool = ..., disk_head: _Optional[_Union[Head, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class Identity(_message.Message):
-    __slots__ = ("traits", "launch", "attempt", "is_named")
+    __slots__ = ("traits", "launch", "attempt", "is_named", "command")
     class TraitsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -112,11 +112,13 @@ class Identity(_message.Message):
     LAUNCH_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     IS_NAMED_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
     traits: _containers.ScalarMap[str, str]
     launch: str
     attempt: int
     is_named: bool
-    def __init__(self, traits: _Optional[_Mapping[str, str]] = ..., launch: _Optional[str] = ..., attempt: _Optional[int] = ..., is_named: bool = ...) -> None: ...
+    command: str
+    def __init__(self, traits: _Optional[_Mapping[str, str]] = ..., launch: _Optional[str] = ..., attempt: _Optional[int] = ..., is_named: bool = ..., command: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("position", "address", "group_world_size", "quorum", "protocol", "timeout_ms", "predecessor", "build_ahead_ms", "identity")

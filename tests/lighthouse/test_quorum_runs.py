@@ -17,11 +17,17 @@ LAST = 40
 
 
 def start(
-    driver: Driver, name: str, *changed: str, attempt: int = 0, named: bool = False, own: str = ""
+    driver: Driver,
+    name: str,
+    *changed: str,
+    attempt: int = 0,
+    named: bool = False,
+    own: str = "",
+    command: str = "",
 ) -> None:
     """Start a group under a new torchrun or, with ``attempt``, under that of its first process."""
     traits = USUAL | dict.fromkeys(changed, "changed") | ({own: name} if own else {})
-    driver.hellos[name]["identity"] = Identity(traits, name[0] if attempt else name, attempt, named)
+    driver.hellos[name]["identity"] = Identity(traits, name[0] if attempt else name, attempt, named, command)
     driver.connect(name)
     driver.ask(name)
 
@@ -29,7 +35,7 @@ def start(
 def running(*changed: str, own: str = "") -> Driver:
     driver = Driver(expected_replicas=3)
     for name in "abc":
-        start(driver, name, *changed, own=own)
+        start(driver, name, *changed, own=own, command="train")
     for name in "abc":
         driver.steps[process(name)] = LAST - 2
         driver.heartbeat(name, 1)
@@ -66,7 +72,7 @@ def losses(driver: Driver) -> list[int]:
     return [line.fields["lost_steps"] for line in driver.log if "lost_steps" in line.fields]
 
 
-@pytest.mark.parametrize("trait", [OPTIMIZER, INNER_OPTIMIZER, GROUPS, SEED])
+@pytest.mark.parametrize("trait", [OPTIMIZER, INNER_OPTIMIZER, GROUPS])
 def test_two_differences_are_refused_without_a_round(trait: str) -> None:
     driver = running()
     start(driver, "d", trait, COMMAND)
@@ -90,6 +96,115 @@ def test_groups_may_have_their_own_flags(trait: str, expected: str) -> None:
     assert driver.members == "a b c" and not driver.announcements("a")
     start(driver, "d", trait, own=COMMAND)
     assert fate(driver, "d") == expected
+
+
+def has_reservation(driver: Driver, name: str = "a") -> bool:
+    return any(isinstance(one, Announce) and one.reservation for one in driver.messages(name))
+
+
+@pytest.mark.parametrize("edited", [(OPTIMIZER, COMMAND), (INNER_OPTIMIZER, SEED), tuple(USUAL)])
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_group_returns_whatever_has_been_edited(edited: tuple[str, ...], is_silent: bool) -> None:
+    driver = running()
+    if not is_silent:
+        driver.exit_seen("c")
+    start(driver, "c2", *edited, command="train")
+    driver.wait(61_000, "a b c2")
+    driver.ask_fenced("a b")
+    assert driver.members == "a b c2" and "returns with other settings" in driver.announcements("a")
+    assert not has_reservation(driver)
+
+
+def test_a_restarted_lighthouse_readmits_a_member_of_its_last_quorum() -> None:
+    before = running()
+    driver = Driver(before.record)
+    for name in "ab":
+        driver.hellos[name] = before.hellos[name]
+        driver.connect(name, before.quorum)
+    driver.exit_seen("c")
+    start(driver, "c2", OPTIMIZER, COMMAND, command="train")
+    assert fate(driver, "c2") == "admitted"
+
+
+@pytest.mark.parametrize(("name", "command"), [("c2", "train --lr 1"), ("c2", ""), ("d", "train")])
+def test_a_return_needs_both_the_name_and_the_command(name: str, command: str) -> None:
+    driver = running()
+    driver.exit_seen("c")
+    start(driver, name, OPTIMIZER, COMMAND, command=command)
+    assert fate(driver, name) == "refused"
+
+
+@pytest.mark.parametrize(("name", "changed"), [("c2", (OPTIMIZER, COMMAND)), ("d", (SEED, COMMAND))])
+def test_an_exception_opens_the_run_to_no_other(name: str, changed: tuple[str, ...]) -> None:
+    driver = running()
+    driver.exit_seen("c")
+    start(driver, name, *changed, command="train")
+    start(driver, "e", GROUPS, own=COMMAND)
+    assert (fate(driver, name), fate(driver, "e")) == ("admitted", "refused")
+
+
+@pytest.mark.parametrize("changed", [(OPTIMIZER, COMMAND), (SEED, COMMAND), (SEED,)])
+@pytest.mark.parametrize("order", ["a2 b2", "b2 a2"])
+def test_a_second_run_does_not_keep_the_name_of_a_dead_group(changed: tuple[str, ...], order: str) -> None:
+    driver = running()
+    driver.exit_seen("a")
+    for name in order.split():
+        start(driver, name, *changed, command="train")
+        driver.pong("b")
+    assert [fate(driver, name) for name in ("b", "c", "a2", "b2")] == [
+        "admitted",
+        "admitted",
+        "refused",
+        "rejected",
+    ]
+
+
+def test_a_refused_run_gets_no_place_that_falls_vacant_but_torchruns_restart_does() -> None:
+    driver = running()
+    for name in ("a2", "b2"):
+        start(driver, name, OPTIMIZER, COMMAND, command="train")
+        driver.pong("a")
+    driver.exit_seen("a")
+    start(driver, "a3", OPTIMIZER, COMMAND, command="train")
+    start(driver, "a4", OPTIMIZER, COMMAND, command="train", attempt=1)
+    start(driver, "d", OPTIMIZER, COMMAND, command="train")
+    assert [fate(driver, name) for name in ("a3", "a4", "d")] == ["refused", "admitted", "refused"]
+
+
+def test_a_contest_does_not_remove_a_group_that_torchrun_has_restarted_after_an_edit() -> None:
+    driver = running()
+    driver.exit_seen("c")
+    start(driver, "c2", OPTIMIZER, COMMAND, command="train", attempt=1)
+    start(driver, "a2", OPTIMIZER, COMMAND, command="train")
+    driver.pong("a")
+    assert (fate(driver, "c2"), fate(driver, "a2")) == ("admitted", "rejected")
+
+
+def test_one_group_may_have_its_own_flags_and_seed_also_after_a_restart() -> None:
+    driver = running()
+    start(driver, "d", SEED, COMMAND)
+    assert fate(driver, "d") == "admitted" and SEED in driver.announcements("a")
+    driver.exit_seen("d")
+    start(driver, "d2", SEED, COMMAND)
+    start(driver, "e", COMMAND, own=SEED)
+    assert fate(driver, "d2") == fate(driver, "e") == "admitted"
+
+
+@pytest.mark.parametrize("second", ["a2", "e"])
+def test_a_second_group_with_those_flags_and_that_seed_shows_another_run(second: str) -> None:
+    driver = running()
+    start(driver, "d", SEED, COMMAND)
+    driver.ask_fenced("a b c")
+    start(driver, second, SEED, COMMAND)
+    driver.pong("a")
+    assert fate(driver, "d") == "refused" and fate(driver, second) != "admitted" and has_reservation(driver)
+
+
+def test_a_late_restart_after_an_edit_does_not_train_again() -> None:
+    driver = succeed(closing(), "ab")
+    start(driver, "c2", OPTIMIZER, COMMAND, command="train")
+    driver.wait(61_000, "c2")
+    assert fate(driver, "c2") == "dismissed"
 
 
 def test_a_job_id_a_torchrun_or_a_launcher_vouches_for_a_group() -> None:
@@ -131,7 +246,7 @@ def test_a_contested_name_exposes_the_other_groups_of_that_run(joins_first: bool
     if not joins_first:
         start(driver, "d", COMMAND)
     assert (fate(driver, "a2"), fate(driver, "d")) == ("rejected", "refused")
-    assert any(isinstance(one, Announce) and one.reservation for one in driver.messages("a")) == joins_first
+    assert has_reservation(driver) == joins_first
 
 
 def test_a_replacement_that_started_too_early_may_try_again() -> None:
@@ -249,7 +364,9 @@ def test_any_other_single_group_begins_a_new_run(name: str, changed: list[str], 
     assert driver.members == name and not losses(driver)
 
 
-@pytest.mark.parametrize(("changed", "lost"), [([COMMAND], [LAST - 2]), ([COMMAND, OPTIMIZER], [])])
+@pytest.mark.parametrize(
+    ("changed", "lost"), [([COMMAND], [LAST - 2]), ([COMMAND, OPTIMIZER], []), ([COMMAND, SEED], [])]
+)
 def test_only_the_same_run_inherits_the_loss_of_a_killed_one(changed: list[str], lost: list[int]) -> None:
     driver = running()
     for name in "abc":

@@ -45,6 +45,24 @@ def test_only_a_group_with_an_inner_optimizer_may_have_its_own_rate(monkeypatch,
     assert bool(signs_of_another_run(traits(flags), [traits("--lr 0.1")] * 2)) == is_refused
 
 
+@pytest.mark.parametrize(
+    ("flags", "is_same"),
+    [("", True), ("--seed 3 --replica-id 1", True), ("--lr 0.2", False), ("--out b", False)],
+)
+def test_the_command_outlasts_an_edit_of_its_files(monkeypatch, tmp_path, flags, is_same):
+    settings = Settings.resolve(min_replica_size=1, lighthouse_address="127.0.0.1:1", environment={})
+
+    def identity(text, flags):
+        (tmp_path / "job.toml").write_text(text)
+        monkeypatch.setattr(sys, "argv", ["train.py", str(tmp_path / "job.toml"), *flags.split()])
+        return describe(settings, [], 2, windowed=False)
+
+    before = identity("lr = 0.1\nsteps = 10", "")
+    after = identity("lr = 0.5\nsteps = 20", flags)
+    assert signs_of_another_run(after.traits, [before.traits])
+    assert (after.command == before.command) == is_same
+
+
 def test_a_launch_keeps_its_id_after_a_group_was_given_up(monkeypatch):
     first = new_incarnation(None)
     monkeypatch.setenv("TORCHFT_PLUS_LAUNCHED", "1")

@@ -49,7 +49,8 @@ def describe(
     if settings.has_watchdog:
         traits[kinship.LAUNCHER] = _digest(launch_id())
     launch, attempt = _torchrun()
-    return Identity(traits, launch, attempt, is_named=settings.job_id != Options().job_id)
+    command = "" if settings.has_watchdog else _command()
+    return Identity(traits, launch, attempt, is_named=settings.job_id != Options().job_id, command=command)
 
 
 def is_among(late: Sequence[str], replica_id: str) -> bool:
@@ -65,22 +66,35 @@ def is_among(late: Sequence[str], replica_id: str) -> bool:
 def _given() -> list[tuple[str, str]]:
     """Return the names and values of the command's flags, of its files' keys, and of variables for seeds and rates."""
     keys = [(name.partition(" in ")[0], value) for name, value in settings_in_files()]
+    return [*_flags(sys.argv[1:]), *keys, *_variables()]
+
+
+def _variables() -> list[tuple[str, str]]:
     # Lightning sets this variable itself, possibly at random.
     names = sorted(os.environ.keys() - {"PL_GLOBAL_SEED"})
-    variables = [(name, os.environ[name]) for name in names if _SEED.search(name) or _RATE.search(name)]
-    return [*_flags(sys.argv[1:]), *keys, *variables]
+    return [(name, os.environ[name]) for name in names if _SEED.search(name) or _RATE.search(name)]
+
+
+def _command() -> str:
+    """Return ``Identity.command``. A rate counts, since it tells the tasks of a sweep apart. A restart may draw a new seed."""
+    given = [*_flags(sys.argv[1:]), *_variables()]
+    return _with_folders([(name, value) for name, value in given if not _is_named(name, _SEED, _PLACE)])
+
+
+def _is_named(name: str, *kinds: re.Pattern[str]) -> bool:
+    return any(kind.search(name) for kind in kinds)
+
+
+def _with_folders(command: list[tuple[str, str]]) -> str:
+    return _digest((sys.argv[:1], command, _working_folder(), os.environ.get(EVENTS_VARIABLE)))
 
 
 def _traits_of_command(given: Sequence[tuple[str, str]]) -> dict[str, str]:
-    command = [
-        (name, value)
-        for name, value in given
-        if not any(kind.search(name) for kind in (_SEED, _RATE, _PLACE))
-    ]
+    command = [(name, value) for name, value in given if not _is_named(name, _SEED, _RATE, _PLACE)]
     return {
         kinship.RATE: _digest([value for name, value in given if _RATE.search(name)]),
         kinship.SEED: _digest([value for name, value in given if _SEED.search(name)]),
-        kinship.COMMAND: _digest((sys.argv[:1], command, _working_folder(), os.environ.get(EVENTS_VARIABLE))),
+        kinship.COMMAND: _with_folders(command),
     }
 
 
