@@ -69,6 +69,8 @@ RANK_EVENTS: Mapping[str, Fields] = {
         "skipped": bool,
         "retries": int,
         "scalars": dict,
+        # The job's mean. It is absent up to 0.5.0, and if the job reports no loss.
+        "loss": _NUMBER | None,
         # Counts from when the group's last rank posted its gradients.
         "waited_s": _NUMBER | None,
         # This field and the next need a constant batch.

@@ -111,6 +111,22 @@ def test_a_point_has_the_mean_of_the_losses_that_a_script_has_logged_in_its_wind
     assert [point["loss"] for point in report_of(history_of(START, losses, later))["points"]] == [3, 1]
 
 
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"loss": 1.5, "scalars": {"loss": 12}}, 1.5),
+        ({"loss": None, "scalars": {"loss": 0}}, None),
+        ({"scalars": {"loss": 12}}, 6),
+        ({"scalars": {"loss": 12, "batches": 8}}, 1.5),
+        ({"scalars": {"loss": 12, "batches": 8, "loss_sum": 900}}, 6),
+        ({"scalars": {"loss": 0, "batches": 0}}, None),
+    ],
+)
+def test_the_loss_of_a_commit_of_any_release(fields, expected):
+    report = report_of(history_of(START, [event("a", 4, "commit", step=1, contributors=2, **fields)]))
+    assert report["loss"] == report["points"][-1]["loss"] == expected
+
+
 def curve(losses, window=1):
     commits = [
         event("a", at, "commit", step=number, quorum_id=at, contributors=1, scalars={"loss": loss})

@@ -25,6 +25,7 @@ from torchft_plus.data.checks.fingerprint import MAX_NORMS, fingerprint, gradien
 from torchft_plus.data.checks.resume_sample import ResumeSample
 from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.manager.core.border import MAX_WEIGHT
+from torchft_plus.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT, script_scalars
 from torchft_plus.manager.core.proof import REPEATS
 from torchft_plus.manager.manager import Manager
 from torchft_plus.manager.training.exact_step import LEAST_WEIGHT
@@ -165,6 +166,8 @@ class Step:
     def add(self, **values: float | torch.Tensor) -> None:
         """Add numbers to ``sums``, which totals them over all batches of all virtual ranks.
 
+        The console and the report show the sum of ``loss`` divided by that of ``batches``, or else the mean of ``loss``.
+
         Raises:
             UnsupportedLoopError: no batch is running.
         """
@@ -176,6 +179,10 @@ class Step:
             added = self._added.setdefault(name, [])
             if self._role is Role.COUNTS:
                 added.append(_kept(value))
+
+    def _show_loss(self, weighted: float | torch.Tensor, weight: float) -> None:
+        """Include a loss, which is already multiplied by its ``weight``, in the mean that the console shows."""
+        self.add(**{LOSS_SUM: weighted, LOSS_WEIGHT: weight})
 
     def _note_loss(self, loss: float | torch.Tensor) -> None:
         if self._losses is not None:
@@ -206,7 +213,8 @@ class Step:
         while (outcome := self._finish()).top_up:
             yield from self._compute(outcome.top_up, has_work=True)
         self.outcome, self._read_batches = outcome, {}
-        self.sums = dict.fromkeys(self._added, math.nan) | (outcome.scalars if outcome.applied else {})
+        unknown = script_scalars(dict.fromkeys(self._added, math.nan))
+        self.sums = unknown | (outcome.scalars if outcome.applied else {})
 
     def _compute(self, assigned: Sequence[int], has_work: bool) -> Iterator[Any]:
         """Yield the micro-batches of the ``assigned`` indices."""
@@ -473,7 +481,10 @@ class Step:
         setup.sums.vote_begins()
         # Readers seed the global generators, so they open on this thread.
         setup.calls.opened(setup.calls.coming)
-        return setup.manager.finish_step(self._totals())
+        totals = self._totals()
+        if "loss" in totals and "batches" not in totals:
+            totals[LOSS_WEIGHT] = len(self._added["loss"])
+        return setup.manager.finish_step(totals)
 
     def _totals(self) -> dict[str, float]:
         return {name: sum(map(float, some)) for name, some in self._added.items()}

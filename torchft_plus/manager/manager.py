@@ -35,6 +35,7 @@ from torchft_plus.manager.job.exits.leaving import Leaving
 from torchft_plus.manager.job.exits.window_exit import WindowExit
 from torchft_plus.manager.job.group.ranks import GroupRanks
 from torchft_plus.manager.job.group.rendezvous import Rendezvous
+from torchft_plus.manager.job.notes import with_loss
 from torchft_plus.manager.job.observers import StepObserver, place_of
 from torchft_plus.manager.job.peers.place import group_in_run, refuse_split_if_alone
 from torchft_plus.manager.job.resuming.named_start import NamedStart
@@ -609,7 +610,7 @@ class Manager:
         observed = {name: number for source in self._observers for name, number in source.notes().items()}
         try:
             outcome = self._decide_step(
-                {**(scalars or {}), **self._job.notes.encode(observed)}, positions or {}
+                with_loss({**(scalars or {}), **self._job.notes.encode(observed)}), positions or {}
             )
         except Left as left:
             self._leave(left)

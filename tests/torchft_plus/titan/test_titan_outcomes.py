@@ -125,7 +125,9 @@ def test_the_tokens_and_the_loss_are_those_of_all_groups(job, weighting, own_wei
 
 
 def test_a_tensor_parallel_rank_reports_its_share_of_a_constant_batchs_loss(job, monkeypatch):
-    [whole] = job.train(1, CONSTANT).curve("loss")
+    group = job.train(1, CONSTANT)
+    [whole] = group.curve("loss")
+    assert group.events("commit")[-1]["loss"] == pytest.approx(whole)
     monkeypatch.setattr(Layout, "loss_share", 0.5)
     assert job.train(1, CONSTANT).curve("loss") == [pytest.approx(whole / 2)]
 
@@ -246,7 +248,7 @@ def test_local_sgd_with_one_group_is_the_stock_trainer(job):
     ]
     losses = stock.curve("loss")
     assert group.curve("loss") == pytest.approx(losses)
-    assert [one["scalars"]["loss"] for one in group.events("commit")] == pytest.approx(
+    assert [one["loss"] for one in group.events("commit")] == pytest.approx(
         [sum(losses[:2]) / 2, sum(losses[2:]) / 2]
     )
     assert (group.curve("ft/syncs"), group.curve("ft/batches_lost")) == ([None, 1, 1, 2], [None, 0, 0, 0])

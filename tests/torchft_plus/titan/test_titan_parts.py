@@ -15,6 +15,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.config.batch import BatchOptions
 from torchft_plus.config.strict_table import ConfigError
 from torchft_plus.config.windows import WindowOptions
+from torchft_plus.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.manager.training.outcome import Speed, StepOutcome, StepPlan
 from torchft_plus.titan.metrics.curve import Row, Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS
@@ -87,6 +88,7 @@ def test_a_rank_reports_its_share_of_the_loss_and_counts_its_share_of_all_tokens
     take_step(mode, context, StepPlan(5, False), committed())
     sent = context.manager.finish_step.call_args.kwargs
     assert sent["positions"] == {reader.name: 2}
+    assert (sent["scalars"][LOSS_SUM], sent["scalars"][LOSS_WEIGHT]) == (1.5, 1 / RANKS)
     assert [sent["scalars"][name] for name in ("loss", "tokens", "data_tokens", BATCHES)] == [
         1.5,
         16,

@@ -15,6 +15,9 @@ NOTE_PREFIX = "torchft_plus "
 """The name prefix of the scalars that the Manager adds for its own checks."""
 OFFER = "offer "
 """Follows ``NOTE_PREFIX`` in the names of scalars that count also from a member without weight."""
+LOSS_SUM = NOTE_PREFIX + "loss sum"
+LOSS_WEIGHT = NOTE_PREFIX + "loss weight"
+"""The quotient of these two scalars is the job's mean loss, whichever groups have computed the batches."""
 NOT_DATA = "#"
 """A position whose name starts with this holds a loader's own bookkeeping, and counts no samples."""
 MAX_BASES = 2
@@ -212,6 +215,14 @@ def mean_weight(weights: Sequence[float]) -> float:
 def script_scalars(sums: Mapping[str, float]) -> dict[str, float]:
     """The scalars of a step without those that the Manager has added."""
     return {name: value for name, value in sums.items() if not name.startswith(NOTE_PREFIX)}
+
+
+def loss_field(sums: Mapping[str, float]) -> dict[str, float | None]:
+    """The ``loss`` of a ``commit`` event: absent if the job reports no loss, and None if this step has none."""
+    if LOSS_WEIGHT not in sums:
+        return {}
+    weight = sums[LOSS_WEIGHT]
+    return {"loss": sums.get(LOSS_SUM, 0.0) / weight if weight > 0 else None}
 
 
 def merge_scalars(parts: Sequence[Mapping[str, float]]) -> dict[str, float]:

@@ -32,6 +32,7 @@ from torchft_plus.manager.core.control_blocks import (
     for_verdict,
     from_head,
     has_staying_holder,
+    loss_field,
     mean_weight,
     merge_scalars,
     ranks_of,
@@ -736,6 +737,7 @@ class Voting:
             skipped=summary.skip,
             retries=retries,
             scalars=script_scalars(summary.scalars),
+            **loss_field(summary.scalars),
             **sharing,
             **self._speed.fields,
         )

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.manager.core.control_blocks import NOTE_PREFIX, OFFER, script_scalars
+from torchft_plus.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT, NOTE_PREFIX, OFFER, script_scalars
 
 _SUM, _COUNT, _ADDED = "sum ", "count ", "added "
 
@@ -60,6 +60,11 @@ class Notes:
         names = [name.removeprefix(_SUM) for name in self._received if name.startswith(_SUM)]
         return {name: self._received[_SUM + name] / self._received[_COUNT + name] for name in names}
 
+    def add_loss(self, weighted: float | torch.Tensor, weight: float) -> None:
+        """Include a loss, which is already multiplied by its ``weight``, in the mean that the console shows."""
+        self._append(LOSS_SUM.removeprefix(NOTE_PREFIX), weighted)
+        self._append(LOSS_WEIGHT.removeprefix(NOTE_PREFIX), weight)
+
     def encode(self, observed: Mapping[str, float]) -> dict[str, float]:
         """Return the scalars that carry the pending values, and the notes of the observers."""
         notes = {name: sum(map(float, numbers)) for name, numbers in self._pending.items()}
@@ -77,6 +82,18 @@ class Notes:
         # A tensor is read only when the step ends, so that the host does not wait for the device here.
         kept = number.detach().clone() if isinstance(number, torch.Tensor) else float(number)
         self._pending.setdefault(name, []).append(kept)
+
+
+def with_loss(scalars: Mapping[str, float]) -> dict[str, float]:
+    """Return a rank's ``scalars`` with its part of the job's mean loss, if the script has summed or averaged a "loss".
+
+    A front end that knows the weight of its loss has set ``LOSS_SUM`` or ``LOSS_WEIGHT`` itself, which takes precedence.
+    """
+    if "loss" in scalars:
+        return {LOSS_SUM: scalars["loss"], LOSS_WEIGHT: scalars.get("batches", 1.0), **scalars}
+    if (averaged := scalars.get(f"{NOTE_PREFIX}{_SUM}loss")) is not None:
+        return {LOSS_SUM: averaged, LOSS_WEIGHT: scalars[f"{NOTE_PREFIX}{_COUNT}loss"], **scalars}
+    return dict(scalars)
 
 
 def _offers_by_key(notes: Mapping[str, float]) -> dict[str, list[tuple[int, Any]]]:

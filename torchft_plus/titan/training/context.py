@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.reservations import Reservation, warning_fields
+from torchft_plus.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.manager.manager import Manager
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
@@ -80,9 +81,16 @@ class Context:
             dist.all_reduce(counts, group=port.layout.data_group)
         return counts.cpu()
 
-    def rank_loss(self, losses: Sequence[torch.Tensor]) -> float:
-        """Return what this rank adds to its group's mean loss."""
-        return float(torch.sum(torch.stack(list(losses)))) * self.port.layout.loss_share if losses else 0.0
+    def loss_scalars(
+        self, losses: Sequence[torch.Tensor], steps: int = 1, weight: float = 1.0
+    ) -> dict[str, float]:
+        """Return the scalars for this rank's part of its group's mean loss over ``steps`` steps.
+
+        ``weight`` is that of the group in the job's mean.
+        """
+        total = float(torch.sum(torch.stack(list(losses)))) if losses else 0.0
+        loss = total * self.port.layout.loss_share / steps
+        return {"loss": loss, LOSS_SUM: loss * weight, LOSS_WEIGHT: weight / dist.get_world_size()}
 
     def warn(self, text: str, reservation: Reservation | None = None) -> None:
         """Write a warning to the group's event log, with a ``reservation`` for the verdict. Only rank 0 does."""

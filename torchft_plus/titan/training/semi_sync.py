@@ -214,10 +214,10 @@ class Windows:
         self._port.set_schedule_step(self._step())
 
     def _scalars(self, positions: Mapping[str, int]) -> Mapping[str, float]:
-        loss = self._context.rank_loss(self._losses) / max(self._steps, 1)
+        loss = self._context.loss_scalars(self._losses, max(self._steps, 1))
         before = self._context.manager.positions
         batches = sum(position - before.get(name, 0) for name, position in positions.items())
-        return self.metrics.with_report({"loss": loss, "tokens": float(self._own_tokens)}, batches)
+        return self.metrics.with_report({**loss, "tokens": float(self._own_tokens)}, batches)
 
     def _clear_losses(self) -> None:
         self._losses.clear()

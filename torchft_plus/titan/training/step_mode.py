@@ -157,6 +157,8 @@ class GradientSteps:
         """The number of scheduler steps for the committed step."""
         self._full_micro_batches = context.plugin.batch_groups
         """The number of contributions to a full batch: groups, or with a constant batch micro-batches."""
+        self._weight = 1.0
+        """This group's weight in the running step, with an elastic batch."""
         self._was_short = False
         self._loss_differs = False
 
@@ -230,7 +232,8 @@ class GradientSteps:
             return False
         self._reader.seek()
         (counts,) = context.token_counts([self._reader.batches.prefetch(context.batches_per_step)])
-        context.manager.set_weight(float(counts[0]))
+        self._weight = float(counts[0])
+        context.manager.set_weight(self._weight)
         return True
 
     @property
@@ -270,7 +273,7 @@ class GradientSteps:
         positions = {self._reader.name: batches.position}
         self._losses.add_batches(context.virtual_group.index, batches.given)
         # Reading the loss waits for the device, which the metrics count as computing.
-        scalars = {"loss": context.rank_loss(context.losses)} | self._scalars(batches.given)
+        scalars = context.loss_scalars(context.losses, weight=self._weight) | self._scalars(batches.given)
         outcome = context.manager.finish_step(scalars=scalars, positions=positions)
         if not outcome.refused:
             batches.commit()
