@@ -4,6 +4,7 @@
 """
 
 import copy
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -94,6 +95,18 @@ def test_trainer_scales_the_loss_as_ddp_does_whether_or_not_it_uses_the_tokens(
         model.forward = torch.compile(model.forward, backend="eager")
     assert trainer.train().training_loss == pytest.approx(loss.item())
     torch.testing.assert_close(model.weight, reference.weight - 0.01 * reference.weight.grad)
+
+
+@pytest.mark.parametrize("divides", [True, False])
+@pytest.mark.parametrize(("batch", "groups"), [("constant", "2"), ("wait", "1")])
+def test_a_commit_has_the_loss_that_trainer_logs(request, monkeypatch, tmp_path, divides, batch, groups):
+    monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
+    manager = request.getfixturevalue("manager")
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", groups)
+    logged = make_trainer(manager, tmp_path, Model(divides), batch=batch).train().training_loss
+    manager.shutdown()
+    events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
+    assert [event["loss"] for event in events if event["kind"] == "commit"] == [pytest.approx(logged)]
 
 
 def with_loss(scaled):

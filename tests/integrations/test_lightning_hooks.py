@@ -1,6 +1,9 @@
-"""A checkpoint that Lightning writes during its validation has what hooks have changed for training."""
+"""Lightning in one process: what a checkpoint has of the hooks' changes, and the loss that a commit has."""
+
+import json
 
 import lightning
+import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from ports import free_port
@@ -65,3 +68,42 @@ def test_a_job_resumes_within_an_epoch_with_the_modes_and_attributes_of_training
     expected = [(step, 0.5 ** (step // 4 + 1), True, False) for step in range(12)]
     assert fit(None) == expected
     assert fit(tmp_path / "step=6.ckpt") == expected[6:]
+
+
+class LossIsTheBatch(Staged):
+    def training_step(self, batch):
+        return 0 * self.first(batch).mean() + batch.mean()
+
+
+@pytest.mark.parametrize(
+    ("batch", "groups", "means"), [("constant", 2, [1.5, 4.5]), ("wait", 1, [0.5, 2.5, 4.5])]
+)
+def test_a_commit_has_the_mean_loss_of_the_accumulated_batches(tmp_path, monkeypatch, batch, groups, means):
+    place = {
+        "RANK": 0,
+        "LOCAL_RANK": 0,
+        "WORLD_SIZE": 1,
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": free_port(),
+    }
+    for variable, value in (place | {"NUM_REPLICA_GROUPS": groups, "TORCHFT_PLUS_EVENTS": tmp_path}).items():
+        monkeypatch.setenv(variable, str(value))
+    data = torch.arange(6.0)[:, None]
+    with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1) as lighthouse:
+        manager = Manager(lighthouse_addr=lighthouse.address(), replica_id="replica_0", handle_sigterm=False)
+        trainer = lightning.Trainer(
+            accelerator="cpu",
+            strategy=FaultTolerantStrategy(manager, batch=batch),
+            max_epochs=1,
+            accumulate_grad_batches=2,
+            default_root_dir=tmp_path,
+            barebones=True,
+        )
+        sampler = torch.utils.data.DistributedSampler(data, groups, 0, shuffle=False)
+        try:
+            trainer.fit(LossIsTheBatch(), DataLoader(data, sampler=sampler))
+        finally:
+            manager.shutdown()
+            torch.distributed.destroy_process_group()
+    events = map(json.loads, (tmp_path / "replica_0.0.jsonl").read_text().splitlines())
+    assert [event["loss"] for event in events if event["kind"] == "commit"] == pytest.approx(means)

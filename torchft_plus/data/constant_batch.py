@@ -22,6 +22,7 @@ from torchft_plus.data.randomness.seeding import generators_kept, host_states, s
 from torchft_plus.data.sources.background_opener import BackgroundOpener
 from torchft_plus.data.sources.opening import Openings
 from torchft_plus.data.step import Role, Step, StepSetup
+from torchft_plus.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.manager.job.observers import StepObserver
 from torchft_plus.manager.job.services import job_of
 from torchft_plus.manager.manager import Manager
@@ -372,6 +373,7 @@ class _MicroBatches(Step, Generic[B]):
         )
         loss_sum = self._totals().get("loss_sum", 0.0)
         own = {"loss": loss_sum / (self._tokens or 1), "loss_sum": loss_sum}
+        own |= {LOSS_SUM: loss_sum, LOSS_WEIGHT: self._tokens / setup.manager.ranks.size}
         ends = self._ends
         if setup.calls.exact is not None and ends:
             # A step that is skipped must advance all virtual groups, also those of a group that has died in it.

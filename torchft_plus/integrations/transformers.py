@@ -503,6 +503,7 @@ class FaultTolerantMixin(HubUploads):
             self._backward(loss, **kwargs)
             return
         self.manager.average_scalars({"loss": self._loss * self._weight, "weight": self._weight})
+        self._job.services.notes.add_loss(self._loss * self._weight, self._weight)
         if self._job_totals is not None:
             self._job_totals.offer()
         self._job.before_backward()

@@ -94,6 +94,10 @@ class FrameworkStep(Step):
         """Give the running batch's loss, for the message about a returning group that computes another gradient."""
         self._note_loss(loss)
 
+    def show_loss(self, weighted: torch.Tensor, weight: float) -> None:
+        """Give the running batch's loss, multiplied by its ``weight``, for the mean that the console shows."""
+        self._show_loss(weighted, weight)
+
     def weigh_accumulation(self, tokens: float | torch.Tensor) -> None:
         """Say that the losses of this accumulation add up to a mean over ``tokens`` tokens. Call it before every backward."""
         self._weigh(float(tokens), whole_accumulation=True)

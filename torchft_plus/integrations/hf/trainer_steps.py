@@ -169,8 +169,10 @@ class TrainerSteps:
         input_tokens = state.num_input_tokens_seen - totals["num_input_tokens_seen"]
         vars(state).update(totals)
         step.note_loss(loss)
+        weighted_loss = loss.detach().double() * (factor * weight)
+        step.show_loss(weighted_loss, weight / len(step.accumulation))
         step.add(
-            weighted_loss=loss.detach().double() * (factor * weight),
+            weighted_loss=weighted_loss,
             weight=weight / len(step.accumulation),
             batches=1,
             flos=trainer.floating_point_ops(inputs),

@@ -18,6 +18,7 @@ from torchft_plus.integrations.pl.frozen_weights import FrozenWeights
 from torchft_plus.integrations.pl.logs import JobLogs
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.state.joiner.fsdp import reshard_all
 from torchft_plus.state.model.composite import version_of
 
@@ -121,6 +122,8 @@ class LightningSteps:
 
         def run_noted(loss: torch.Tensor) -> torch.Tensor:
             step.note_loss(loss)
+            # Lightning has divided the loss by the accumulation.
+            step.show_loss(local_part(loss.detach()), 1 / self._trainer.accumulate_grad_batches)
             return run(loss)
 
         if not self._only_shows:

@@ -34,6 +34,7 @@ from torchft_plus.integrations.pl.progress import TrainingLoader
 from torchft_plus.integrations.pl.steps import LightningSteps, can_split_turns, obstacle_in, takes_iterator
 from torchft_plus.internals.check import Feature, require
 from torchft_plus.manager.job.exits.evaluation import evaluations_of
+from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import GracefulExit, Manager
 
@@ -460,6 +461,8 @@ class FaultTolerant(Checkpointing):
             self._set_writing(self.is_global_zero)
             return loss
         if self._constant_steps is None:
+            share = 1 / self._trainer.accumulate_grad_batches  # Lightning has multiplied the loss by this.
+            self._job.services.notes.add_loss(local_part(closure_loss.detach()), share)
             return super().backward(closure_loss, optimizer, *args, **kwargs)
         precision, module = self.precision_plugin, self.lightning_module
 
