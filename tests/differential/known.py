@@ -18,6 +18,7 @@ class Known:
         fails: the check of ``judge.py`` that always fails.
         may_fail: the checks that can fail as a consequence.
         code: the reservation with which the run must admit it, if any.
+        alternatively: another ``when``.
     """
 
     name: str
@@ -25,18 +26,30 @@ class Known:
     fails: str
     may_fail: tuple[str, ...] = ()
     code: str = ""
+    alternatively: dict | None = None
+
+    def describes(self, case):
+        return any(case.has(**traits) for traits in (self.when, self.alternatively) if traits)
 
 
-_READ_AHEAD = ("torch", "webdataset", "torchdata", "one_buffer")
+_READS_AHEAD = {"front_end": "plain", "data": "stream", "curriculum": True}
 KNOWN: list[Known] = [
     Known(
         "a plain loop reads a stream one batch ahead, so a change to it takes effect late",
-        {"front_end": "plain", "data": "stream", "curriculum": True, "reader": _READ_AHEAD},
+        _READS_AHEAD | {"reader": ("torch", "torchdata", "one_buffer"), "shuffle_buffer": False},
         fails="samples",
         may_fail=("weights",),
+        code="data_change_late",
     ),
     Known(
-        "an autosave lacks a change that reaches a stream through an enclosing variable, which is a reservation",
+        "such a late change goes unnoticed if it reaches the stream through an enclosing variable",
+        _READS_AHEAD | {"reader": "webdataset"},
+        fails="samples",
+        may_fail=("weights",),
+        alternatively=_READS_AHEAD | {"shuffle_buffer": True},
+    ),
+    Known(
+        "an autosave lacks a change that reaches a stream through an enclosing variable",
         {
             "front_end": "accelerate",
             "shuffle_buffer": True,
@@ -46,6 +59,7 @@ KNOWN: list[Known] = [
         },
         fails="samples",
         may_fail=("weights",),
+        code="autosave_unproven",
     ),
     Known(
         "an autosave lacks a change that reaches a stream's collator through an enclosing variable",
@@ -64,7 +78,7 @@ KNOWN: list[Known] = [
 
 
 def known_for(case):
-    return [one for one in KNOWN if case.has(**one.when)]
+    return [one for one in KNOWN if one.describes(case)]
 
 
 def surprises(case, failed):
