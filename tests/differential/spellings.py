@@ -23,9 +23,10 @@ _CLASSES = {
             return loss
     """,
     # These two do not pass the number of the epoch, so a call that is predicted gives another order.
+    # Lightning's first call comes too late for its epoch, whose pass has already begun.
     "LightningEpochs": """
         def on_train_epoch_start(self):
-            <self.trainer.train_dataloader.dataset.set_epoch>(7 * self.current_epoch)
+            <self.trainer.train_dataloader.dataset.set_epoch>(7 * self.current_epoch + 1)
     """,
     "SamplerEpochs": """
         def __init__(self, loader):

@@ -25,6 +25,7 @@ from torchft_plus.data.positions.entry import Entry
 from torchft_plus.data.positions.layout import Layout, legacy_key
 from torchft_plus.data.positions.place import declare_fixed_split, home_group, rank_in_group
 from torchft_plus.data.positions.policy import batch_policy
+from torchft_plus.data.randomness.first_generators import FirstGenerators
 from torchft_plus.data.randomness.private_generators import private_generators_of
 from torchft_plus.data.randomness.run_seed import SEED_POSITION, propose_seed, script_seed
 from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
@@ -183,11 +184,18 @@ class StepLoader(EpochLoop):
         self._filler: list[Any] = []
         self._filler_is_early = False
         """Its loader was built before this group had the run's state, so other groups may have another batch."""
+        self._has_begun_early = False
+        self._first_generators: FirstGenerators | None = None
+        """Set in a new run whose stream is dealt out, until its first step is committed."""
         self._seeded = ExitStack()
         """Restores the global generators after the step of a flat loop."""
         super().__init__(manager, name, accumulate)
         follower = _Follower(
-            self._first_start, self._step_finished, self._plan_seek, lambda: self._source.states()
+            self._first_start,
+            self._initial_digest,
+            self._step_finished,
+            self._plan_seek,
+            lambda: self._source.states(),
         )
         self._same_batches = SameBatches(job_of(manager), name)
         self._comparisons = Comparisons(job_of(manager), name, lambda: self._chosen)
@@ -369,6 +377,14 @@ class StepLoader(EpochLoop):
         """Call before the first step. See ``AcrossEpochs``."""
         self._is_across_epochs = True
         self._replace_source()
+
+    def _begin_early(self) -> None:
+        """Call on all ranks where the stock loop of a new run begins its first pass. See ``Builder.begins_early``."""
+        source, job = self._source, job_of(self._manager)
+        if not (isinstance(source, FunctionSource) and source.is_stream) or self._stored_positions():
+            return
+        if not job.from_leader(job.peers_hold_state):
+            self._has_begun_early = source.begin_early()
 
     def _replace_source(self) -> None:
         self._close_readers()
@@ -554,7 +570,10 @@ class StepLoader(EpochLoop):
         if not self._follows_script:
             return
         if self.batch != "elastic":
-            propose_seed(self._manager, bool(self._stored_positions()))
+            has_positions = bool(self._stored_positions())
+            propose_seed(self._manager, has_positions)
+            if self._chosen.is_read_once and not has_positions:
+                self._first_generators = FirstGenerators(self._manager, self._name)
         elif isinstance(self._data, Split) and self._ranks == self._manager.ranks.size:
             # No other process reads this rank's batches, and to agree on a seed would cost the groups some.
             self._own_seed = script_seed()
@@ -564,9 +583,27 @@ class StepLoader(EpochLoop):
         seed = self._manager.positions.get(SEED_POSITION, self._own_seed) if self._follows_script else None
         if seed != self._script_seed:
             self._script_seed = seed
-            self._close_readers()
+            # A pass that has begun early does not depend on the seed.
+            if not self._has_begun_early or self._committed():
+                self._close_readers()
         if self._setup is not None:
             self._setup.seed = self._seed
+        self._follow_first_generators()
+
+    def _follow_first_generators(self) -> None:
+        if (proposal := self._first_generators) is None:
+            return
+        if self._committed():
+            self._first_generators = (
+                None  # The groups now share the generators with which an epoch has begun.
+            )
+        elif first := proposal.take_news():
+            assert isinstance(self._chosen, FunctionSource)
+            self._close_readers()
+            self._chosen.borrow_generators(proposal.own, first)
+
+    def _initial_digest(self) -> str:
+        return "" if self._first_generators is None else self._first_generators.digest
 
     # --- steps ---
 
@@ -844,15 +881,20 @@ class _Follower(StepObserver):
     def __init__(
         self,
         first_start: Callable[[], None],
+        initial_digest: Callable[[], str],
         step_finished: Callable[[StepOutcome], None],
         plan_seek: Callable[[], Callable[[], None] | None],
         states: Callable[[], Mapping[str, ReaderState]],
     ) -> None:
         self._first_start, self._step_finished = first_start, step_finished
         self._plan_seek, self._states = plan_seek, states
+        self._initial_digest = initial_digest
 
     def first_start(self) -> None:
         self._first_start()
+
+    def initial_digest(self) -> str:
+        return self._initial_digest()
 
     def step_finished(self, outcome: StepOutcome) -> None:
         self._step_finished(outcome)

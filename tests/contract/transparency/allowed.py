@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from transparency import compare
 from transparency.cases import Case
-from transparency.recording import ACCUMULATE, EPOCH_OFFSET
+from transparency.recording import ACCUMULATE
 
 _TRAINING = ("model", "callback", "optimizer")
 _WITHIN_BATCH = (
@@ -84,14 +84,14 @@ def _is_dealt_by_each_process(case, one):
 
 
 def _begins_after_lightnings_hooks(case, one):
-    if case.script != "lightning":
+    if case.script != "lightning" or case.data != "map":
         return False
     if one.kind == "stage":
         return one.stock is None and one.call["stage"] == 0
     if one.name == "sampler.set_epoch" and one.kind == "missing":
         return one.call["arguments"] == [1]  # The hook has replaced this number before it was due.
-    is_first_hook = one.call["arguments"] == ([EPOCH_OFFSET] if one.name == "stream.set_epoch" else [0])
-    if one.name not in (*_EPOCH_HOOKS, "stream.set_epoch", "sampler.set_epoch") or not is_first_hook:
+    is_first_hook = one.call["arguments"] == [0]
+    if one.name not in (*_EPOCH_HOOKS, "sampler.set_epoch") or not is_first_hook:
         return False
     if one.kind == "early":
         return not any(call["name"].startswith(_TRAINING) for call in one.stock)
@@ -134,8 +134,8 @@ ALLOWED = [
         _is_dealt_by_each_process,
     ),
     Allowed(
-        "Under Lightning, reading begins after `on_train_epoch_start`, and the sampler gets its epoch then, unless the hook"
-        " has set one. The stock job starts the first epoch's workers, and reads a stream's first batch, before that hook.",
+        "Under Lightning, reading a map-style dataset begins after `on_train_epoch_start`, and the sampler gets its epoch"
+        " then, unless the hook has set one. The stock job starts the first epoch's workers before that hook.",
         "A group learns its place in the data only when it has met the others.",
         _begins_after_lightnings_hooks,
     ),

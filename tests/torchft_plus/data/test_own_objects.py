@@ -269,15 +269,30 @@ class PrivateAugmentation(Script):
         return DataLoader(data, sampler=DistributedSampler(data, ranks, rank, shuffle=False))
 
 
-def stock(kind, rank):
+class ChangedAtStart(Script):
+    def before_epoch(self, epoch):
+        self.data.offset = 1000 * (epoch + 1)
+
+
+class ToldAtStart(OwnEpochs):
+    class Data(OwnEpochs.Data):
+        order = ROWS[:BATCHES]
+
+
+def stock(kind, rank, begins_early=False):
     """Return a rank's batches in a loop that reads one ahead, as those of Accelerate and Lightning do."""
     script, seen = kind(), []
     with generators_kept(), mock.patch.dict(os.environ, RANK=str(rank)):
         script.seed(rank)
         loader = script.build(rank, RANKS)
         for epoch in range(EPOCHS):
+            if begins_early and not epoch:
+                batches = iter(loader)
+                batches = itertools.chain([next(batches)], batches)
+            else:
+                batches = loader
             script.before_epoch(epoch)
-            for batch, _ in itertools.pairwise(itertools.chain(map(float, loader), [None])):
+            for batch, _ in itertools.pairwise(itertools.chain(map(float, batches), [None])):
                 seen.append(batch)
                 script.after_step(len(seen))
     return seen
@@ -291,6 +306,10 @@ class AsFramework(Builder):
         return True
 
 
+class AsLightning(AsFramework):
+    begins_early = True
+
+
 class Process:
     def __init__(self, kind, rank, manager, builder):
         self.script, self.epoch = kind(), None
@@ -300,6 +319,8 @@ class Process:
         function = builder(self.script.build)
         with self.running():
             self.source = FunctionSource(manager, function, RANKS, "data", 0, lambda: 0, Reading(home=rank))
+            if not manager.positions:
+                self.source.begin_early()
         self._cursors = Cursors(self.source)
 
     @contextmanager
@@ -396,6 +417,21 @@ def test_a_copy_that_differs_is_a_reservation_that_names_the_data(kind, absence)
 @pytest.mark.parametrize("absence", [NEVER, range(45, 58)], ids=str)
 def test_a_change_through_a_variable_that_was_not_restored_is_a_reservation(absence):
     assert "(range)" in dict(ours(ChangedInClass, absence)[1])["data_change_missed"]
+
+
+@pytest.mark.parametrize("absence", [NEVER, range(1, 3), range(5, 9), range(45, 58)], ids=str)
+@pytest.mark.parametrize("kind", [ChangedAtStart, ToldAtStart, GlobalDraws])
+def test_a_pass_that_begins_before_the_hooks_misses_their_changes(kind, absence):
+    expected = [stock(kind, rank, begins_early=True) for rank in range(RANKS)]
+    assert ours(kind, absence, AsLightning) == (expected, set())
+
+
+def test_a_run_of_0_5_still_begins_its_pass_after_the_hooks():
+    positions = {"data: batches of each virtual rank, seed 0": 1}
+    process = Process(ToldAtStart, 0, manager := FakeManager(0, positions, knows=True), AsLightning)
+    positions[process.source._is_newer] = 1
+    assert float(process.read([0], 1)[0].batch) == stock(ToldAtStart, 0)[1]
+    assert not manager.events.emitted
 
 
 def test_a_plain_loop_does_not_overrule_the_epoch_that_the_script_sets():

@@ -1,16 +1,20 @@
 """What rank 0 prepares while its loader is built is complete when the other groups read it, as in the stock job."""
 
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 import torch.distributed as dist
+from data_world import FakeManager
 from test_run_seed import managers
 from torch import nn
 from torch.utils.data import DataLoader
 
 from torchft_plus import prepare
+from torchft_plus.data.sources.epoch_source import Reading
+from torchft_plus.data.sources.function_source import FunctionSource
 from torchft_plus.manager.job.peers.prelude import PRELUDE, Prelude
 from torchft_plus.manager.job.services import job_of
 
@@ -75,3 +79,36 @@ def test_the_other_groups_wait_for_rank_0(monkeypatch, tmp_path, prepare_files):
         weights = list(pool.map(run, both))
     assert seen == [ROWS] * len(seen)
     assert weights == [sum(ROWS) / 2] * 2
+
+
+def read_from_own_disk(monkeypatch, build):
+    """Return the first batch of the second of two groups."""
+    monkeypatch.setenv("RANK", "0")
+    source = FunctionSource(FakeManager(1, {}, knows=True), build, 2, "data", 0, lambda: 0, Reading(home=1))
+    return next(source.read(1, 0)).batch.tolist()
+
+
+def test_a_groups_rank_0_prepares_its_own_disk_and_the_split_stays_virtual(monkeypatch, tmp_path):
+    file = tmp_path / "rows"
+
+    def build(*_):
+        rank = int(os.environ["RANK"])
+        if rank == 0:
+            torch.save(ROWS, file)
+        return DataLoader(torch.load(file)[rank::2], 4)
+
+    assert read_from_own_disk(monkeypatch, build) == ROWS[1::2]
+
+
+@pytest.mark.parametrize("reads_rank", [False, True])
+def test_a_file_that_no_rank_prepares_is_still_an_error(monkeypatch, tmp_path, reads_rank):
+    calls = []
+
+    def build(*_):
+        calls.append(os.environ["RANK"] if reads_rank else None)
+        return DataLoader(torch.load(tmp_path / "rows"))
+
+    with pytest.raises(FileNotFoundError) as caught:
+        read_from_own_disk(monkeypatch, build)
+    assert calls == (["1", "0"] if reads_rank else [None])
+    assert ("LOCAL_RANK" in str(getattr(caught.value, "__notes__", ""))) == reads_rank

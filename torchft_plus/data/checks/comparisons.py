@@ -13,8 +13,8 @@ from torchft_plus.manager.training.outcome import StepOutcome
 
 _SEED_ADVICE = (
     "In the stock job one rank reads the stream for all, but here each reads it itself. Give every shuffle and random "
-    "transform of the stream a seed, such as seed=0. If it draws from the global generators, give those the same seed on "
-    "all ranks, as set_seed(0) does"
+    "transform of the stream a seed, such as seed=0. If it shares the global generators with the loop, give those the "
+    "same seed on all ranks, as set_seed(0) does"
 )
 _NO_LABELS = digest_of(()) & LABEL_BITS
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import copy
+import logging
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
@@ -16,14 +17,22 @@ from torchft_plus.data.copies.identity import Answer, Identity
 from torchft_plus.data.copies.loader_parts import Path, find, parts_near
 from torchft_plus.data.copies.references import References
 from torchft_plus.data.copies.unread import Unread
+from torchft_plus.data.positions.place import rank_in_group
 from torchft_plus.data.randomness.seeding import generators_kept, seed_all
 from torchft_plus.data.sources.epoch_source import Reading, epoch_takers
 from torchft_plus.manager.settings import SettingsError
 
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 LoaderFunction = Callable[[int, int], Any]
 """Returns the loader that rank ``rank`` of a DDP job of ``world_size`` ranks would build."""
 EPOCH = 1 << 32
 """A position is ``epoch * EPOCH + batch``."""
+_ONE_RANK_0 = (
+    "While a loader is built, only one process of the whole job has rank 0. If each group needs files on its own disk, "
+    "prepare them where LOCAL_RANK is 0, or before the launch"
+)
 
 
 class Builder:
@@ -36,6 +45,8 @@ class Builder:
 
     yields_epoch_to_script = True
     """If True, the loop does not call ``set_epoch`` on a sampler or dataset on which the script calls it."""
+    begins_early = False
+    """If True, the stock loop begins its first pass over a stream as soon as it has the loader, before any hook runs."""
     if_rank_is_unread = ""
     """The error for a loader that gives a batch without having asked for its rank. Empty if it need not ask."""
 
@@ -77,6 +88,35 @@ class Builder:
         if (rank, ranks) not in self._identities:
             self._identities[rank, ranks] = Identity(rank, ranks, self.answers)
         return self._identities[rank, ranks]
+
+    def with_files(self, rank: int, ranks: int, build: Callable[[], T]) -> T:
+        """Return this process's first ``build()``, which runs as virtual rank ``rank``.
+
+        A script may rely on each group's rank 0 to prepare the group's own disk. So if a file is missing, ``build`` runs
+        once with the rank within the group. That result is dropped, because it may split the data by that rank.
+        """
+        identity = self.identity(rank, ranks)
+        try:
+            with identity:
+                return build()
+        except OSError as error:
+            if not identity.rank_is_read or rank == rank_in_group(None, None)[0]:
+                raise
+            logger.warning(
+                "building the loader as rank %d has failed (%s), so it is first built with the rank within the group. %s",
+                rank,
+                error,
+                _ONE_RANK_0,
+            )
+            try:
+                build()
+            except Exception as second:  # noqa: BLE001 - The first error is the one that the stock job would have.
+                error.add_note(
+                    f"{_ONE_RANK_0}. With the rank within the group, it has failed with {second!r}"
+                )
+                raise error from None
+        with identity:
+            return build()
 
     def shared(self) -> Iterable[object]:
         """Return objects that all loaders are known to share, such as the model."""
@@ -130,7 +170,8 @@ class RankLoaders:
         self._ranks = ranks
         self._build_seed = build_seed
         self._shows_identity = reading.shows_identity
-        self.own = self._build(builder.own, self.home)
+        self.own = self._build_own()
+        self.stock_reads_ahead = builder.reads_ahead(self.own)
         self._own_is_taken = False
         self._built_ahead: dict[int, Any] = {}
         self.has_exact_length = _has_exact_length(self.own)
@@ -153,9 +194,9 @@ class RankLoaders:
         self.changes = ScriptChanges(self.own, unwatched, self._identity(self.home))
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
 
-    def open(self, virtual_rank: int) -> RankLoader:
+    def open(self, virtual_rank: int, may_be_own: bool = True) -> RankLoader:
         """Return an unread loader. It is the script's own if that belongs to ``virtual_rank``, and was not handed out yet."""
-        if virtual_rank != self.home or self._own_is_taken:
+        if virtual_rank != self.home or self._own_is_taken or not may_be_own:
             source = self.copy(virtual_rank)
             if virtual_rank != self.home and stream_of(source.given) is stream_of(self.own) is not None:
                 self.reservations.is_shared()
@@ -257,7 +298,10 @@ class RankLoaders:
     def _try_to_build_copy(self, virtual_rank: int) -> Any:
         own = parts_near(self.own, self.changes.shared)
         before = _reference_counts(own)
-        with References(self.builder.owners).kept([*own.values(), *self.changes.shared.values()]):
+        with (
+            References(self.builder.owners).kept([*own.values(), *self.changes.shared.values()]),
+            self._identity(virtual_rank),
+        ):
             loader = self._build(self.builder, virtual_rank)
         self._rebound |= {path for path, count in _reference_counts(own).items() if count < before[path]}
         if self._rebound and self.builder.owners:
@@ -265,8 +309,14 @@ class RankLoaders:
             self.changes.watch_copy(parts, self.reservations.copy_was_changed)
         return loader
 
+    def _build_own(self) -> Any:
+        def build() -> Any:
+            return self._build(self.builder.own, self.home)
+
+        return self.builder.with_files(self.home, self._ranks, build) if self._shows_identity else build()
+
     def _build(self, function: LoaderFunction, virtual_rank: int) -> Any:
-        with generators_kept(), self._identity(virtual_rank):
+        with generators_kept():
             seed_all(self._build_seed)
             return function(virtual_rank, self._ranks)
 

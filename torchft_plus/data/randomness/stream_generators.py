@@ -115,6 +115,39 @@ class Draws:
         }
 
 
+class Borrowed:
+    """The generators of the job's rank 0, which alone reads a dealt stream in the stock job.
+
+    They replace this process's own only while the stream is read. One that the stream draws from stays in place, so that
+    the script's later draws advance it as they do on rank 0.
+
+    Args:
+        own: this process's generators before its first step.
+        first: those of rank 0 at that moment.
+    """
+
+    def __init__(self, own: States, first: States) -> None:
+        self._own = own
+        self._first = {name: state for name, state in first.items() if state != own[name]}
+
+    @contextmanager
+    def reading(self, draws: Draws) -> Generator[None]:
+        """The block in which the stream is read."""
+        if not self._first:
+            yield
+            return
+        # If the script has seeded or used a generator since, it has done so on rank 0 too.
+        untouched = [name for name, state in get_states().items() if state == self._own[name]]
+        lent = {name: state for name, state in self._first.items() if name in untouched}
+        set_states(lent)
+        try:
+            yield
+        finally:
+            after = get_states()
+            self._first = {name: after[name] for name in lent if name not in draws.all}
+            set_states({name: self._own[name] for name in self._first})
+
+
 class WithGenerators:
     """The state of a loader, together with the generators that its stream draws from."""
 

@@ -22,6 +22,7 @@ from torchft_plus.data.indexed.index_rank import IndexRank
 from torchft_plus.data.positions.committed import FollowedManager
 from torchft_plus.data.positions.entry import Entry
 from torchft_plus.data.randomness.seeding import generators_kept, seed_of
+from torchft_plus.data.randomness.stream_generators import States
 from torchft_plus.data.sources.closing import close_reader
 from torchft_plus.data.sources.dealt import Dealt, Rounds
 from torchft_plus.data.sources.epoch_source import EpochSource, Reading
@@ -67,6 +68,8 @@ class FunctionSource(EpochSource):
         self.ranks = ranks
         self._is_newer = f"{NOT_DATA}{name}: reads the script's objects"
         """Marks a run that began after 0.4.0. An older one keeps that release's order of the samples."""
+        self._began_early = f"{NOT_DATA}{name}: began before the hooks"
+        """Marks a run that follows ``Builder.begins_early``. One that began in 0.5.0 or earlier keeps its order."""
         self._ended = f"{NOT_DATA}{name}: epochs ended"
         """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
         self._indexed: dict[int, IndexRank] = {}
@@ -91,7 +94,12 @@ class FunctionSource(EpochSource):
         self._stream: Stream | None = None
         if self.is_stream:
             self._stream = Stream(
-                manager, self._loaders, self._stream_seed, lambda: self._entry.epoch, self._taken
+                manager,
+                self._loaders,
+                self._stream_seed,
+                lambda: self._entry.epoch,
+                self._taken,
+                self._begins_early,
             )
         self._dealt = first if isinstance(first, Dealt) else None
         """If this is set, all virtual ranks take their batches from ``_rounds``, which reads the home rank of ``_streams``."""
@@ -125,6 +133,8 @@ class FunctionSource(EpochSource):
             positions[self._ended] = epoch + 1
         if not self._is_older_run() and self._is_newer not in self._manager.positions:
             positions[self._is_newer] = 1
+        if self._begins_early() and self._began_early not in self._manager.positions:
+            positions[self._began_early] = 1
         if (
             self._stream
             and start == epoch * self.period
@@ -153,6 +163,18 @@ class FunctionSource(EpochSource):
         for ranks in (self._streams, self._indexed):
             while ranks:
                 ranks.popitem()[1].close()
+
+    def begin_early(self) -> bool:
+        """Begin the first pass of a new run now, if the stock loop does. Return whether it has begun."""
+        if not self._begins_early() or self._stream_seed() is not None:  # The run's seed is not known yet.
+            return False
+        self._stream_of(self._reading.home).seek(0, 0)
+        return True
+
+    def borrow_generators(self, own: States, first: States) -> None:
+        """See ``Stream.borrow``."""
+        if self._stream is not None and self._stream_seed() is None:
+            self._stream.borrow(own, first)
 
     def prepare_first_batch(self, virtual_rank: int) -> None:
         """Build the loader that the next ``first_batch`` reads."""
@@ -229,6 +251,12 @@ class FunctionSource(EpochSource):
     def _is_older_run(self) -> bool:
         positions = self._manager.positions
         return self.name in positions and self._is_newer not in positions
+
+    def _begins_early(self) -> bool:
+        if not (self.is_stream and self._loaders.builder.begins_early):
+            return False
+        positions = self._manager.positions
+        return self._began_early in positions or self.name not in positions
 
     def _stream_seed(self) -> int | None:
         return self._seed() if self._reading.seeds_streams or self._is_older_run() else None

@@ -19,6 +19,7 @@ from torchft_plus.data.indexed.sampling import exhaust
 from torchft_plus.data.positions.committed import FollowedManager
 from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.data.randomness.stream_generators import (
+    Borrowed,
     Draws,
     States,
     WithGenerators,
@@ -71,6 +72,7 @@ class Stream:
         seed: returns the seed from which those of the batches are derived, or None if the stream is not seeded.
         first_epoch: returns the epoch in which the run has entered the data.
         taken: returns how many batches the run has taken from the loader in an earlier epoch.
+        begins_early: returns whether the first epoch's pass begins before all of the script's changes.
     """
 
     def __init__(
@@ -80,16 +82,19 @@ class Stream:
         seed: Callable[[], int | None],
         first_epoch: Callable[[], int],
         taken: Callable[[int], int],
+        begins_early: Callable[[], bool],
     ) -> None:
         self.manager = manager
         self.loaders = loaders
         self.seed = seed
         self.first_epoch = first_epoch
         self.taken = taken
+        self.begins_early = begins_early
         own = loaders.own
         self.has_state = has_state(with_state(own.base_dataloader if isinstance(own, Dealt) else own))
         self.threads = Threads.UNKNOWN
         self.draws = Draws()
+        self.borrowed = Borrowed({}, {})
         self.history = _History.UNTRIED
         self.trained_since: int | None = None
         """The position of the first batch that this process has read for a step."""
@@ -115,6 +120,11 @@ class Stream:
     def script_may_tell_epoch(self) -> bool:
         """Whether a part has a ``set_epoch`` that the loop does not call."""
         return len(epoch_takers(self.loaders.own)) > len(self.loaders.takers(self.loaders.own))
+
+    def borrow(self, own: States, first: States) -> None:
+        """Read with the generators ``first`` of rank 0, where those differ from ``own``."""
+        self.borrowed = Borrowed(own, first)
+        self.at_set_up |= {name: state for name, state in first.items() if state != own[name]}
 
     def epoch_begins(self, epoch: int) -> None:
         """Note the script's generators, unless a rank has begun ``epoch`` already. The first and the last note are kept."""
@@ -445,7 +455,10 @@ class StreamRank:
         stream = self._stream
         follows_on = loader is not None
         if loader is None:
-            loader = _Loader(stream.loaders.open(self._virtual_rank), min(stream.first_epoch(), epoch))
+            # The script's own loader already has the changes that this pass must begin without.
+            is_too_late = self._is_early(epoch) and bool(stream.loaders.changes.all)
+            source = stream.loaders.open(self._virtual_rank, may_be_own=not is_too_late)
+            loader = _Loader(source, min(stream.first_epoch(), epoch))
             loader.source.compared_to = self._checked_position()
         for earlier in range(loader.epoch + 1, epoch) if stream.needs_history else ():
             if not follows_on:
@@ -464,17 +477,26 @@ class StreamRank:
     def _tell(self, loader: _Loader, epoch: int) -> None:
         loaders = self._stream.loaders
         loader.epoch = epoch
-        with generators_kept():
-            loader.source.follow(epoch * EPOCH)
+        if not self._is_early(epoch):
+            with generators_kept():
+                loader.source.follow(epoch * EPOCH)
         self._seed("order", epoch)
         with self._stream.draws.beginning(may_have_workers=True):
             loaders.tell_epoch(loaders.takers(loader.source.given), epoch)
+
+    def _is_early(self, epoch: int) -> bool:
+        return epoch == 0 and self._stream.begins_early()
 
     # --- the generators ---
 
     @contextmanager
     def _reading(self, epoch: int, repeats: bool) -> Generator[None]:
         """The block in which the training thread reads. ``repeats``: the stock job would not read these batches now."""
+        with self._stream.borrowed.reading(self._stream.draws), self._with_generators(epoch, repeats):
+            yield
+
+    @contextmanager
+    def _with_generators(self, epoch: int, repeats: bool) -> Generator[None]:
         stream, loaders = self._stream, self._stream.loaders
         stream.epoch_begins(epoch)
         with loaders.using(self._virtual_rank):
@@ -497,7 +519,7 @@ class StreamRank:
     def _changed_within_epoch(self, attribute: str) -> None:
         loaders = self._stream.loaders
         runs_ahead = loaders.changes.has_threads or getattr(loaders.own, "num_workers", 0)
-        if not (runs_ahead or loaders.has_exact_length or loaders.builder.reads_ahead(loaders.own)):
+        if not (runs_ahead or loaders.has_exact_length or loaders.stock_reads_ahead):
             loaders.reservations.read_ahead(attribute)
 
     def _generators_at(self, epoch: int, follows_on: bool) -> States:
@@ -554,7 +576,11 @@ class StreamRank:
             if loader.saver is not None:
                 set_states(loader.saver.loaded)
                 loader.saver.loaded = {}
-            yield self._items(loader, loader.items(batches), epoch, start, get_states())
+            items = loader.items(batches)
+            if not start and self._is_early(epoch) and self._stream.loaders.stock_reads_ahead:
+                self._seed("read", epoch, 0)
+                items = itertools.chain(self._stream.read_one(items), items)
+            yield self._items(loader, items, epoch, start, get_states())
 
     def _items(
         self, loader: _Loader, items: Iterator[Any], epoch: int, start: int, begun: States
