@@ -51,8 +51,13 @@ class TrainerLoaders:
         if mode == "elastic" or trainer._own_split:  # The result is split among the groups afterwards.
             place = trainer.manager.ranks.rank, trainer.manager.ranks.size
         self._generators = generator_states()
-        with self._loaders.identity(*place):
-            self._unsplit = self._run(lambda loader: self._prepared.append(loader) or loader)
+
+        def build() -> Any:
+            self._prepared.clear()
+            restore_generators(self._generators)
+            return self._run(lambda loader: self._prepared.append(loader) or loader)
+
+        self._unsplit = self._loaders.with_files(*place, build)
         return self._unsplit
 
     def function(self, unsplit: Any) -> Callable[[int, int], Any] | None:

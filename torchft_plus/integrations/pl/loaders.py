@@ -51,6 +51,8 @@ class VirtualLoaders(_AsLightning):
         within_group: returns a block in which barriers do not wait for other groups.
     """
 
+    begins_early = True
+
     def __init__(self, trainer: Any, within_group: Callable[[], AbstractContextManager[None]]) -> None:
         super().__init__(self._copy)
         self._trainer, self._within_group, self._package = trainer, within_group, package_of(trainer)
@@ -168,8 +170,13 @@ class VirtualLoaders(_AsLightning):
             place = strategy.manager.ranks.rank, strategy.manager.ranks.size  # The groups split the result.
         self.owners = [self._trainer.lightning_module, self._trainer.datamodule]
         before = References(self.owners)
-        with self.identity(*place) as identity:
-            given = request()
+
+        def build() -> Any:
+            restore_generators(self._generators)
+            return request()
+
+        given = self.with_files(*place, build)
+        identity = self.identity(*place)
         self._given = self._only(given)
         self._depends_on_place = identity.is_read
         self._hook_splits = identity.rank_is_read

@@ -286,6 +286,8 @@ class FaultTolerant(Checkpointing):
             {'manual optimization with batch="elastic"': not is_automatic and loader.batch == "elastic"},
             'Use batch="wait"',
         )
+        if trainer.ckpt_path is None:
+            loader._begin_early()
         if isinstance(loader, BatchLoader):
             self._loader = self._manual = ManualLoop(trainer, self._job, loader)
             return self._loader
