@@ -16,7 +16,7 @@ from torchft_plus.reduce.layout import BucketLayout, TensorSpec, plan
 from torchft_plus.reduce.local_tensors import REDUCIBLE, local_part
 from torchft_plus.reduce.staging import StagedBucket, unpack
 
-_INTEGERS = frozenset({torch.uint8, torch.int8, torch.int32, torch.int64})
+INTEGERS = frozenset({torch.uint8, torch.int8, torch.int32, torch.int64})
 _kind_of = attrgetter("shape", "dtype", "device")
 
 
@@ -32,6 +32,10 @@ class BufferPlace:
         """Return the currently bound tensor (its local shard, for a DTensor), or None."""
         bound = self.owner._buffers.get(self.key)  # pyright: ignore[reportPrivateUsage]
         return None if bound is None else local_part(bound.detach())
+
+    def table(self) -> dict[str, torch.Tensor | None]:
+        """Return the dict in which the module binds its buffers."""
+        return self.owner._buffers  # pyright: ignore[reportPrivateUsage]
 
     def identity(self) -> int:
         """Return a number that is equal for all places that currently hold the same tensor."""
@@ -147,14 +151,7 @@ class ModelBuffers:
         """Post the reduced buffers. Floats are multiplied by ``factor``, which is 0 if this replica does not contribute."""
         bound = self._checked()
         for staged in self._buckets:
-            tensors = [bound[slot.index] for slot in staged.bucket.slots]
-            if staged.bucket.dtype in REDUCIBLE:
-                staged.pack(tensors, factor)
-                staged.post(communicator)
-            else:
-                least = torch.iinfo(staged.bucket.dtype).min
-                staged.pack(tensors, 1 if factor > 0 else 0, absent=least)
-                staged.post(communicator, ReduceOp.MAX)
+            post_bucket(staged, bound, communicator, factor)
         return tuple(staged.operation for staged in self._buckets)
 
     @torch.no_grad()
@@ -215,6 +212,20 @@ class ModelBuffers:
         self._number = self._count_bound()
 
 
+def post_bucket(
+    staged: StagedBucket, buffers: Sequence[torch.Tensor | None], communicator: Communicator, factor: float
+) -> None:
+    """Post those of ``buffers`` that belong to ``staged``. See ``ModelBuffers.post``."""
+    tensors = [buffers[slot.index] for slot in staged.bucket.slots]
+    if staged.bucket.dtype in REDUCIBLE:
+        staged.pack(tensors, factor)
+        staged.post(communicator)
+    else:
+        least = torch.iinfo(staged.bucket.dtype).min
+        staged.pack(tensors, 1 if factor > 0 else 0, absent=least)
+        staged.post(communicator, ReduceOp.MAX)
+
+
 def _bound_to(places: Sequence[BufferPlace]) -> list[torch.Tensor | None]:
     bound = [place.owner._buffers.get(place.key) for place in places]  # pyright: ignore[reportPrivateUsage]
     return [
@@ -241,7 +252,7 @@ def _entry(place: BufferPlace) -> TensorSpec:
     tensor = place.tensor()
     assert tensor is not None, "only buffers that hold a tensor are reduced"
     dtype = torch.uint8 if tensor.dtype == torch.bool else tensor.dtype
-    if dtype not in REDUCIBLE and dtype not in _INTEGERS:
+    if dtype not in REDUCIBLE and dtype not in INTEGERS:
         raise ValueError(
             f'buffer {place.name} has dtype {tensor.dtype}, which cannot be reduced: wrap with buffers="local"'
         )

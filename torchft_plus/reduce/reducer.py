@@ -52,6 +52,7 @@ from torchft_plus.reduce.scale import average_factor, contribution_factor
 from torchft_plus.reduce.sharded import GroupShards, ShardedBucket
 from torchft_plus.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
 from torchft_plus.reduce.streams import streams_for
+from torchft_plus.reduce.written_buffers import WrittenBuffers
 
 logger = logging.getLogger(__name__)
 
@@ -185,6 +186,8 @@ class GradientReducer:
         ]
         self._readiness = Readiness(self._layout.bucket_of, len(self._buckets))
         self._buffers = ModelBuffers(buffers, local_buffers, module)
+        self._written = WrittenBuffers((), device)
+        """The non-persistent buffers. A wrapper that stands for DDP names them before the first step."""
         self._buffer_operations: tuple[Operation, ...] | None = None
         self._predecessor: AttachedReduction | None = None
         self._communicator: Communicator | None = None
@@ -288,6 +291,7 @@ class GradientReducer:
             if not self._in_step:
                 self._gate.cancel()
                 self._buffers.save()
+                self._written.step_begins()
                 self._drop_exact_sums()
             self._in_step = True
             self._weight = weight
@@ -326,14 +330,16 @@ class GradientReducer:
             self._launch(len(self._order.buckets))
             if self._buffer_operations is None:
                 with self._streams.packing(self._streams.producers()):
-                    self._buffer_operations = self._buffers.post(
-                        communicator, self._buffer_factor(communicator)
-                    )
+                    factor = self._buffer_factor(communicator)
+                    persistent = self._buffers.post(communicator, factor)
+                    written = self._written.post(communicator, factor, contributes=self._weight > 0)
+                    self._buffer_operations = persistent + written
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
             stale = self._round is Round.STALE or any(
                 self._is_asked_for(bucket) for bucket in self._order.asleep()
             )
             stale = stale or (self._shards is not None and self._shards.stale)
+            stale = stale or (self._weight > 0 and self._written.has_unsent())
             return Posted(operations, stale, *self._examine())
 
     def reweigh(self, weight: float) -> None:
@@ -347,6 +353,7 @@ class GradientReducer:
         with self._lock:
             self._round = Round.WITHDRAWN
             self._wake()
+            self._written.retry()
             if self._shards is not None:
                 self._shards.next_round()
 
@@ -384,7 +391,11 @@ class GradientReducer:
         self._write_gradients(
             self._order.buckets if self._shards is None else sorted(self._order.awake), scale
         )
-        self._buffers.write_back(scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0)
+        buffer_scale = scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0
+        self._buffers.write_back(buffer_scale)
+        if self._weight == 0:  # Its forward has had a batch that does not count.
+            self._written.restore()
+        self._written.write_back(buffer_scale)
         if self._exact:
             self._drop_exact_sums()
             for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
@@ -420,7 +431,7 @@ class GradientReducer:
         runs, and ``clip_grad_value_`` and ``GradScaler.step`` raise if no parameter has a gradient.
         """
         if self._in_step:
-            self._buffers.restore()
+            self.restore_buffers()
         self._in_step = False
         self._invalidate_shards()
         self._drop_exact_sums()
@@ -501,6 +512,7 @@ class GradientReducer:
     def restore_buffers(self) -> None:
         """Give the buffers the values that they had when the step began."""
         self._buffers.restore()
+        self._written.restore()
 
     @torch.no_grad()
     def scale_gradients(self, factor: float) -> None:

@@ -13,6 +13,7 @@ from weakref import WeakSet
 
 import torch
 from torch import nn
+from torch.distributed.tensor import DTensor
 
 from torchft_plus.compat import prefixed_checkpoints, stock_trainer
 from torchft_plus.manager.settings import SettingsError
@@ -24,6 +25,7 @@ from torchft_plus.reduce.local_tensors import local_part
 from torchft_plus.reduce.model_buffers import persistent_buffers, split_shared, transient_buffers
 from torchft_plus.reduce.outputs import graph_tensors
 from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.reduce.written_buffers import watched_buffers
 from torchft_plus.state.model.registry import attributes_of
 from torchft_plus.torchft_api.manager import Manager
 
@@ -114,9 +116,10 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
             DDP.
         bucket_cap_mb: bucket size in MiB. Default: the Manager's setting of that name (25).
         buffers: with "reduce", persistent buffers (BatchNorm statistics) are averaged in each step, or are those
-            of virtual rank 0 if the loader's batch is "constant" or "wait". Non-persistent buffers
-            start from one group's values. With "local", each replica keeps its own, and the persistent ones are only
-            rolled back if a step is refused. Name those in ``register_module(..., local_buffers=)``.
+            of virtual rank 0 if the loader's batch is "constant" or "wait". So are the non-persistent buffers that a
+            forward writes, and the others start from one group's values. With "local", each replica keeps its own, and
+            the persistent ones are only rolled back if a step is refused. Name those in
+            ``register_module(..., local_buffers=)``.
         shared_buffers: names or glob patterns of persistent buffers that are equal in all replicas without averaging,
             which would round them: constants, and target networks that an optimizer's hook updates. They are sent to
             joining groups and compared between replicas. A forward must not change them. If the script registers
@@ -195,11 +198,15 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         """Whether the graph task ``_task`` leaves the step open."""
         self._seen: dict[int, tuple[int, int]] = {}
         """Identity and version of each gradient after such a task, by parameter index."""
+        if buffers == "reduce" and ignored.get("broadcast_buffers") is not False:
+            manager.script_state.declared.transient += transient_buffers(module)
+            # FSDP2 never broadcasts buffers.
+            is_sharded = any(isinstance(parameter, DTensor) for parameter in module.parameters())
+            if not is_sharded and ignored.get("forward_sync_buffers") is not False:
+                self.reducer._written.buffers = watched_buffers(module)  # pyright: ignore[reportPrivateUsage]
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
         manager.script_state.declared.unaveraged += shared
-        if buffers == "reduce" and ignored.get("broadcast_buffers") is not False:
-            manager.script_state.declared.transient += transient_buffers(module)
         local = [buffer.name for buffer in persistent if buffers == "local"]
         manager.script_state.adopt_model(module, local, advanced_by_optimizer=bool(shared))
 

@@ -191,7 +191,7 @@ class Manager(NativeManager):
             self._outside,
             ranks,
             ForwardChanges(self),
-            TransientBuffers(self, self.script_state.declared.transient),
+            TransientBuffers(self, self.script_state.declared.transient, ranks.averages_everything),
             SameData(self, ranks.averages_everything),
             self._loss_collectives,
             OwnTimeout(self._job),

@@ -223,7 +223,7 @@ def test_an_ordinary_step_does_not_search_the_model(monkeypatch):
     rank, searched = Rank(), []
     rank.train(10, halve)
     monkeypatch.setattr(
-        "torchft_plus.state.model.attributes._own_attributes", lambda one: searched.append(one) or []
+        "torchft_plus.state.model.attributes.own_attributes", lambda one: searched.append(one) or []
     )
     rank.train(6, halve)
     assert not searched

@@ -58,8 +58,13 @@ def test_all_groups_get_the_first_groups_buffer(reported):
 
 @pytest.mark.parametrize("options", [{"buffers": "local"}, {"broadcast_buffers": False}], ids=str)
 def test_buffers_can_stay_local(reported, options):
-    found = both(lambda manager, rank: train(manager, Features(rank), rank, **options).frequencies)
+    def write(model, inputs):
+        model.cache.fill_(inputs.mean())
+
+    models = both(lambda manager, rank: train(manager, Features(rank, write), rank, **options))
+    found = [model.frequencies for model in models]
     torch.testing.assert_close(found, [Features(rank).frequencies for rank in range(2)], rtol=0, atol=0)
+    assert [model.cache.item() for model in models] == [1.0, 2.0]
     assert not reported()
 
 
@@ -71,13 +76,19 @@ def test_a_cache_keeps_its_own_shape(reported):
     assert not reported()
 
 
+def write_late(model, inputs):
+    model.forwards = getattr(model, "forwards", 0) + 1
+    if model.forwards > 4:
+        model.cache.data.add_(inputs.mean())
+
+
 @pytest.mark.parametrize(
     ("seeds", "first_step", "in_forward", "name"),
     [
-        ((0, 0), 0, lambda model, inputs: model.cache.data.add_(inputs.mean()), "cache"),
+        ((0, 0), 28, write_late, "cache"),
         ((0, 1), 20, lambda *_: None, "frequencies"),
     ],
-    ids=["changed by a forward", "drawn after a resume"],
+    ids=["written late and without a trace", "drawn after a resume"],
 )
 def test_a_buffer_that_differs_is_reported_once(reported, seeds, first_step, in_forward, name):
     def run(manager, rank):

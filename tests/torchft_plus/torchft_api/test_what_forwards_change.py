@@ -217,7 +217,7 @@ def test_a_restart_changes_nothing(change, options, reservations, monkeypatch):
     [
         ("normalizer", lambda net, rows: setattr(net, "normalizer", net.normalizer + rows.abs().mean())),
         ("hidden", remember),
-        ("calls", lambda net, rows: net.calls.add_(1)),
+        ("calls", lambda net, rows: setattr(net, "calls", torch.ones(net.calls.numel() + 1))),
         ("_count", lambda net, rows: setattr(net, "_count", getattr(net, "_count", 0) + 1)),
     ],
 )

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import nn
@@ -40,6 +40,9 @@ from torchft_plus.state.model.marks import (
     sums_of,
 )
 from torchft_plus.state.model.movement import CLOSE_STEPS
+
+if TYPE_CHECKING:
+    from torchft_plus.state.model.watched_buffer import WatchedBuffer
 
 logger = logging.getLogger(__name__)
 
@@ -170,9 +173,15 @@ class ChangedAttributes:
         """By the name of a loader, a function that returns the changes to send."""
         self.local_buffers: set[tuple[int, str]] = set()
         """See ``marks_of``."""
-        self.forwards = ForwardValues(
-            self._read_carried, self._write, lambda: marks_of(self._modules, self.local_buffers)
-        )
+        self.watched_buffers: list[WatchedBuffer] = []
+        self.forwards = ForwardValues(self._read_carried, self._write, self._marks)
+
+    def _marks(self) -> dict[str, object]:
+        for buffer in self.watched_buffers:
+            buffer.look()
+        # A part of an accumulation lacks the writes of the batches before it.
+        buffers = () if self.forwards.has_split else self.watched_buffers
+        return marks_of(self._modules, self.local_buffers, {one.place for one in buffers if one.follows_ddp})
 
     # --- set-up ---
 
@@ -644,12 +653,13 @@ def _is_mode(key: str) -> bool:
     return key.endswith(f".{_MODE}")
 
 
-def _own_attributes(module: nn.Module) -> list[tuple[str, Any]]:
+def own_attributes(module: nn.Module) -> list[tuple[str, Any]]:
+    """Return the attributes that ``nn.Module`` has not set, and the mode."""
     return [(name, value) for name, value in list(vars(module).items()) if name not in _OF_TORCH]
 
 
 def _scalars(module: nn.Module) -> list[tuple[str, Any]]:
-    return [(name, value) for name, value in _own_attributes(module) if _travels(name, value)]
+    return [(name, value) for name, value in own_attributes(module) if _travels(name, value)]
 
 
 def _objects(module: nn.Module) -> Iterator[object]:
@@ -658,7 +668,7 @@ def _objects(module: nn.Module) -> Iterator[object]:
     yield from module.children()
     for name in sorted(own["_non_persistent_buffers_set"]):
         yield from _contents(own["_buffers"].get(name))
-    for name, value in _own_attributes(module):
+    for name, value in own_attributes(module):
         # Frameworks replace methods, such as forward, on the instance.
         if not (name.startswith(OF_DEEPSPEED) or callable(getattr(type(module), name, None))):
             for one in _contents(value):

@@ -40,6 +40,8 @@ class ForwardValues:
         self._write = write
         self._look = look
         self.most_carried = 0
+        self.has_split = False
+        """Whether this process has computed a part of an accumulation."""
         self.rows: Rows = {}
         """As of the last commit."""
         self.carried: set[str] = set()
@@ -99,6 +101,7 @@ class ForwardValues:
             self._watched_until = self._accumulation + _WATCHED_ACCUMULATIONS - 1
         self._is_disturbed |= is_further or not is_whole
         if not is_whole:
+            self.has_split = True
             self._named |= self.carried
         # This also finds the changes of code that bypasses the wrapper. The first accumulation includes the step's hooks.
         if is_further and self._accumulation <= self._watched_until:

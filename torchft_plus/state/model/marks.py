@@ -32,13 +32,16 @@ class _Tensors:
 
 
 def marks_of(
-    modules: Mapping[str, nn.Module], local_buffers: Container[tuple[int, str]]
+    modules: Mapping[str, nn.Module],
+    local_buffers: Container[tuple[int, str]],
+    followed: Container[tuple[int, str]],
 ) -> dict[str, object]:
     """Return a mark for each number and tensor in the attributes and unreduced buffers of ``modules``, by its path.
 
     Args:
         modules: All submodules, by path.
         local_buffers: The persistent buffers that are not reduced, each as the id of its module and its name.
+        followed: Likewise, the non-persistent buffers that are reduced once they are written.
     """
     marks: dict[str, object] = {}
     for path, module in modules.items():
@@ -48,6 +51,8 @@ def marks_of(
         is_script = is_of_script(module)
         held = {name: own[name] for name in own.keys() - _OF_TORCH if is_script or name[:1] != "_"}
         for name, buffer in own["_buffers"].items():
+            if (id(module), name) in followed:
+                continue
             if name in own["_non_persistent_buffers_set"] or (
                 is_script and (id(module), name) in local_buffers
             ):
