@@ -207,7 +207,11 @@ class Accelerator(_Accelerator):
             return super().prepare_model(model, device_placement, evaluation_mode)
         # Evaluation mode adds mixed precision and compilation, but not torch's DDP.
         model = super().prepare_model(model, device_placement, evaluation_mode=True)
-        return self._job.wrap_model(model) if _is_trained(model) and not evaluation_mode else model
+        if evaluation_mode or not _is_trained(model):
+            return model
+        return self._job.wrap_model(
+            model, broadcast_buffers=self.ddp_handler and self.ddp_handler.broadcast_buffers
+        )
 
     def _prepare_fsdp2(self, *args: Any) -> Any:
         with self._within_group():

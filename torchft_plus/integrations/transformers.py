@@ -350,7 +350,9 @@ class FaultTolerantMixin(HubUploads):
             return self.model_wrapped, loader
         # Evaluation mode adds mixed precision and compilation, but not torch's DDP.
         model = self.accelerator.prepare_model(self.model, evaluation_mode=True)
-        self.model_wrapped = job.wrap_model(model, bucket_cap_mb=cap_mb)
+        self.model_wrapped = job.wrap_model(
+            model, bucket_cap_mb=cap_mb, broadcast_buffers=self.args.ddp_broadcast_buffers
+        )
         return super()._prepare_for_training(*args, **kwargs)
 
     # --- the loop ---

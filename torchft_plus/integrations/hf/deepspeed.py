@@ -110,7 +110,8 @@ class _Replica(StepObserver):
         manager.state.register_module("buffers", buffers)
         manager.state.register_extra_state("extra state", engine.module)
         manager.set_rank_local(self._stand_ins)
-        job.wrap_model(nn.ModuleDict({"partitions": nn.ParameterList(self._stand_ins), "model": buffers}))
+        parts = nn.ModuleDict({"partitions": nn.ParameterList(self._stand_ins), "model": buffers})
+        job.wrap_model(parts, forward_sync_buffers=False)  # DeepSpeed's ranks keep their own buffers.
         job.plateaus.optimizers.append(engine.basic_optimizer)
         job.after_vote = self._update
         self._step, engine.step = engine.step, self._collect

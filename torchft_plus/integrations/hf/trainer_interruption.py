@@ -31,6 +31,9 @@ def repeat(trainer: Any, job: Job, ignore_keys: list[str] | None) -> None:
     """If the state is that of an interrupted evaluation, do what Trainer would have done from there to the next step."""
     if (place := job.take_interrupted()) is None:
         return
+    if not job.manager.started:
+        # With no step left, nothing else keeps the writer from rewriting the checkpoint that a slower group still reads.
+        job.barrier()
 
     def evaluate_and_save() -> None:
         trainer._maybe_log_save_evaluate(

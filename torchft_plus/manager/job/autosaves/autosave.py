@@ -57,6 +57,7 @@ from torchft_plus.process.verify_orders import AUTOSAVE, own_autosave
 from torchft_plus.reduce.reduction import AttachedReduction
 from torchft_plus.state.errors import StateError
 from torchft_plus.state.joiner.fsdp import reshard_all
+from torchft_plus.state.model.transient_source import with_written_buffers
 
 logger = logging.getLogger(__name__)
 
@@ -435,7 +436,7 @@ class Autosave(StepObserver):
             for view in self._views:
                 views.enter_context(view())
             reshard_all()
-            snapshot = self._writer.snapshot(within_step)
+            snapshot = with_written_buffers(self._writer.snapshot(within_step), self._runtime.state)
             exchange = job.exchange if self._settings.group_world_size > 1 else None
             omissions = find_omissions(snapshot, self._frozen_at_start, self._settings.group_rank, exchange)
             selection = Selection(snapshot, omissions)
