@@ -19,6 +19,7 @@ _READ_BY_LAUNCHER = {
 """The keys of ``[fault_tolerance]`` that the launcher uses, or passes on as variables."""
 SET_BY_LAUNCHER = {
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
+    *("GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("REPLICA_ID", "NUM_REPLICA_GROUPS", "TORCHFT_LIGHTHOUSE", "TORCHFT_PLUS_EVENTS"),
     *("TORCHFT_PLUS_INCARNATION", "TORCHFT_PLUS_STARTING_GROUPS"),
 }

@@ -17,8 +17,13 @@ def new_incarnation(sibling: str | None) -> str:
     return own[:-_DIGITS] + sibling.partition("-")[0][-_DIGITS:]
 
 
+def launch_of(incarnation: str) -> str:
+    """Return the id of the launch that has started ``incarnation``."""
+    return incarnation[-_DIGITS:]
+
+
 def launch_id() -> str:
     """Return the id of this process's launch, or an empty string without a launcher. It survives an adoption."""
     if not os.environ.get("TORCHFT_PLUS_LAUNCHED"):
         return ""
-    return os.environ.get("TORCHFT_PLUS_INCARNATION", "")[-_DIGITS:]
+    return launch_of(os.environ.get("TORCHFT_PLUS_INCARNATION", ""))

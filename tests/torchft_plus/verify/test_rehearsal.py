@@ -256,6 +256,11 @@ def test_the_stock_job_numbers_the_ranks_of_all_groups():
     found = one_job.variables(rank | {"TORCHFT_LIGHTHOUSE": "10.0.0.1:29510"}, 12, "7")
     names = ("RANK", "WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
     assert [found[name] for name in names] == ["43", "48", "21", "10.0.0.1", "7"]
+    assert [found[name] for name in ("ROLE_RANK", "ROLE_WORLD_SIZE", "GROUP_WORLD_SIZE")] == [
+        "43",
+        "48",
+        "24",
+    ]
 
 
 LOOP = """

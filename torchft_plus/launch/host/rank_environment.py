@@ -14,9 +14,21 @@ from torchft_plus.config.chaos import SIGNALS
 from torchft_plus.config.options import FAULT_STEP_VARIABLE, STOP_GRACE_VARIABLE
 from torchft_plus.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
 from torchft_plus.process import fault_orders, recorder_notes, succession, version
+from torchft_plus.process.launch_id import launch_of
 from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
 
 _STARTUP_FOLDER = Path(__file__).absolute().parents[2] / "autopatch" / "startup"
+_OF_AGENT = {
+    # Rank 0 serves the group's store. With "True", every rank would wait for torchrun's agent to do so.
+    "TORCHELASTIC_USE_AGENT_STORE": "False",
+    # These count restarts of the whole job. A restarted group continues the running one, so its script must choose
+    # the same seeds and checkpoint as the others.
+    "TORCHELASTIC_RESTART_COUNT": "0",
+    "TORCHELASTIC_MAX_RESTARTS": "0",
+    # As under a torchrun without a log folder, ``@record`` then writes to the rank's log.
+    "TORCHELASTIC_ERROR_FILE": "",
+}
+"""What torchrun says about itself. Inherited values would describe a torchrun that has started the launcher."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +83,10 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     defaults = {
         # One thread, as torchrun sets it: many ranks on one host must not each take all cores.
         "OMP_NUM_THREADS": "1",
+        # torchrun's other defaults.
+        "ROLE_NAME": "default",
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         # torch's store looks up its peers' names: a resolver that drops a query would stall a recovery for 5 s.
         "RES_OPTIONS": "timeout:1 attempts:2",
     }
@@ -83,6 +99,9 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     sizes = {
         "WORLD_SIZE": str(run.launch.ranks_per_replica),
         "LOCAL_WORLD_SIZE": str(run.launch.ranks_per_host),
+        "ROLE_WORLD_SIZE": str(run.launch.ranks_per_replica),
+        # torchrun's "group" is one host.
+        "GROUP_WORLD_SIZE": str(run.launch.ranks_per_replica // run.launch.ranks_per_host),
         "NUM_REPLICA_GROUPS": str(run.launch.most_replicas),
         STARTING_GROUPS_VARIABLE: str(run.launch.replicas) if run.launch.is_scalable else "",
     }
@@ -91,6 +110,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     return {
         **defaults,
         **base,
+        **_OF_AGENT,
         **run.launch.env,
         "PYTHONUNBUFFERED": "1",
         "TORCHFT_PLUS_LAUNCHED": "1",
@@ -130,6 +150,9 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
     return host_environment(base, run, place.slot) | {
         "RANK": str(rank),
         "LOCAL_RANK": str(rank % run.launch.ranks_per_host),
+        "ROLE_RANK": str(rank),
+        "GROUP_RANK": str(rank // run.launch.ranks_per_host),
+        "TORCHELASTIC_RUN_ID": run.launch.env.get("TORCHELASTIC_RUN_ID", launch_of(place.incarnation)),
         "REPLICA_ID": run.all_replica_ids[place.replica_index],
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
         **incarnation_variables(place),

@@ -24,10 +24,12 @@ def variables(of_rank: Mapping[str, str], groups: int, port: str) -> dict[str, s
         "RANK": str(rank),
         "WORLD_SIZE": str(groups * ranks),
         "GROUP_RANK": str(rank // per_host),
+        "GROUP_WORLD_SIZE": str(groups * ranks // per_host),
+        "ROLE_RANK": str(rank),
+        "ROLE_WORLD_SIZE": str(groups * ranks),
         "MASTER_ADDR": parse_address(candidates(of_rank["TORCHFT_LIGHTHOUSE"])[0])[0],
         "MASTER_PORT": port,
         "TORCHELASTIC_USE_AGENT_STORE": "True",
-        "TORCHELASTIC_RESTART_COUNT": "0",
         "TORCHELASTIC_RUN_ID": "rehearsal",
     }
 
