@@ -16,6 +16,7 @@ from lightning.pytorch.loggers import Logger
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
+from torch.utils.checkpoint import checkpoint as recomputed
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -132,6 +133,22 @@ class Module(lightning.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)]
 
 
+class ByRank(Module):
+    """Uses its rank in the batch transfer, in the forward, and in a part of it that the backward repeats."""
+
+    def on_after_batch_transfer(self, batch, dataloader_idx):
+        return [batch[0] + self.global_rank / 10, batch[1]] if self.training else batch
+
+    def scaled(self, loss):
+        return (loss * (1 + self.global_rank) / 4).square()
+
+    def training_step(self, batch, batch_idx):
+        generator = torch.Generator().manual_seed(100 * self.global_step + self.trainer.global_rank)
+        noisy = batch[1] + torch.randn(batch[1].shape, generator=generator)
+        loss = super().training_step((batch[0], noisy), batch_idx)
+        return recomputed(self.scaled, loss * (2 if self.global_rank == 1 else 1), use_reentrant=False)
+
+
 class Curriculum(Module):
     def on_train_epoch_start(self):
         self.trainer.train_dataloader.dataset.set_epoch(3 * self.current_epoch + 1)
@@ -235,6 +252,9 @@ RECIPES = {
     "wrapped_stream": (Module, lambda module: DataLoader(Wrapping(module), 4), {}),
     "wrapped_stream_that_advances": (Advancing, lambda module: DataLoader(Wrapping(module), 4), {}),
     "teacher": (Momentum, shuffled, {}),
+    "patched_by_rank": (ByRank, shuffled, {}),
+    "patched_unsplit": (ByRank, lambda _: DataLoader(POINTS, 9), {"use_distributed_sampler": False}),
+    "patched_unsplit_stream": (Module, lambda _: DataLoader(Stream(0, 2), 5), {"max_epochs": 1}),
 }
 
 

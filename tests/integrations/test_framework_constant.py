@@ -4,6 +4,7 @@
 """
 
 import copy
+import itertools
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DataLoopError, Manager, SettingsError, UnsupportedLoopError
+from torchft_plus.autopatch import accelerate_state
 from torchft_plus.data.sources.epoch_source import Reading
 from torchft_plus.data.sources.function_source import FunctionSource
 from torchft_plus.integrations.accelerate import Accelerator
@@ -216,6 +218,32 @@ def test_trainer_refuses_a_stream_that_is_not_split(manager, tmp_path):
         make_trainer(manager, tmp_path, Model(), Unsplit).train()
 
 
+def test_under_the_patch_each_rank_reads_an_unsplit_loader_and_sees_its_own_number(
+    manager, tmp_path, as_patched, monkeypatch
+):
+    state = accelerate.state
+    monkeypatch.setattr(accelerate_state.going_first, "patch", lambda _: None)
+    for owner, name in itertools.product(
+        (state.PartialState, state.AcceleratorState), ("num_processes", "process_index")
+    ):
+        monkeypatch.setattr(owner, name, None, raising=False)  # This undoes the patch afterwards.
+    accelerate_state.patch(state)
+    seen = []
+
+    class Unsplit(Trainer):
+        def get_train_dataloader(self):
+            return DataLoader(DATA)
+
+        def compute_loss(self, model, inputs, *args, **kwargs):
+            is_first = self.accelerator.is_main_process and self.args.process_index == 0
+            assert is_first
+            seen.append((self.args.process_index, self.accelerator.process_index, inputs["x"][0, 0].item()))
+            return super().compute_loss(model, inputs, *args, **kwargs)
+
+    make_trainer(manager, tmp_path, Model(divides=False), Unsplit).train()
+    assert (seen, as_patched) == ([(0, 0, 1), (0, 0, 2), (1, 1, 1), (1, 1, 2)], [])
+
+
 class SplitByOwnSampler(Trainer):
     def get_train_dataloader(self):
         return DataLoader(DATA, sampler=range(self.args.process_index, len(DATA), self.args.world_size))
@@ -332,6 +360,16 @@ def test_accelerate_weighs_batches_by_their_tokens(manager):
             step.weigh(tokens := (batch["labels"] != -100).sum())
             accelerator.backward(model(**batch, num_items_in_batch=tokens.clamp(min=1))["loss"])
     torch.testing.assert_close(inner.weight.grad, reference.weight.grad)
+
+
+def test_accelerates_rank_is_that_of_the_batch(manager):
+    accelerator, model, _, loader = prepared(manager, Model(divides=False), batch="constant")
+    ranks = {}
+    for batch in next(steps := loader.steps()):
+        ranks[batch["x"][0, 0].item()] = accelerator.process_index
+        accelerator.backward(model(**batch)["loss"])
+    assert (ranks, accelerator.process_index) == ({1: 0, 2: 1, 3: 0, 4: 1}, 0)
+    steps.close()
 
 
 def test_accelerate_refuses_a_flat_loop_and_an_update_within_the_step(manager):

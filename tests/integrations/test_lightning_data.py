@@ -14,6 +14,7 @@ from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
 IN_CI = ["weighted", "stream", "teacher", "one_cycle", "wrapped_stream", "wrapped_stream_that_advances"]
+IN_CI += [name for name in recipes.RECIPES if name.startswith("patched")]
 OTHERS = [name for name in recipes.RECIPES if name not in IN_CI]
 
 
@@ -62,7 +63,9 @@ def assert_same_weights(trainer, expected):
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", IN_CI + [pytest.param(name, marks=pytest.mark.long) for name in OTHERS])
-def test_weights_and_logged_values_are_those_of_ddp(stock, train, name):
+def test_weights_and_logged_values_are_those_of_ddp(stock, train, name, request):
+    if name.startswith("patched"):
+        request.getfixturevalue("as_patched")
     trainer = train(name)
     assert_same_weights(trainer, stock(name))
     assert trainer.logger.rows == [pytest.approx(row, rel=1e-4) for row in stock(name)["rows"]]
@@ -110,8 +113,101 @@ def test_a_stream_that_is_not_split_by_rank_is_refused(train, monkeypatch):
         train("unsplit")
 
 
+@pytest.mark.parametrize(
+    ("name", "codes"),
+    [("patched_unsplit", []), ("shuffled", ["same_data"]), ("patched_unsplit_stream", ["same_data"])],
+)
+def test_an_unsplit_loader_has_a_reservation_unless_its_order_is_fixed(train, as_patched, name, codes):
+    train(name, use_distributed_sampler=False, max_steps=3)
+    assert as_patched == codes
+
+
+def test_a_checkpoint_of_a_run_that_has_split_such_a_loader_keeps_the_split(train, tmp_path, request):
+    options = {"use_distributed_sampler": False, "max_epochs": 2}
+    whole = train("shuffled", **options)
+    train("shuffled", **options, **saving_at(2, tmp_path))
+    codes = request.getfixturevalue("as_patched")
+    assert_same_weights(
+        train("shuffled", checkpoint=tmp_path / "saved.ckpt", **options), recipes.result_of(whole)
+    )
+    assert codes == ["other_order"]
+
+
+def ranks_seen(train, monkeypatch, look, **options):
+    """Return the results of ``look(module)`` in each ``training_step`` of three steps."""
+    seen = []
+
+    class Looking(recipes.Module):
+        def training_step(self, batch, batch_idx):
+            seen.append(look(self))
+            return super().training_step(batch, batch_idx)
+
+    monkeypatch.setitem(recipes.RECIPES, "looking", (Looking, recipes.shuffled, {}))
+    train("looking", accumulate_grad_batches=1, max_steps=3, **options)
+    return seen
+
+
+def test_code_for_rank_zero_runs_in_every_group(train, monkeypatch, as_patched):
+    def look(module):
+        rank = module.global_rank
+        tests = [rank == 0, not rank, module.global_rank in (-1, 0), module.trainer.is_global_zero]
+        return all(tests), f"{module.global_rank}"
+
+    assert ranks_seen(train, monkeypatch, look) == [(True, "0"), (True, "1"), (True, "2")] * 3
+    assert as_patched == []
+
+
+def test_a_ported_script_keeps_the_rank_within_its_group(train, monkeypatch):
+    assert ranks_seen(train, monkeypatch, lambda module: module.global_rank) == [0] * 9
+
+
+def gathered():
+    torch.distributed.all_gather(parts := [torch.zeros(1)], torch.ones(1))
+    return parts
+
+
+def test_the_rank_still_indexes_a_gather(train, monkeypatch, as_patched):
+    assert ranks_seen(train, monkeypatch, lambda module: gathered()[module.global_rank].item()) == [1] * 9
+    assert as_patched == ["split_by_group_rank"]
+
+
+def test_a_gather_leaves_the_ranks_that_were_read_before_it(train, monkeypatch, as_patched):
+    assert ranks_seen(train, monkeypatch, lambda module: (module.global_rank, gathered())[0]) == [0, 1, 2] * 3
+    assert as_patched == []
+
+
+def test_the_error_of_an_index_names_the_cause(train, monkeypatch, as_patched):
+    def look(module):
+        rank = module.global_rank
+        return gathered()[rank]
+
+    with pytest.raises(IndexError, match=r"look\(\) .* has read the rank 1.*get_rank\(\)"):
+        ranks_seen(train, monkeypatch, look)
+
+
+def test_a_broadcast_after_a_virtual_rank_is_a_reservation(train, monkeypatch, as_patched):
+    def look(module):
+        torch.distributed.broadcast(torch.tensor(module.global_rank), 0)
+
+    ranks_seen(train, monkeypatch, look)
+    assert as_patched == ["split_by_group_rank"]
+
+
+@pytest.mark.parametrize(("step", "error"), [(1, SettingsError), (4, (RuntimeError, ValueError))])
+def test_the_error_of_a_gather_with_the_jobs_size_names_the_cause(train, as_patched, step, error):
+    class Gathering(recipes.lightning.Callback):
+        def on_train_batch_end(self, trainer, *_):
+            if trainer.global_step == step:
+                torch.distributed.all_gather(
+                    [torch.zeros(1) for _ in range(trainer.world_size)], torch.ones(1)
+                )
+
+    with pytest.raises(error, match=r"--patch-trainers.*get_world_size\(\)"):
+        train("shuffled", callbacks=[Gathering()])
+
+
 @pytest.mark.long
-def test_a_map_style_loader_that_is_not_split_by_rank_is_split_with_a_warning(train, caplog):
+def test_a_ported_scripts_map_style_loader_that_is_not_split_by_rank_is_split_with_a_warning(train, caplog):
     trainer = train("shuffled", use_distributed_sampler=False)
     assert "split as by DistributedSampler" in caplog.text
     assert trainer.num_training_batches == 5

@@ -72,6 +72,20 @@ def train(fabric, model, optimizer, loader, steps):
             break
 
 
+def test_each_virtual_rank_reads_all_of_an_unsplit_loader(launch, monkeypatch):
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
+    fabric, model, optimizer = launch(batch="constant")
+    loader = fabric.setup_dataloaders(DataLoader(range(3)), use_distributed_sampler=False)
+    seen = []
+    for step in loader.steps():
+        for number in step:
+            seen.append((number.item(), fabric.global_rank))
+            fabric.backward(model(torch.ones(4)).sum())
+        optimizer.step()
+    fabric.strategy.end_training()
+    assert seen == [(number, rank) for number in range(3) for rank in range(2)]
+
+
 def test_load_resumes_at_the_saved_batch(launch, tmp_path):
     weights = []
     for resumes in (False, True):

@@ -16,8 +16,7 @@ def patch(module: Any) -> None:
         return SIZES.size(_stored(state, "num_processes"))
 
     def process_index(state: object) -> int:
-        SIZES.note("rank")
-        return _stored(state, "process_index")
+        return SIZES.rank(_stored(state, "process_index"))
 
     going_first.patch(module)
     SIZES.is_enabled = True

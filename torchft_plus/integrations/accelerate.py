@@ -23,7 +23,7 @@ from torchft_plus.integrations.common.accelerate_loader import DeviceStep, LoopH
 from torchft_plus.integrations.common.accelerate_loader import TrainingLoader as TrainingLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.late_writer import LateWriter
-from torchft_plus.integrations.common.public_sizes import SIZES
+from torchft_plus.integrations.common.public_sizes import SIZES, rank_in_loop
 from torchft_plus.integrations.common.sharding import failing_together, plain_optimizers
 from torchft_plus.integrations.common.staging import Staging, files_in, local_path, move_files, remove
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
@@ -156,8 +156,11 @@ class Accelerator(_Accelerator):
 
     @property
     def process_index(self) -> int:
-        """This process's rank among the ranks of all groups."""
-        return self._job.manager.data_rank() if self._job_wide else self.state.process_index
+        """This process's rank among the ranks of all groups. Within ``for batch in step``, the batch's virtual rank."""
+        if not self._job_wide:
+            return self.state.process_index
+        own = self._job.manager.data_rank()
+        return own if self._loader is None else rank_in_loop(own, self._loader._virtual_rank)  # pyright: ignore[reportPrivateUsage]
 
     @property
     def is_main_process(self) -> bool:

@@ -14,6 +14,7 @@ from torchft_plus.config.batch import BatchMode, resolve_batch
 from torchft_plus.integrations.common.accelerate_loader import LoopHooks, TrainingLoader
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.late_writer import LateWriter
+from torchft_plus.integrations.common.public_sizes import rank_in_loop
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.integrations.common.support import check_version, refuse
 from torchft_plus.integrations.pl.fabric_checkpoints import Checkpointing
@@ -128,8 +129,9 @@ class _Replicated(Convertible, Checkpointing):
 
     @property
     def global_rank(self) -> int:
-        """This process's rank among the ranks of all groups."""
-        return self._place()[0] * super().world_size + super().global_rank
+        """This process's rank among the ranks of all groups. Within ``for batch in step``, the batch's virtual rank."""
+        own = self._place()[0] * super().world_size + super().global_rank
+        return own if self._loader is None else rank_in_loop(own, self._loader._virtual_rank)
 
     @property
     def world_size(self) -> int:
@@ -269,7 +271,7 @@ class _Replicated(Convertible, Checkpointing):
         if self._loader is not None:
             return inherited(loader, use_distributed_sampler, move_to_device)
         seed, batch = int(os.environ.get("PL_GLOBAL_SEED", "0")), self._options.batch
-        build = fabric_loaders(self._fabric, loader, use_distributed_sampler)
+        build = fabric_loaders(self._fabric, loader, use_distributed_sampler, self._job, batch == "elastic")
         has_sampler = isinstance(loader.sampler, torch.utils.data.DistributedSampler)
         own = self._job.wrap_loader(
             loader,

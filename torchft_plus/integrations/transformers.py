@@ -300,7 +300,8 @@ class FaultTolerantMixin(HubUploads):
         def train_on(model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
             if self.args.average_tokens_across_devices:
                 self._job.loss_collectives.accept(num_items_in_batch)
-            return weights.run(partial(training_step, model, inputs), num_items_in_batch, groups)
+            with self._job.micro_batch():
+                return weights.run(partial(training_step, model, inputs), num_items_in_batch, groups)
 
         if loader.batch == "constant":
             self._constant_steps = TrainerSteps(self, self._job, train_on, weights.scale)
@@ -391,6 +392,9 @@ class FaultTolerantMixin(HubUploads):
             )
         except GracefulExit as leaving:
             self._job.leave(leaving)
+            raise
+        except Exception as error:
+            SIZES.explain(error)
             raise
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:

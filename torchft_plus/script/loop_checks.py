@@ -78,6 +78,11 @@ class SameData(StepObserver):
         self._groups_due, self._ranks_due = self._rank == 0, self._ranks > 1
         self._own = ""
 
+    def stop(self) -> None:
+        """Compare nothing, because the ranks are meant to read the same data. Call on all ranks."""
+        self._groups_due = False
+        self._ranks_due = False
+
     def notes(self) -> dict[str, float]:
         """Return this rank's additions to the step's scalars. Call before the gradients are averaged."""
         manager, self._own = self._manager, ""

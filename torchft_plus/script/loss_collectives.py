@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 _CERTAIN = "the loss depends on a collective that covers only one group"
 _POSSIBLE = "the loss may depend on a collective that covers only one group"
 _WATCHED_STEPS = 2
-_OPERATORS = ("allreduce", "allgather", "reduce_scatter")
+_OPERATORS = ("allreduce", "allgather", "reduce_scatter", "broadcast")
 _FORWARDERS = (
     "torch.",
     "accelerate.",
@@ -94,8 +94,8 @@ class LossCollectives(StepObserver):
         self._holds_parts = holds_parts
         self.refuses = False
         """Whether a certain finding ends a run that has only just begun."""
-        self.on_collective: Callable[[FrameType, bool], None] = lambda frame, is_followed: None
-        """Gets the script's frame for each collective in the watched steps, and whether its result is followed."""
+        self.on_collective: Callable[[FrameType, str, bool], None] = lambda frame, name, is_followed: None
+        """For each collective in the watched steps, gets the script's frame, the operator, and whether it is followed."""
         self.trainer: object = None
         """An object outside the models whose methods and modules compute the loss."""
         self._steps_left = _WATCHED_STEPS
@@ -185,20 +185,21 @@ class LossCollectives(StepObserver):
         if frame is None or _counts_weight(frame) or not _is_on_default_group(arguments):
             return
         is_followed = self._thread == threading.get_ident()
-        self.on_collective(frame, is_followed)
-        if not is_followed:
-            return
+        self.on_collective(frame, name, is_followed)
         kind = "gather" if "gather" in name else "reduction"
-        self._followed.add(kind)
         source = f"the {kind} in {_place(frame)}"
         if "gather" in name and self.refuses:
             room, given = (sum(tensor.numel() for tensor in tensors_in(part)) for part in arguments[:2])
             if given and room == given * self._manager.ranks.size * stock_groups():
                 self.stop()
                 raise SettingsError(
-                    f"{source} expects a tensor from every rank of the job, but collectives cover one group here. If "
-                    f"its result is only logged, size it with torch.distributed.get_world_size(). Otherwise {ONE_GROUP}"
+                    f"{source} expects a tensor from every rank of the job, because a framework's world size counts all "
+                    "groups under --patch-trainers. But collectives cover one group. If its result is only logged, size "
+                    f"it with torch.distributed.get_world_size(). Otherwise {ONE_GROUP}"
                 )
+        if not is_followed or "broadcast" in name:
+            return
+        self._followed.add(kind)
         if name == "allgather_" and self._manager.ranks.size == 1:
             self._flow.follow_into_lists(tensors_in(arguments[1]), source)
         for tensor in tensors_in(arguments[0]):

@@ -180,6 +180,7 @@ class Manager(NativeManager):
         self._outside = OutsideReductions(self, settings.group_rank)
         ranks = ScriptRanks(self, self.script_state.declared)
         self._loss_collectives = LossCollectives(self, self.script_state.declared, ranks.holds_parts)
+        self._same_data = SameData(self, ranks.averages_everything)
         self._checkpoints = ScriptCheckpoints(
             self._job, self._runtime, self._named_start, lambda: self.last_outcome
         )
@@ -192,7 +193,7 @@ class Manager(NativeManager):
             ranks,
             ForwardChanges(self),
             TransientBuffers(self, self.script_state.declared.transient, ranks.averages_everything),
-            SameData(self, ranks.averages_everything),
+            self._same_data,
             self._loss_collectives,
             OwnTimeout(self._job),
             SaveBeforeFault(self._job, self._autosave),

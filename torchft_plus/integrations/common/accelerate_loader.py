@@ -12,6 +12,7 @@ import torch
 from torchft_plus.data.epochs import DataLoopError
 from torchft_plus.data.step import Step
 from torchft_plus.data.step_loader import StepLoader
+from torchft_plus.integrations.common.framework_steps import FrameworkStep
 from torchft_plus.integrations.common.job import Job
 from torchft_plus.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.manager.settings import SettingsError
@@ -77,6 +78,8 @@ class TrainingLoader:
         """Like ``in_use``, but also False once the script has left the loop with ``break``."""
         self.step: DeviceStep | None = None
         """The step that ``steps`` has yielded last."""
+        self._virtual_rank: int | None = None
+        """That of the running micro-batch of a step, if there is one."""
 
     @property
     def total_batch_size(self) -> int | None:
@@ -159,13 +162,16 @@ class TrainingLoader:
                 f"{batches}. If that code fails or is slow, write the loop as `for epoch in loader.epochs(n)`"
             )
 
-    def _begin(self, step: Step) -> DeviceStep:
+    def _begin(self, step: FrameworkStep) -> DeviceStep:
         self._hooks.set_applies(True)  # An update within the inner loop must be refused, and not skipped.
         self._guard.before_backward()
         self.step = DeviceStep(step, self._batches_of(step), self._guard)
         return self.step
 
-    def _batches_of(self, step: Step) -> Iterator[Any]:
-        yield from map(self._hooks.place, step)
+    def _batches_of(self, step: FrameworkStep) -> Iterator[Any]:
+        for batch in step:
+            self._virtual_rank = step.virtual_rank
+            yield self._hooks.place(batch)
+            self._virtual_rank = None
         self._guard.after_backward()
         self._hooks.set_applies(not self._guard.finished)

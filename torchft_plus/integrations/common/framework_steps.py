@@ -15,10 +15,11 @@ import torch
 
 from torchft_plus.data.sources.epoch_source import Split
 from torchft_plus.data.sources.function_source import FunctionSource, LoaderFunction
+from torchft_plus.data.sources.source import Read
 from torchft_plus.data.step import Role, Step, StepSetup
 from torchft_plus.data.step_loader import StepLoader
 from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import Left, UnsupportedLoopError
+from torchft_plus.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
 from torchft_plus.reduce.accumulation_sums import ScriptSums
 
 
@@ -34,6 +35,8 @@ class LoaderHooks(NamedTuple):
     after_vote: Callable[[], None]
     leave: Callable[[Left], None] = lambda _: None
     """Saves the framework's checkpoint, if the group has to. It may be called twice."""
+    contributed: Callable[[], None] = lambda: None
+    """Runs after each step in which this group's batches have counted."""
 
 
 class FrameworkStep(Step):
@@ -170,6 +173,10 @@ class FrameworkLoader(StepLoader):
         """The indices of this group's micro-batches in the running step."""
         self._read_early: dict[int, list[Any]] = {}
         """By virtual group, the accumulations that ``read_ahead`` has read, until the step takes them."""
+        self.last_step: FrameworkStep | None = None
+        """The step that was yielded last."""
+        self.may_repeat_batches = False
+        """Whether all ranks of the stock job are known to read the same batches."""
         super().__init__(manager, data, **options)
 
     def read_ahead(self) -> None:
@@ -212,7 +219,17 @@ class FrameworkLoader(StepLoader):
     def _new_step(self, setup: StepSetup, assigned: Sequence[int], first_batch: int) -> FrameworkStep:
         self._assigned = assigned
         self._read_early = {}
-        return FrameworkStep(setup, assigned, self.epoch, first_batch, self._hooks)
+        self.last_step = FrameworkStep(setup, assigned, self.epoch, first_batch, self._hooks)
+        return self.last_step
+
+    def _compare(self, virtual_group: int, reads: Sequence[Read]) -> None:
+        if not self.may_repeat_batches:
+            super()._compare(virtual_group, reads)
+
+    def _step_finished(self, outcome: StepOutcome) -> None:
+        super()._step_finished(outcome)
+        if outcome.contributed:
+            self._hooks.contributed()
 
     def _open(self, virtual_group: int, position: int | None = None) -> None:
         if virtual_group not in self._read_early:

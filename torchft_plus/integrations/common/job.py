@@ -6,7 +6,7 @@ import json
 import logging
 import os
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar, cast
 
@@ -30,6 +30,7 @@ from torchft_plus.integrations.common.sharding import ShardedModel, refuse_offlo
 from torchft_plus.integrations.common.shared_folders import SharedFolders
 from torchft_plus.integrations.common.storage import Storage
 from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.common.unsplit import UnsplitData
 from torchft_plus.manager.job.autosaves.autosave import autosave_of
 from torchft_plus.manager.job.autosaves.evidence import Seeding
 from torchft_plus.manager.job.exits.evaluation import evaluations_of
@@ -99,6 +100,8 @@ class Job:
         self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []
         self.loader: StepLoader | None = None
+        self.unsplit: UnsplitData | None = None
+        """Set before ``wrap_loader`` if every virtual rank reads the whole loader. It is cleared once that was reported."""
         self._obstacle = ""
         """What makes ``batch="constant"`` impossible for the loader, if anything."""
         self._expected: Mapping[str, int] = {}
@@ -233,13 +236,21 @@ class Job:
                     manager,
                     build or split(),
                     LoaderHooks(
-                        split, lambda: self._expected, self.before_backward, self.after_backward, self.leave
+                        split,
+                        lambda: self._expected,
+                        self.before_backward,
+                        self.after_backward,
+                        self.leave,
+                        self._report_unsplit,
                     ),
                     splits_turns,
                     batch=mode,
                     accumulate=accumulate,
                     seed=seed if random_seed is None else random_seed,
                 )
+                if self.unsplit is not None and self.unsplit.has_fixed_order:
+                    self.loader.may_repeat_batches = True
+                    manager._same_data.stop()  # pyright: ignore[reportPrivateUsage]
         except TypeError as error:
             if build is not None and mode != "elastic":
                 raise
@@ -250,6 +261,15 @@ class Job:
             ) from error
         self._refuse_other_layout()
         return self.loader
+
+    def _report_unsplit(self) -> None:
+        """A stream asks for its rank only when it is read, and a checkpoint may bring another split, so this follows a step."""
+        if self.unsplit is None or self.loader is None:
+            return
+        is_whole = self.loader._follows_entry()  # pyright: ignore[reportPrivateUsage]
+        if self.loader.world_size > 1 and (warning := self.unsplit.warning(is_whole, self.groups)):
+            self.storage.warn(*warning)
+        self.unsplit = None
 
     def _mode(self, batch: BatchMode | None, default: BatchMode, obstacle: str) -> BatchMode:
         """Return the mode in force. An obstacle changes the default to "wait", which trains the same model."""
@@ -389,6 +409,13 @@ class Job:
         if manager.in_step:
             return manager.is_participating()
         return manager.last_outcome is None or self.up_to_date
+
+    def micro_batch(self) -> AbstractContextManager[None]:
+        """Return a block in which a script under ``--patch-trainers`` sees the running micro-batch's virtual rank."""
+        loader = self.loader
+        assert loader is not None
+        step = loader.last_step if isinstance(loader, FrameworkLoader) else None
+        return SIZES.of_micro_batch(loader._home if step is None else step.virtual_rank)  # pyright: ignore[reportPrivateUsage]
 
     def locate(self) -> None:
         """Make the Manager's step and the loader's position the run's. After a start or a refusal, this begins a step."""

@@ -12,6 +12,7 @@ from torchft_plus.config.batch import resolve_batch
 from torchft_plus.data.copies.identity import Identity, attribute
 from torchft_plus.data.positions.place import home_rank
 from torchft_plus.data.randomness.seeding import generator_states, restore_generators
+from torchft_plus.integrations.common.unsplit import UnsplitData, stays_unsplit
 from torchft_plus.integrations.hf.virtual_loaders import VirtualLoaders, can_split
 from torchft_plus.process.code_origin import is_library_code
 from torchft_plus.process.patching import replaced
@@ -67,7 +68,10 @@ class TrainerLoaders:
             splits_itself = loaders.identity(*self._home).rank_is_read and not isinstance(
                 getattr(unsplit, "sampler", None), DistributedSampler
             )
-            if can_split(unsplit) and (not splits_itself or self._has_all_samples(unsplit)):
+            is_whole = not splits_itself or (can_split(unsplit) and self._has_all_samples(unsplit))
+            if is_whole and stays_unsplit(unsplit):
+                return self._leave_unsplit(unsplit)
+            if is_whole and can_split(unsplit):
                 return None
             loaders.if_rank_is_unread = (
                 f"get_train_dataloader() returns a {type(unsplit).__name__} that is not split among the ranks, so it gives "
@@ -80,6 +84,13 @@ class TrainerLoaders:
         """Return the loader of a virtual rank. It shares its sampler or stream with the script."""
         restore_generators(self._generators)
         return self._run(lambda loader: self._loaders.prepare(loader, rank, ranks))
+
+    def _leave_unsplit(self, loader: Any) -> Callable[[int, int], Any] | None:
+        function = self._loaders.function(loader, self.build, self._own)
+        if function is not None:
+            fix = "split it in get_train_dataloader(), by self.args.process_index and self.args.world_size"
+            self._trainer._job.unsplit = UnsplitData(self._loaders, loader, fix)
+        return function
 
     def _has_all_samples(self, loader: Any) -> bool:
         return loader.dataset is self._trainer.train_dataset and len(loader.batch_sampler.sampler) == len(

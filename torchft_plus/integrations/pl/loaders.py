@@ -21,6 +21,7 @@ from torchft_plus.data.sources.epoch_source import epoch_takers
 from torchft_plus.data.sources.function_source import LoaderFunction
 from torchft_plus.integrations.common.job import Job, can_be_split
 from torchft_plus.integrations.common.support import refuse
+from torchft_plus.integrations.common.unsplit import UnsplitData, names_a_rank, stays_unsplit
 from torchft_plus.integrations.pl.package import package_of
 from torchft_plus.manager.settings import SettingsError
 from torchft_plus.manager.training.step_data import OTHER_ORDER
@@ -75,19 +76,29 @@ class VirtualLoaders(_AsLightning):
         """What the strategy must report while a loader is built or read. Otherwise None."""
         return current()
 
+    @property
+    def _is_elastic(self) -> bool:
+        return (
+            resolve_batch({"batch": self._trainer.strategy._batch}, os.environ, "constant").batch == "elastic"
+        )
+
     def function(self, dataloader: Any, job: Job) -> LoaderFunction | None:
-        """Return None for a map-style loader that cannot be built for each rank. Its whole dataset is split instead.
+        """Return None for a map-style loader that cannot be built for each rank, or that a ported script has not split.
+
+        Its whole dataset is split instead.
 
         Raises:
             SettingsError: the loader can neither be copied nor be built again.
         """
         given, trainer = self._given, self._trainer
-        problem = (
-            f"it is unknown how the training data, a {type(getattr(given, 'dataset', given)).__name__}, is split by "
-            "rank: build its loader in train_dataloader(), and split it there by trainer.global_rank and trainer.world_size"
-        )
+        fix = "build its loader in train_dataloader(), and split it there by trainer.global_rank and trainer.world_size"
+        kind = type(getattr(given, "dataset", given)).__name__
+        problem = f"it is unknown how the training data, a {kind}, is split by rank: {fix}"
         is_split = self._hook_splits or self._home[1] == 1 or self._has_stock_split(given)
-        self.if_rank_is_unread = "" if is_split else problem
+        if not (is_split or self._is_elastic) and stays_unsplit(given):
+            job.unsplit = UnsplitData(self, given, fix)
+        is_as_stock = is_split or job.unsplit is not None
+        self.if_rank_is_unread = "" if is_as_stock else problem
         try:
             self._remember()
         except Exception as error:
@@ -97,8 +108,9 @@ class VirtualLoaders(_AsLightning):
             problem = f"the training data's sampler or stream cannot be copied for each rank ({error})"
             if not can_be_split(dataloader):
                 raise SettingsError(f"{problem}: open files and create iterators in its __iter__") from error
-            is_split = False
-        if is_split or not can_be_split(dataloader):
+            is_as_stock = False
+            job.unsplit = None
+        if is_as_stock or not can_be_split(dataloader):
             return self
         job.storage.warn(
             f"the training data is split as by DistributedSampler, which may differ from Lightning's DDP: {problem}",
@@ -166,7 +178,7 @@ class VirtualLoaders(_AsLightning):
         strategy, self._generators = self._trainer.strategy, generator_states()
         self._home = home_rank(strategy.manager)
         place = self._home
-        if resolve_batch({"batch": strategy._batch}, os.environ, "constant").batch == "elastic":
+        if self._is_elastic:
             place = strategy.manager.ranks.rank, strategy.manager.ranks.size  # The groups split the result.
         self.owners = [self._trainer.lightning_module, self._trainer.datamodule]
         before = References(self.owners)
@@ -190,26 +202,32 @@ class VirtualLoaders(_AsLightning):
         return next(iter((given if isinstance(given, combined) else combined(given)).flattened), None)
 
 
-def fabric_loaders(fabric: Any, loader: Any, adds_sampler: bool) -> LoaderFunction:
+def fabric_loaders(
+    fabric: Any, loader: Any, adds_sampler: bool, job: Job, is_elastic: bool
+) -> LoaderFunction:
     """Return a function that builds what ``fabric.setup_dataloaders(loader)`` would read on a rank.
 
     Raises:
-        SettingsError: neither Fabric nor a plain ``DistributedSampler`` splits the loader by rank.
+        SettingsError: the loader is a stream, has its own split by rank, or would be split only because of ``is_elastic``.
     """
     needs_sampler = adds_sampler and fabric._requires_distributed_sampler(loader)
     is_stream = isinstance(loader.dataset, IterableDataset)
     name = (
         "an IterableDataset" if is_stream else f"a {type(loader.sampler).__name__} that Fabric does not split"
     )
+    is_unsplit = not needs_sampler and (is_stream or _plain_sampler(loader) is None)
     refuse(
         {
-            f"{name} as Fabric's training data": not needs_sampler
-            and (is_stream or _plain_sampler(loader) is None)
+            f"{name} as Fabric's training data": is_unsplit
+            and (is_stream or is_elastic or names_a_rank(loader))
         },
         "Let Fabric add its sampler to a map-style dataset, or pass a function (rank, world_size) to torchft_plus.prepare "
         "in a plain loop",
     )
-    return _FabricLoaders(fabric, loader, needs_sampler)
+    loaders = _FabricLoaders(fabric, loader, needs_sampler)
+    if is_unsplit:
+        job.unsplit = UnsplitData(loaders, loader, "pass the whole dataset, and let Fabric add its sampler")
+    return loaders
 
 
 class _FabricLoaders(_AsLightning):

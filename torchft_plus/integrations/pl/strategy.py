@@ -115,13 +115,15 @@ class FaultTolerant(Checkpointing):
 
     @property
     def global_rank(self) -> int:
-        """The rank within this group. In ``train_dataloader()`` it is the virtual rank whose loader is built."""
+        """The rank within this group.
+
+        In ``train_dataloader()`` it is the virtual rank whose loader is built. Under ``--patch-trainers``, within a
+        micro-batch it is that micro-batch's.
+        """
         place = self._virtual and self._virtual.place
         if place:
             return place.rank()
-        if self._shows_job:
-            SIZES.note("rank")
-        return super().global_rank
+        return SIZES.rank(super().global_rank) if self._shows_job else super().global_rank
 
     @property
     def world_size(self) -> int:
@@ -370,6 +372,7 @@ class FaultTolerant(Checkpointing):
         """Save before leaving, if the group has left within a step."""
         if isinstance(exception, GracefulExit) and self._job is not None:
             self._job.leave(exception)
+        SIZES.explain(exception)
         super().on_exception(exception)
 
     def _send_checkpointed_state(self) -> None:
@@ -401,8 +404,11 @@ class FaultTolerant(Checkpointing):
     # --- the step ---
 
     def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
-        batch = super().batch_to_device(*args, **kwargs)
-        if self._constant_steps is not None and self._trainer.training:
+        if self._loader is None or not self._trainer.training:
+            return super().batch_to_device(*args, **kwargs)
+        with self._job.micro_batch():
+            batch = super().batch_to_device(*args, **kwargs)
+        if self._constant_steps is not None:
             self._constant_steps.batch_moved(batch)
         return batch
 
@@ -425,7 +431,7 @@ class FaultTolerant(Checkpointing):
 
     def _manual_step(self, *args: Any, **kwargs: Any) -> Any:
         # Enter the context anew for each call, because autocast may cache the weights.
-        with self.precision_plugin.train_step_context():
+        with self.precision_plugin.train_step_context(), self._job.micro_batch():
             attributes = attributes_of(self.manager.state)
             attributes.forward_begins()
             output = self.lightning_module.training_step(*args, **kwargs)
@@ -433,7 +439,7 @@ class FaultTolerant(Checkpointing):
             return output
 
     def _training_step(self, *args: Any, **kwargs: Any) -> Any:
-        with self.precision_plugin.train_step_context():
+        with self.precision_plugin.train_step_context(), self._job.micro_batch():
             output = self._forward_redirection(
                 self._job.models[0], self.lightning_module, "training_step", *args, **kwargs
             )
@@ -465,12 +471,14 @@ class FaultTolerant(Checkpointing):
         if self._constant_steps is None:
             share = 1 / self._trainer.accumulate_grad_batches  # Lightning has multiplied the loss by this.
             self._job.services.notes.add_loss(local_part(closure_loss.detach()), share)
-            return super().backward(closure_loss, optimizer, *args, **kwargs)
+            with self._job.micro_batch():
+                return super().backward(closure_loss, optimizer, *args, **kwargs)
         precision, module = self.precision_plugin, self.lightning_module
 
         def run(loss: torch.Tensor) -> torch.Tensor:
-            loss = precision.pre_backward(loss, module)
-            precision.backward(loss, module, optimizer, *args, **kwargs)
+            with self._job.micro_batch():  # Activation checkpointing repeats the forward here.
+                loss = precision.pre_backward(loss, module)
+                precision.backward(loss, module, optimizer, *args, **kwargs)
             return loss
 
         self.pre_backward(closure_loss)
