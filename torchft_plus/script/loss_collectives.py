@@ -184,8 +184,6 @@ class LossCollectives(StepObserver):
         frame = _script_frame()
         if frame is None or _counts_weight(frame) or not _is_on_default_group(arguments):
             return
-        is_followed = self._thread == threading.get_ident()
-        self.on_collective(frame, name, is_followed)
         kind = "gather" if "gather" in name else "reduction"
         source = f"the {kind} in {_place(frame)}"
         if "gather" in name and self.refuses:
@@ -197,6 +195,8 @@ class LossCollectives(StepObserver):
                     "groups under --patch-trainers. But collectives cover one group. If its result is only logged, size "
                     f"it with torch.distributed.get_world_size(). Otherwise {ONE_GROUP}"
                 )
+        is_followed = self._thread == threading.get_ident()
+        self.on_collective(frame, name, is_followed)
         if not is_followed or "broadcast" in name:
             return
         self._followed.add(kind)
