@@ -77,9 +77,9 @@ GUESSES = (
         marks="tensors autograd frames walk",
     ),
     Entry(
-        "With `--patch-trainers`, the calling frame decides whether a size means the job or the group, and its"
+        "With `--patch-trainers`, the calling frame decides whether a size or a rank means the job or the group, and its"
         " bytecode shows whether a rank is only compared.",
-        if_wrong="**Code computes with the wrong size**, or the verdict has a needless reservation.",
+        if_wrong="**Code computes with the wrong size or rank**, or the verdict has a needless reservation.",
         files="integrations/common/public_sizes.py",
         marks="frames bytecode",
     ),

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import multiprocessing
+import os
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
 import xxhash
-from torch.distributed import Store, is_torchelastic_launched
+from torch.distributed import Store
 
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events_of
 from lighthouse.client import LighthouseClient
@@ -67,6 +68,7 @@ from torchft_plus.manager.core.step_limit import FLOOR_MS
 from torchft_plus.manager.core.topology import DEFAULT_SHAPE, Topology
 from torchft_plus.manager.settings import Settings, SharedTimeouts
 from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.process.launch_id import launch_id
 
 logger = logging.getLogger(__name__)
 
@@ -725,7 +727,9 @@ class LeaderAgent(Agent):
 
 def _must_unwind() -> bool:
     """Whether torchrun calls this rank as a function, as with ``--run-path``. It then waits forever for the result."""
-    return is_torchelastic_launched() and multiprocessing.parent_process() is not None
+    # The launcher sets this variable too, to its own id.
+    is_under_torchrun = os.environ.get("TORCHELASTIC_RUN_ID") not in (None, launch_id())
+    return is_under_torchrun and multiprocessing.parent_process() is not None
 
 
 def _enters_a_quorum(effect: Effect) -> bool:
