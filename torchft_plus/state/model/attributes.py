@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -37,17 +37,15 @@ from torchft_plus.state.model.marks import (
     is_of_script,
     keeps_only_statistics,
     marks_of,
+    own_attributes,
     sums_of,
 )
 from torchft_plus.state.model.movement import CLOSE_STEPS
-
-if TYPE_CHECKING:
-    from torchft_plus.state.model.watched_buffer import WatchedBuffer
+from torchft_plus.state.model.watched_buffer import WatchedBuffer
 
 logger = logging.getLogger(__name__)
 
 _MODE = "training"
-_OF_TORCH = frozenset(vars(nn.Module())) - {_MODE}
 _ABSENT = ""
 """The text of an attribute that does not exist. Any other value's text is its JSON."""
 _MAX_CHARACTERS = 1024
@@ -651,11 +649,6 @@ def _is_number(text: str | None) -> bool:
 
 def _is_mode(key: str) -> bool:
     return key.endswith(f".{_MODE}")
-
-
-def own_attributes(module: nn.Module) -> list[tuple[str, Any]]:
-    """Return the attributes that ``nn.Module`` has not set, and the mode."""
-    return [(name, value) for name, value in list(vars(module).items()) if name not in _OF_TORCH]
 
 
 def _scalars(module: nn.Module) -> list[tuple[str, Any]]:

@@ -22,6 +22,7 @@ OF_DEEPSPEED = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn")
 MAX_ITEMS = 32
 """Only this many items of a container are examined."""
 _OF_TORCH = frozenset(vars(nn.Module()))
+_OF_TORCH_BUT_MODE = _OF_TORCH - {"training"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,11 @@ class _Tensors:
     versions: list[tuple[int, int]]
     alive: list[torch.Tensor] = field(compare=False)
     """A new tensor may get the id of one that is gone."""
+
+
+def own_attributes(module: nn.Module) -> list[tuple[str, Any]]:
+    """Return the attributes that ``nn.Module`` has not set, and the mode."""
+    return [(name, value) for name, value in list(vars(module).items()) if name not in _OF_TORCH_BUT_MODE]
 
 
 def marks_of(

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
-from torchft_plus.state.model.attributes import own_attributes
 from torchft_plus.state.model.composite import version_of
+from torchft_plus.state.model.marks import own_attributes
 from torchft_plus.state.model.memory import is_expanded
 
 Kind = tuple[torch.dtype, tuple[int, ...]]
