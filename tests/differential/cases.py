@@ -96,8 +96,7 @@ _OTHERS_IN_LONG = {
     "accelerate-fsdp2-kill": "front_end=accelerate ranks=2 parallel=fsdp2 fault=kill",
     "lightning-fsdp2-kill": "front_end=lightning ranks=2 parallel=fsdp2 fault=kill",
     "fabric-kill": "front_end=fabric batch=unset curriculum=True spelling=method condition=late_rank fault=kill",
-    "known-read-ahead": "data=stream curriculum=True",
-    "known-read-ahead-unnoticed": "data=stream shuffle_buffer=True curriculum=True",
+    "known-read-ahead": "data=stream shuffle_buffer=True curriculum=True",
     "known-autosave-of-a-stream": (
         "front_end=accelerate data=stream shuffle_buffer=True curriculum=True asks_to_resume=False fault=stop"
     ),

@@ -17,36 +17,24 @@ class Known:
         when: arguments of ``Case.has``.
         fails: the check of ``judge.py`` that always fails.
         may_fail: the checks that can fail as a consequence.
-        code: the reservation with which the run must admit it, if any.
-        alternatively: another ``when``.
+        code: the reservation with which the run must admit it.
     """
 
     name: str
     when: dict
     fails: str
+    code: str
     may_fail: tuple[str, ...] = ()
-    code: str = ""
-    alternatively: dict | None = None
-
-    def describes(self, case):
-        return any(case.has(**traits) for traits in (self.when, self.alternatively) if traits)
 
 
-_READS_AHEAD = {"front_end": "plain", "data": "stream", "curriculum": True}
+_READ_AHEAD = ("torch", "webdataset", "torchdata", "one_buffer")
 KNOWN: list[Known] = [
     Known(
         "a plain loop reads a stream one batch ahead, so a change to it takes effect late",
-        _READS_AHEAD | {"reader": ("torch", "torchdata", "one_buffer"), "shuffle_buffer": False},
+        {"front_end": "plain", "data": "stream", "curriculum": True, "reader": _READ_AHEAD},
         fails="samples",
         may_fail=("weights",),
         code="data_change_late",
-    ),
-    Known(
-        "such a late change goes unnoticed if it reaches the stream through an enclosing variable",
-        _READS_AHEAD | {"reader": "webdataset"},
-        fails="samples",
-        may_fail=("weights",),
-        alternatively=_READS_AHEAD | {"shuffle_buffer": True},
     ),
     Known(
         "an autosave lacks a change that reaches a stream through an enclosing variable",
@@ -78,7 +66,7 @@ KNOWN: list[Known] = [
 
 
 def known_for(case):
-    return [one for one in KNOWN if one.describes(case)]
+    return [one for one in KNOWN if case.has(**one.when)]
 
 
 def surprises(case, failed):

@@ -438,9 +438,55 @@ def test_a_plain_loop_does_not_overrule_the_epoch_that_the_script_sets():
     assert ours(OwnEpochs, range(45, 58), Builder) == ([stock(OwnEpochs, 0), stock(OwnEpochs, 1)], set())
 
 
-def test_a_plain_loop_is_told_that_its_stream_was_read_ahead_of_a_change():
-    [(code, _)] = ours(Curriculum, NEVER, Builder)[1]
+class InClosure(Script):
+    """A collator adds an offset from an enclosing object."""
+
+    def __init__(self):
+        super().__init__()
+        self.settings = types.SimpleNamespace(offset=0)
+
+    def build(self, rank, world_size):
+        loader = super().build(rank, world_size)
+        loader.collate_fn = self.collator(loader.collate_fn)
+        return loader
+
+    def collator(self, collate):
+        settings = self.settings
+        return lambda rows: collate(rows) + settings.offset
+
+    def after_step(self, step):
+        if step == 20:
+            self.settings.offset += 1000
+
+
+class InGlobal(InClosure):
+    def collator(self, collate):
+        return lambda rows: collate(rows) + sum(_offset for _ in range(1))
+
+    def after_step(self, step):
+        global _offset
+        _offset = 1000 * (step >= 20)
+
+
+class BetweenEpochs(InClosure):
+    def before_epoch(self, epoch):
+        self.settings.offset += 1000
+
+    def after_step(self, step):
+        self.steps = step
+
+
+_offset = 0
+
+
+@pytest.mark.parametrize("kind", [Curriculum, InClosure, InGlobal])
+def test_a_plain_loop_is_told_that_its_stream_was_read_ahead_of_a_change(kind):
+    [(code, _)] = ours(kind, NEVER, Builder)[1]
     assert code == "data_change_late"
+
+
+def test_a_variable_that_changes_between_epochs_is_no_reservation():
+    assert ours(BetweenEpochs, NEVER, Builder) == ([stock(BetweenEpochs, 0), stock(BetweenEpochs, 1)], set())
 
 
 class Told(PrivateDraws):

@@ -29,6 +29,7 @@ from torchft_plus.data.copies.loader_parts import (
     OF_SCRIPT,
     SCALARS,
     Path,
+    Variables,
     contents,
     find,
     is_long,
@@ -102,6 +103,7 @@ class ScriptChanges:
         self._watched = self._watch()
         self.initial = self._watched.summaries()
         self._copy: _WatchedCopy | None = None
+        self._variables: _WatchedVariables | None = None
 
     def __enter__(self) -> None:
         if not self._busy:
@@ -117,6 +119,8 @@ class ScriptChanges:
                 self._watched = self._watch()
             if self._copy is not None and not self._copy.watched.remember():
                 self.watch_copy(self._copy.parts, self._copy.report)
+            if self._variables is not None:
+                self._variables.remember()
         self._busy.remove(threading.get_ident())
 
     def watch_copy(self, parts: list[Any], report: Callable[[], None]) -> None:
@@ -125,6 +129,15 @@ class ScriptChanges:
         # Two objects can share their attributes, as Accelerate's states do.
         unshared = {path: part for path, part in found.items() if not self._watched.covers(part)}
         self._copy = _WatchedCopy(parts, _Watched(unshared), report)
+
+    def watch_variables(self) -> None:
+        """Let ``date`` also name changes of the variables that the loader's functions read.
+
+        They are never repeated. The copies run the same functions, and such a variable may be anything of the script's.
+        """
+        variables = Variables(parts_near(self.loader, self.shared).values())
+        if variables.values():
+            self._variables = _WatchedVariables(variables, {*self.shared, *self._watched.paths})
 
     def tells_epoch(self, part: object = None) -> bool:
         """Return whether the script has called ``set_epoch`` of ``part``, or for None of any part."""
@@ -139,6 +152,8 @@ class ScriptChanges:
                 break
             change.position = position
             names.append(_name(change.path))
+        if self._variables is not None:
+            names += self._variables.take_changed()
         return names if position > epoch_start else []
 
     def batch_read(self, position: int) -> None:
@@ -258,6 +273,8 @@ class ScriptChanges:
     def _collect(self) -> None:
         if self._copy is not None and self._copy.watched.differences():
             self._copy.report()
+        if self._variables is not None:
+            self._variables.collect()
         if differences := self._watched.differences():
             for kind, path, value in differences:
                 self._add(kind, path, _kept(value))
@@ -406,6 +423,28 @@ class _WatchedCopy(NamedTuple):
     parts: list[Any]
     watched: _Watched
     report: Callable[[], None]
+
+
+class _WatchedVariables:
+    """Notices the script's changes to some variables, and to the objects near them except those ``left_out``."""
+
+    def __init__(self, variables: Variables, left_out: set[int]) -> None:
+        self._variables = variables
+        self._values = variables.values()
+        self._watched = _Watched(parts_near(self._values, left_out))
+        self._changed: set[str] = set()
+
+    def remember(self) -> None:
+        self._values.update(self._variables.values())
+        self._watched.remember()
+
+    def collect(self) -> None:
+        self._values.update(self._variables.values())
+        self._changed.update(_name(path) for _, path, _ in self._watched.differences())
+
+    def take_changed(self) -> list[str]:
+        changed, self._changed = self._changed, set()
+        return sorted(changed)
 
 
 _copy = operator.methodcaller("copy")

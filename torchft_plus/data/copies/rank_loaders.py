@@ -192,6 +192,11 @@ class RankLoaders:
         )
         unwatched = [part for part in (manager, *builder.shared()) if id(part) not in carried]
         self.changes = ScriptChanges(self.own, unwatched, self._identity(self.home))
+        stock_is_ahead = self.stock_reads_ahead or getattr(self.own, "num_workers", 0)
+        self.is_ahead_of_stock = is_stream and not (self.has_exact_length or stock_is_ahead)
+        """Whether a batch is read earlier than in the stock job, so that it misses the script's next change."""
+        if self.is_ahead_of_stock:
+            self.changes.watch_variables()
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
 
     def open(self, virtual_rank: int, may_be_own: bool = True) -> RankLoader:

@@ -518,8 +518,8 @@ class StreamRank:
 
     def _changed_within_epoch(self, attribute: str) -> None:
         loaders = self._stream.loaders
-        runs_ahead = loaders.changes.has_threads or getattr(loaders.own, "num_workers", 0)
-        if not (runs_ahead or loaders.has_exact_length or loaders.stock_reads_ahead):
+        # A stream with a thread of its own reads ahead in the stock job too.
+        if loaders.is_ahead_of_stock and not loaders.changes.has_threads:
             loaders.reservations.read_ahead(attribute)
 
     def _generators_at(self, epoch: int, follows_on: bool) -> States:
