@@ -71,7 +71,7 @@ make_environment() {
     [[ ${#missing[@]} -eq 0 ]] && return
     echo "installing torchft-plus[$(IFS=,; echo "$*")], torchtitan $torchtitan and $torch into $folder"
     install_into "$folder" -c "$CONSTRAINTS" -e ".[$(IFS=,; echo "$*")]" "torchtitan==$torchtitan" "$torch"
-    "$folder/bin/python" -W ignore -c "import torchft_plus.preload, torchft_plus.titan.preload, torchtitan.models.llama3"
+    "$folder/bin/python" -W ignore -c "import torchft_plus.scripting.preload, torchft_plus.titan.preload, torchtitan.models.llama3"
     printf "$stamp %s\n" "$@" >>"$folder/.made"
 }
 

@@ -9,7 +9,7 @@ from fork_server import FINALIZE, hide_heap
 from hypothesis import HealthCheck, settings
 from seeding import RANDOM_SEED
 
-import torchft_plus.process.heap  # noqa: F401 - For hide_heap().
+import torchft_plus.core.process.heap  # noqa: F401 - For hide_heap().
 from lighthouse.common import spool
 
 pytest_plugins = ["costs", "covering", "forbid_skips", "object_store", "pytester", "shared_runs"]
@@ -40,7 +40,7 @@ spool.WAIT_SHARE = 100.0
 def close_board_links():
     """A framework's finished job reports to the board until its process exits, and would keep dialling a closed port."""
     yield
-    if board := sys.modules.get("torchft_plus.manager.job.peers.board"):
+    if board := sys.modules.get("torchft_plus.core.manager.job.peers.board"):
         for ending in list(board.process_end._living):
             if isinstance(ending, board.BoardLink):
                 ending.close()

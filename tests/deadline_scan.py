@@ -9,11 +9,11 @@ SKIPPED = (
     "lighthouse/common/deadlines/",
     "lighthouse/common/timeouts.py",
     "lighthouse/pb/",
-    "torchft_plus/pb/",
+    "torchft_plus/core/pb/",
     # These two run in virtual time.
-    "torchft_plus/goodput/",
-    "torchft_plus/simulator/",
-    "torchft_plus/gpu_check/",  # It is no part of a run.
+    "torchft_plus/tools/goodput/",
+    "torchft_plus/tools/simulator/",
+    "torchft_plus/tools/gpu_check/",  # It is no part of a run.
 )
 _DURATION = re.compile(
     r"[A-Z_0-9]*(?<!_PER)(_S|_MS|_NS|SECONDS|MINUTES|HOURS)|(?!.*BYTES)[A-Z_0-9]*(TIMEOUT|DEADLINE)"

@@ -108,14 +108,14 @@ def serve(channel):
 def hide_heap():
     """Hide all present objects from the collector, and from the search that each Manager makes for schedulers."""
     gc.freeze()
-    if heap := sys.modules.get("torchft_plus.process.heap"):
+    if heap := sys.modules.get("torchft_plus.core.process.heap"):
         # heap.freeze() would visit each object, and so copy a fork's memory.
         heap._markers[:] = [[heap._MARK]]
 
 
 def prepare_to_fork():
     """Do once, after the imports, what each fork would otherwise repeat."""
-    if loaded_program := sys.modules.get("torchft_plus.process.loaded_program"):
+    if loaded_program := sys.modules.get("torchft_plus.core.process.loaded_program"):
         loaded_program.note_modules()
     for finalizer in list(weakref.finalize._registry):
         finalizer.atexit = False  # These unregister torch's operators.

@@ -8,10 +8,10 @@ from functools import partial
 import fork_server
 
 from torchft_plus import cli
-from torchft_plus.launch.host import zygote_keeper
-from torchft_plus.launch.host.process import ChildProcess
-from torchft_plus.launch.own_lighthouse import lighthouse_keeper
-from torchft_plus.process import heap
+from torchft_plus.core.launch.host import zygote_keeper
+from torchft_plus.core.launch.host.process import ChildProcess
+from torchft_plus.core.launch.own_lighthouse import lighthouse_keeper
+from torchft_plus.core.process import heap
 
 
 def forked_child(channel, command, environment, log, stdin=None):

@@ -28,12 +28,12 @@ TORCHRUN = str(ROOT / "tests/forked_torchrun.py")
 COMMANDS = (
     "grpc._channel",
     "torchft_plus.cli",
-    "torchft_plus.launch.run",
+    "torchft_plus.tools.runs.run",
     "lighthouse.cli",
     "lighthouse.server.threaded",
 )
 TORCH = ("torch", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.run")
-PLAIN = (*TORCH, *COMMANDS, "torchft_plus.preload")
+PLAIN = (*TORCH, *COMMANDS, "torchft_plus.scripting.preload")
 TITAN = (*PLAIN, "torchft_plus.titan.preload", "torchtitan.models.llama3")
 # Accelerate imports deepspeed, if it is installed, to unwrap a model.
 STOCK_FRAMEWORKS = (
@@ -46,8 +46,8 @@ STOCK_FRAMEWORKS = (
 FRAMEWORKS = (
     *STOCK_FRAMEWORKS,
     *COMMANDS,
-    "torchft_plus.preload",
-    *(f"torchft_plus.integrations.{one}" for one in ("transformers", "accelerate", "lightning")),
+    "torchft_plus.scripting.preload",
+    *(f"torchft_plus.scripting.integrations.{one}" for one in ("transformers", "accelerate", "lightning")),
 )
 _STAGES = (TORCH, PLAIN, TITAN, STOCK_FRAMEWORKS, FRAMEWORKS)
 

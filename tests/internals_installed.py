@@ -14,8 +14,8 @@ from unittest import mock
 
 import torch
 
-from torchft_plus.internals import check, lookup, versions
-from torchft_plus.internals.table import TABLE
+from torchft_plus.core.internals import check, lookup, versions
+from torchft_plus.core.internals.table import TABLE
 
 
 def installed_names(packages=()):

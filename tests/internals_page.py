@@ -1,9 +1,9 @@
-"""Writes the tables of docs/internals.md from ``torchft_plus.internals.table``: ``python tests/internals_page.py``."""
+"""Writes the tables of docs/internals.md from ``torchft_plus.core.internals.table``: ``python tests/internals_page.py``."""
 
 import re
 from pathlib import Path
 
-from torchft_plus.internals.table import guesses, names, patches
+from torchft_plus.core.internals.table import guesses, names, patches
 
 PAGE = Path(__file__).parents[1] / "docs/internals.md"
 SECTIONS = {

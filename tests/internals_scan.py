@@ -38,7 +38,10 @@ _MAKE_CODE = {"partial", "partialmethod", "property", "staticmethod", "classmeth
 _DOCUMENTED = {"_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_current_frames", "_thread"}
 """Python documents these in spite of the underscore."""
 
-_EVERYWHERE = ("manager.manager", "data.step_loader", "data.loader")
+_EVERYWHERE = (
+    *("core.manager.manager", "scripting.loaders.step_loader", "scripting.loaders.loader"),
+    *("manager.manager", "data.step_loader", "data.loader"),  # As in release 0.5.0.
+)
 _ALSO_OURS = {
     "_buffers",
     "_modules",
@@ -65,7 +68,7 @@ NOT_FOREIGN = {
     "communicators/operation.py": "_tensors",
     "compat/old_names.py": "is_full record _early",
     "data/step.py": "loss",
-    "data/step_loader.py": "leave _accumulate_across_epochs _begin_early",
+    "step_loader.py": "leave _accumulate_across_epochs _begin_early",
     "goodput/command.py": "walk _s",
     "gpu_check/collectives.py": "call",
     "hf/deepspeed.py": "after_vote",
@@ -73,6 +76,7 @@ NOT_FOREIGN = {
     "hf/trainer_loss.py": "_set()",
     "hf/virtual_loaders.py": "prepare() _is_prepared_for_virtual_rank",
     "injected/faults.py": "trailer",
+    "injected/verify_observer.py": "is_cut_off",
     "integrations/accelerate.py": "_accumulate_across_epochs",
     "integrations/common/job.py": "capture _terms",
     "integrations/lightning.py": "_is_over _savers",
@@ -87,6 +91,7 @@ NOT_FOREIGN = {
     "manager/agent/mesh.py": "on_frame on_lost",
     "manager/agent/tls_handshake.py": "sslobject_class",
     "manager/job/checkpoints.py": "committed",
+    "manager/start/readiness.py": "identity",
     "manager/job/observers.py": "_AtEachStep _Closer _Follower _Replica _SeedProposal _VerifyObserver",
     "manager/runtime.py": "_communicator_store",
     "manager/manager.py": "identity _between_inner_steps",
@@ -100,8 +105,8 @@ NOT_FOREIGN = {
     "recording/loops.py": "accumulation_begins",
     "recording/trainers.py": "_dir",
     "saved_files.py": "exists",
-    "script/loss_collectives.py": "_thread",
-    "script/transient_buffers.py": "_add",
+    "loss_collectives.py": "_thread",
+    "transient_buffers.py": "_add",
     "state/donor/session.py": "start",
     "state/joiner/siblings.py": "_answer _stall_s",
     "state/model/registry.py": "tensors",

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.manager.job.services import job_of
 
 OLDEST = 1
 OLD = 2

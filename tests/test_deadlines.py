@@ -9,7 +9,7 @@ from deadline_table import PAGE, default_s, entries, updated_page
 
 from lighthouse.common.deadlines import Configured, Cost
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.config.run_file import FaultTolerance, Launch, LighthouseTable
+from torchft_plus.core.config.run_file import FaultTolerance, Launch, LighthouseTable
 
 AFTER_AN_ORDER_TO_STOP = {"launcher.STOP_GRACE", "ranks.LEAVE"}
 NOT_DEADLINES = {
@@ -20,28 +20,28 @@ NOT_DEADLINES = {
     "lighthouse/history/stragglers.py": "_ALWAYS_S _LEAST_S _LONG_WAIT_S _RECOVERY_S",
     "lighthouse/server/histories.py": "HOLD_S",
     "lighthouse/server/weights.py": "OTHER_GROUPS_MS",
-    "torchft_plus/communicators/gloo.py": "_NEVER",
-    "torchft_plus/communicators/nccl/communicator.py": "_POST_S",
-    "torchft_plus/communicators/reconfigurable/nccl.py": "_NEVER",
-    "torchft_plus/config/chaos.py": "DEFAULT_FOR_S",
-    "torchft_plus/config/strict_table.py": "_MOST_SECONDS",
-    "torchft_plus/device/environment.py": "_WATCHDOG_MARGIN_S",
-    "torchft_plus/manager/core/relay.py": "WATCHED_MS",
-    "torchft_plus/manager/injected/faults.py": "CLOCK_JUMP_S",
-    "torchft_plus/manager/job/peers/meetings.py": "_BUSY_AFTER_MS _LONG_LOAD_S",
-    "torchft_plus/reduce/recorded_work.py": "PATIENCE_S",
-    "torchft_plus/render/slurm.py": "WARNING_S",
-    "torchft_plus/state/donor/version_store.py": "_KEEPING_S",
-    "torchft_plus/state/joiner/fetch_worker.py": "_LATE_SECONDS _LEAST_SECONDS _MOST_SECONDS",
-    "torchft_plus/verify/record.py": "_CLOCK_SLACK_S",
-    "torchft_plus/verify/session.py": "TRAINING_S",
+    "torchft_plus/core/communicators/gloo.py": "_NEVER",
+    "torchft_plus/core/communicators/nccl/communicator.py": "_POST_S",
+    "torchft_plus/core/communicators/reconfigurable/nccl.py": "_NEVER",
+    "torchft_plus/core/config/chaos.py": "DEFAULT_FOR_S",
+    "torchft_plus/core/config/strict_table.py": "_MOST_SECONDS",
+    "torchft_plus/core/device/environment.py": "_WATCHDOG_MARGIN_S",
+    "torchft_plus/core/manager/core/relay.py": "WATCHED_MS",
+    "torchft_plus/core/manager/injected/faults.py": "CLOCK_JUMP_S",
+    "torchft_plus/core/manager/job/peers/meetings.py": "_BUSY_AFTER_MS _LONG_LOAD_S",
+    "torchft_plus/core/reduce/recorded_work.py": "PATIENCE_S",
+    "torchft_plus/tools/render/slurm.py": "WARNING_S",
+    "torchft_plus/core/state/donor/version_store.py": "_KEEPING_S",
+    "torchft_plus/core/state/joiner/fetch_worker.py": "_LATE_SECONDS _LEAST_SECONDS _MOST_SECONDS",
+    "torchft_plus/tools/verify/record.py": "_CLOCK_SLACK_S",
+    "torchft_plus/tools/verify/session.py": "TRAINING_S",
 }
 """Thresholds, delays and other durations that limit no wait, by file."""
 PARTS_OF_FORMULAS = {
     "lighthouse/client.py": "MIN_SILENCE_MS",
     "lighthouse/core/board.py": "MIN_ABSENCE_MS",
     "lighthouse/core/interface.py": "join_timeout_ms restart_timeout_ms",
-    "torchft_plus/launch/own_lighthouse/lighthouse_probe.py": "_SHORTEST_PATIENCE_S",
+    "torchft_plus/core/launch/own_lighthouse/lighthouse_probe.py": "_SHORTEST_PATIENCE_S",
 }
 """Defaults and lower bounds that a ``Configured`` describes."""
 

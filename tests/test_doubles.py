@@ -22,14 +22,14 @@ import torch.distributed as dist
 
 from lighthouse.client import _Stream
 from torchft_plus import Manager
-from torchft_plus.communicators.base import Backend, Communicator
-from torchft_plus.manager.agent.system import System
-from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.sentinel.sentinel import Sentinel
-from torchft_plus.state.donor.server import StateServer
-from torchft_plus.state.joiner.catch_up import CatchUp
-from torchft_plus.state.model.registry import StateRegistry
-from torchft_plus.state.model.staging import CopyStream
+from torchft_plus.core.communicators.base import Backend, Communicator
+from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.sentinel.sentinel import Sentinel
+from torchft_plus.core.state.donor.server import StateServer
+from torchft_plus.core.state.joiner.catch_up import CatchUp
+from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.core.state.model.staging import CopyStream
 
 DOUBLES = [
     ("torchft_plus/torchft_api/test_managed", "LateWork", dist.Work),
@@ -40,24 +40,24 @@ DOUBLES = [
     ("torchft_plus/state/accelerator_double", "_LateStream", CopyStream),
     ("lighthouse/test_server_client", "_BrokenStream", grpc.aio.ServicerContext),
     ("torchft_plus.titan.cpu", "_CpuDevice", torch.cuda),
-    ("torchft_plus.communicators.nccl.group", "NcclGroup", dist.ProcessGroup),
-    ("torchft_plus.simulator.event_loop", "EventLoop", asyncio.BaseEventLoop),
-    ("torchft_plus.simulator.threads", "Condition", threading.Condition),
-    ("torchft_plus.simulator.threads", "Event", threading.Event),
-    ("torchft_plus.simulator.threads", "Thread", threading.Thread),
-    ("torchft_plus.simulator.system", "System", System),
-    ("torchft_plus.simulator.system", "Stream", _Stream),
-    ("torchft_plus.simulator.system", "Transport", asyncio.Transport),
-    ("torchft_plus.simulator.system", "Prefix", dist.PrefixStore),
-    ("torchft_plus.simulator.runtime", "GroupStore", dist.TCPStore),
-    ("torchft_plus.simulator.lighthouse_host", "Call", grpc.aio.ServicerContext),
-    ("torchft_plus.simulator.doubles.collective", "Seat", Communicator),
-    ("torchft_plus.simulator.doubles.collective", "Backend", Backend),
-    ("torchft_plus.simulator.doubles.donors", "Server", StateServer),
-    ("torchft_plus.simulator.doubles.gradients", "Gradients", GradientReducer),
-    ("torchft_plus.simulator.doubles.replica", "Replica", StateRegistry),
-    ("torchft_plus.simulator.doubles.replica", "CatchUp", CatchUp),
-    ("torchft_plus.simulator.doubles.sentinel", "Sentinel", Sentinel),
+    ("torchft_plus.core.communicators.nccl.group", "NcclGroup", dist.ProcessGroup),
+    ("torchft_plus.tools.simulator.event_loop", "EventLoop", asyncio.BaseEventLoop),
+    ("torchft_plus.tools.simulator.threads", "Condition", threading.Condition),
+    ("torchft_plus.tools.simulator.threads", "Event", threading.Event),
+    ("torchft_plus.tools.simulator.threads", "Thread", threading.Thread),
+    ("torchft_plus.tools.simulator.system", "System", System),
+    ("torchft_plus.tools.simulator.system", "Stream", _Stream),
+    ("torchft_plus.tools.simulator.system", "Transport", asyncio.Transport),
+    ("torchft_plus.tools.simulator.system", "Prefix", dist.PrefixStore),
+    ("torchft_plus.tools.simulator.runtime", "GroupStore", dist.TCPStore),
+    ("torchft_plus.tools.simulator.lighthouse_host", "Call", grpc.aio.ServicerContext),
+    ("torchft_plus.tools.simulator.doubles.collective", "Seat", Communicator),
+    ("torchft_plus.tools.simulator.doubles.collective", "Backend", Backend),
+    ("torchft_plus.tools.simulator.doubles.donors", "Server", StateServer),
+    ("torchft_plus.tools.simulator.doubles.gradients", "Gradients", GradientReducer),
+    ("torchft_plus.tools.simulator.doubles.replica", "Replica", StateRegistry),
+    ("torchft_plus.tools.simulator.doubles.replica", "CatchUp", CatchUp),
+    ("torchft_plus.tools.simulator.doubles.sentinel", "Sentinel", Sentinel),
 ]
 FOR_THE_TEST = {
     "EventLoop.enter",

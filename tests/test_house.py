@@ -18,27 +18,34 @@ PRODUCT = [path for top in ("lighthouse", "torchft_plus") for path in (ROOT / to
 
 FLOORS = [
     "lighthouse",
-    "pb compat device process",
-    "internals",
-    "communicators state",
-    "config",
-    "reduce sentinel weights",
-    "manager",
-    "semi_sync data",
-    "script titan",
-    "launch render",
-    "simulator",
-    "goodput",
-    "verify",
-    "commands",
-    "cli torchft_api preload",
-    "integrations gpu_check",
-    "rl",
-    "autopatch",
-    "checkpointing coordination ddp futures local_sgd optim otel parameter_server process_group work",
+    "compat core.pb core.device core.process",
+    "core.internals",
+    "core.communicators core.state",
+    "core.config",
+    "core.reduce core.sentinel core.weights",
+    "core.manager",
+    "core.semi_sync core.data core.launch",
+    "titan",
+    "scripting.checkpoints",
+    "scripting.watch",
+    "scripting.autosave",
+    "scripting.loaders",
+    "scripting.windows",
+    "scripting.torchft_api scripting.preload",
+    "scripting.integrations",
+    "scripting.rl",
+    "scripting.autopatch",
+    "tools.runs tools.render tools.simulator tools.gpu_check",
+    "tools.goodput",
+    "tools.verify",
+    "tools.commands",
+    "cli",
+    "checkpointing coordination data ddp futures integrations local_sgd manager optim otel parameter_server",
+    "process_group rl state weights work",
     "__init__ __main__",
 ]
 """A package may import only packages on lower floors."""
+PARTS = ("core", "scripting", "tools")
 
 
 def _imports() -> dict[str, set[str]]:
@@ -62,7 +69,8 @@ def _imports() -> dict[str, set[str]]:
 
 
 def _room(module: str) -> str:
-    return module.removeprefix("torchft_plus.").partition(".")[0]
+    names = module.removeprefix("torchft_plus.").split(".")
+    return ".".join(names[: 2 if names[0] in PARTS else 1])
 
 
 def test_packages_import_only_from_lower_floors() -> None:
@@ -105,7 +113,7 @@ def test_only_one_module_removes_or_replaces_files():
     assert {str(path.relative_to(ROOT)) for path in PRODUCT if any(_removals(path.read_text()))} == {
         "lighthouse/common/ownership.py",
         # Any Python imports this one, also without our packages. It removes only a version's own copies.
-        "torchft_plus/launch/updates/version_site.py",
+        "torchft_plus/core/launch/updates/version_site.py",
     }
 
 

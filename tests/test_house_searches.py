@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.process.code_origin import INSTALL_FOLDERS, is_library
+from torchft_plus.core.process.code_origin import INSTALL_FOLDERS, is_library
 
 PACKAGE = Path(__file__).resolve().parents[1] / "torchft_plus"
 
@@ -84,27 +84,30 @@ def test_a_planted_copy_is_found(matches, planted):
 
 def test_only_code_origin_defines_library_code():
     lists, _ = _findings()
-    assert lists <= {
-        "process/code_origin.py",
-        # These lists state other facts, which are false of some libraries.
-        "process/own_stacks.py",  # Packages that often run from a checkout.
-        "script/loss_collectives.py",  # Modules that run a collective for their caller, or for themselves.
-        "state/model/module_hooks.py",  # Their hooks add no state, unlike those of bitsandbytes.
-        "titan/stock/weights.py",  # Their initialization of weights can be skipped.
-    }
-    assert "process/code_origin.py" in lists
+    assert (
+        lists
+        <= {
+            "core/process/code_origin.py",
+            # These lists state other facts, which are false of some libraries.
+            "core/process/own_stacks.py",  # Packages that often run from a checkout.
+            "scripting/watch/loss_collectives.py",  # Modules that run a collective for their caller, or for themselves.
+            "core/state/model/module_hooks.py",  # Their hooks add no state, unlike those of bitsandbytes.
+            "titan/stock/weights.py",  # Their initialization of weights can be skipped.
+        }
+    )
+    assert "core/process/code_origin.py" in lists
 
 
 def test_only_one_module_walks_objects():
     _, searches = _findings()
     assert searches <= {
-        "process/walking.py",
+        "core/process/walking.py",
         # These go through documents and folders.
-        "config/toml_file.py",
-        "launch/updates/project_files.py",
-        "render/pod_patch.py",
+        "core/config/toml_file.py",
+        "core/launch/updates/project_files.py",
+        "tools/render/pod_patch.py",
         # These go depth first, and that order decides what a name in stored state means.
-        "state/model/classes.py",
-        "state/model/sources.py",
+        "core/state/model/classes.py",
+        "core/state/model/sources.py",
     }
-    assert "process/walking.py" in searches
+    assert "core/process/walking.py" in searches

@@ -8,8 +8,8 @@ import internals_scan
 import pytest
 from internals_scan import Finding
 
-from torchft_plus.internals.entry import Entry, Feature, Names
-from torchft_plus.internals.table import GUESSES, INTERFACES, LASTING_PATCHES, SCOPED_PATCHES, TABLE
+from torchft_plus.core.internals.entry import Entry, Feature, Names
+from torchft_plus.core.internals.table import GUESSES, INTERFACES, LASTING_PATCHES, SCOPED_PATCHES, TABLE
 
 PATCHES = (*LASTING_PATCHES, *SCOPED_PATCHES)
 MAY_LIST = {"patch": PATCHES, "guess": (*GUESSES, *PATCHES), "private": TABLE}
@@ -53,7 +53,7 @@ def stale(entry, texts, findings):
 
 def test_the_table_matches_the_source(texts):
     findings = internals_scan.candidates(texts)
-    assert unlisted(findings) == [], "add these to torchft_plus/internals/table (docs/internals.md)"
+    assert unlisted(findings) == [], "add these to torchft_plus/core/internals/table (docs/internals.md)"
     assert {entry.what: old for entry in TABLE if (old := stale(entry, texts, findings))} == {}
 
 
@@ -89,7 +89,7 @@ PLANTED = [
     ("guess", "heap", "from gc import get_objects"),
     ("guess", "closures", "getattr(f, '__closure__')"),
     ("guess", "walk", "[value for value in vars(model).values()]"),
-    ("guess", "walk", "from torchft_plus.process.walking import walk"),
+    ("guess", "walk", "from torchft_plus.core.process.walking import walk"),
     ("private", "_secret", "trainer._secret"),
     ("private", "_secret", "getattr(trainer, '_secret', None)"),
     ("private", "_secret", "from torch._secret import thing"),

@@ -51,7 +51,7 @@ def _commands(until: str = "") -> dict[str, Command]:
     commands = {**lighthouse_cli.COMMANDS}
     for home in _HOMES:
         if until not in commands:
-            commands |= importlib.import_module(f"torchft_plus.{home}").COMMANDS
+            commands |= importlib.import_module(f"torchft_plus.tools.{home}").COMMANDS
     return commands
 
 
@@ -71,7 +71,7 @@ def _dispatch(words: list[str]) -> int:
         if parser.get_default("overrides") is None:
             return commands[name].run(parser.read(rest))
         # Imported here, so that the commands that take no run start faster.
-        from torchft_plus.commands.run_arguments import read_run_arguments
+        from torchft_plus.tools.commands.run_arguments import read_run_arguments
 
         return commands[name].run(read_run_arguments(parser, rest))
     if name in ("--help", "-h", "help"):
@@ -94,7 +94,7 @@ def _completions(words: list[str]) -> list[str]:
         choices = [*names, "--help", "--version"]
     elif before[0] in names:
         parser = _commands(until=before[0])[before[0]].parser()
-        choices = importlib.import_module("torchft_plus.commands.completion").choices(parser, begun)
+        choices = importlib.import_module("torchft_plus.tools.commands.completion").choices(parser, begun)
     else:
         choices = []
     return [choice for choice in choices if choice.startswith(begun)]

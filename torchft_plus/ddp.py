@@ -1,5 +1,9 @@
 """The data-parallel model wrapper."""
 
-from torchft_plus.torchft_api.ddp import DetachedCopy, DistributedDataParallel, PureDistributedDataParallel
+from torchft_plus.scripting.torchft_api.ddp import (
+    DetachedCopy,
+    DistributedDataParallel,
+    PureDistributedDataParallel,
+)
 
 __all__ = ["DetachedCopy", "DistributedDataParallel", "PureDistributedDataParallel"]

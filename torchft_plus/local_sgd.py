@@ -1,5 +1,10 @@
 """DiLoCo, Streaming DiLoCo and LocalSGD."""
 
-from torchft_plus.torchft_api.local_sgd import STATE_DICT_FORMAT, DiLoCo, LocalSGD, extract_local_tensor
+from torchft_plus.scripting.torchft_api.local_sgd import (
+    STATE_DICT_FORMAT,
+    DiLoCo,
+    LocalSGD,
+    extract_local_tensor,
+)
 
 __all__ = ["STATE_DICT_FORMAT", "DiLoCo", "LocalSGD", "extract_local_tensor"]

@@ -1,5 +1,5 @@
 """The optimizer wrapper."""
 
-from torchft_plus.torchft_api.optim import Optimizer, OptimizerWrapper
+from torchft_plus.scripting.torchft_api.optim import Optimizer, OptimizerWrapper
 
 __all__ = ["Optimizer", "OptimizerWrapper"]

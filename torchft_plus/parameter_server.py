@@ -1,5 +1,5 @@
 """A server that opens a process group with each client."""
 
-from torchft_plus.torchft_api.parameter_server import ParameterServer
+from torchft_plus.scripting.torchft_api.parameter_server import ParameterServer
 
 __all__ = ["ParameterServer"]

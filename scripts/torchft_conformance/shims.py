@@ -25,9 +25,9 @@ SHIMS = (
 def give() -> None:
     """Install the shims in this process."""
     from torchft_plus import process_group
-    from torchft_plus.torchft_api.checkpointing import http_transport
-    from torchft_plus.torchft_api.local_sgd import DiLoCo
-    from torchft_plus.torchft_api.manager import Manager
+    from torchft_plus.scripting.torchft_api.checkpointing import http_transport
+    from torchft_plus.scripting.torchft_api.local_sgd import DiLoCo
+    from torchft_plus.scripting.torchft_api.manager import Manager
 
     setattr(process_group, "_rendezvous", None)  # noqa: B010
     setattr(http_transport, "_time", _time)  # noqa: B010
@@ -74,6 +74,6 @@ def _commit_again(plain: Any) -> Any:
             self.start_step()
             return plain(self, timeout)
 
-    from torchft_plus.manager.training.outcome import ManagerError
+    from torchft_plus.core.manager.training.outcome import ManagerError
 
     return should_commit

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from lighthouse.common.web_api import ApiError, call_json
-from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.core.launch.host.ports import PortPicker
 
 PORTS = PortPicker()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import forks
 from cluster_run import TOKEN, ClusterRun
 
-from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.core.launch.host.ports import PortPicker
 
 
 class ForkedRun(ClusterRun):

@@ -10,12 +10,12 @@ import pytest
 
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
-from torchft_plus.config import ConfigError
-from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.handover import FILE, HandoverWriter, read_handover, write_handover
-from torchft_plus.launch.policy.budgets import HostState
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.interface import (
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch.handover import FILE, HandoverWriter, read_handover, write_handover
+from torchft_plus.core.launch.policy.budgets import HostState
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.interface import (
     Drained,
     GroupGone,
     HostLost,
@@ -43,7 +43,7 @@ def test_restored_policies_decide_as_a_single_launcher_would(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "torchft_plus.launch.policy.core.KILL_DEADLINE_MS", 10**9
+        "torchft_plus.core.launch.policy.core.KILL_DEADLINE_MS", 10**9
     )  # A successor extends deadlines.
     draw, now_ms, boot_ms = random.Random(seed), 10**7, 0
     only, latest = (RestartPolicy(GROUPS, 2, HOSTS, LIMITS) for _ in range(2))

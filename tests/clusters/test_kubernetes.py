@@ -20,8 +20,8 @@ from kube.job_sets import JOB_SETS, reconcile
 
 from lighthouse.cli import COMMANDS
 from torchft_plus.cli import main
-from torchft_plus.launch.backends.kubernetes import KubernetesBackend
-from torchft_plus.launch.cluster.fleet import Loss
+from torchft_plus.core.launch.backends.kubernetes import KubernetesBackend
+from torchft_plus.core.launch.cluster.fleet import Loss
 
 FILE = str(ROOT / "configs/llama3_debug_cpu_fsdp.toml")
 PATCHES = ROOT / "configs/kubernetes"
@@ -102,7 +102,7 @@ def test_the_pod_commands_are_valid_for_our_command_line(render: Render) -> None
     arguments = objects["Deployment"]["spec"]["template"]["spec"]["containers"][0]["args"]
     assert COMMANDS["lighthouse"].parser().read(arguments[1:]).expected_replicas == 2
     launcher = objects["Job"]["spec"]["template"]["spec"]["containers"][0]["args"]
-    from torchft_plus.config import RunFile
+    from torchft_plus.core.config import RunFile
 
     assert RunFile.load(Path(FILE), launcher[2:]).launch.cluster.adopt
 
@@ -284,7 +284,7 @@ def check_worker_pods(
         pauses.append(server.patch(f"{JOB_SETS}/workers-g0", {"spec": {"suspend": False}}))
 
     with monkeypatch.context() as patch:
-        patch.setattr("torchft_plus.launch.backends.kubernetes.time", SimpleNamespace(sleep=admit))
+        patch.setattr("torchft_plus.core.launch.backends.kubernetes.time", SimpleNamespace(sleep=admit))
         backend, losses = KubernetesBackend([], "workers"), []
     assert len(pauses) == 1, "the run is still queued while only its workers are admitted"
     backend.replace("host-roll_out-1")

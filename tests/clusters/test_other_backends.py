@@ -18,13 +18,13 @@ from forked_run import ForkedRun
 from ssh_server import Ssh
 
 from lighthouse.common.security import Security
-from torchft_plus.config import RunFile
-from torchft_plus.launch.backends.base import AgentCommand
-from torchft_plus.launch.backends.ssh import SshBackend
-from torchft_plus.launch.cluster.agent_server import AgentServer
-from torchft_plus.launch.host.main import REPLACED
-from torchft_plus.launch.host.ports import PortPicker
-from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.backends.base import AgentCommand
+from torchft_plus.core.launch.backends.ssh import SshBackend
+from torchft_plus.core.launch.cluster.agent_server import AgentServer
+from torchft_plus.core.launch.host.main import REPLACED
+from torchft_plus.core.launch.host.ports import PortPicker
+from torchft_plus.core.pb import host_pb2 as pb
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 MakeRun = Callable[..., ForkedRun]

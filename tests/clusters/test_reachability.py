@@ -11,13 +11,13 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
 from lighthouse.history.pulse import Pulse
-from torchft_plus.config import RunFile
-from torchft_plus.launch.cluster.fleet import Arrival
-from torchft_plus.launch.cluster.host_watch import HostWatch
-from torchft_plus.launch.cluster.incarnations import Incarnation, Incarnations
-from torchft_plus.launch.cluster.reachability import Patience, Silence, lost_hosts
-from torchft_plus.launch.policy.interface import HostLost, HostUp
-from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.cluster.fleet import Arrival
+from torchft_plus.core.launch.cluster.host_watch import HostWatch
+from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
+from torchft_plus.core.launch.cluster.reachability import Patience, Silence, lost_hosts
+from torchft_plus.core.launch.policy.interface import HostLost, HostUp
+from torchft_plus.core.pb import host_pb2 as pb
 
 
 def lost(

@@ -22,8 +22,8 @@ RECORDER = '''
 """Runs the plugin, and writes down the tokens of each micro-batch whose step this group committed."""
 import hashlib, json, os, re, runpy
 
-from torchft_plus.data.step import Step
-from torchft_plus.manager.manager import Manager
+from torchft_plus.core.data.step import Step
+from torchft_plus.core.manager.manager import Manager
 from torchft_plus.titan.training.data import CommittedBatches
 
 drawn, give, finish = [], CommittedBatches._give, Manager.finish_step

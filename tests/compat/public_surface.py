@@ -26,7 +26,11 @@ PACKAGES = ("torchft_plus", "lighthouse")
 DOTTED = r"(?:torchft_plus|lighthouse)(?:\.\w+)*"
 PUBLIC_MODULES = """checkpointing checkpointing.http_transport checkpointing.pg_transport checkpointing.transport
 coordination data ddp futures local_sgd manager optim otel parameter_server process_group state work""".split()  # noqa: SIM905
-NEED_FRAMEWORKS = ("torchft_plus.integrations", "torchft_plus.rl.torchrl", "torchft_plus.rl.trl")
+NEED_FRAMEWORKS = tuple(
+    f"torchft_plus.{part}{name}"
+    for part in ("", "scripting.")
+    for name in ("integrations", "rl.torchrl", "rl.trl")
+)
 UNIMPORTED = (
     "torchft_plus.integrations.accelerate:TrainingLoader",
     "torchft_plus.integrations.lightning:FaultTolerantModelParallelStrategy",
@@ -309,7 +313,7 @@ def keys_of(table):
 
 
 def run_file_keys():
-    tables = {name: dict(keys_of(find(f"torchft_plus.config:{cls}"))) for name, cls in TABLES.items()}
+    tables = {name: dict(keys_of(find(f"torchft_plus.core.config:{cls}"))) for name, cls in TABLES.items()}
     for name, section in find("torchft_plus.titan.schema:SECTIONS").items():
         tables[name] = {**section, **tables.get(name, {})}
     for name, table in tables.items():
@@ -344,7 +348,7 @@ def routes():
 
 def results():
     """Yield exit statuses and the keys of summary.json."""
-    summary = find("lighthouse.history.summary") or find("torchft_plus.launch.summary")
+    summary = find("lighthouse.history.summary") or find("torchft_plus.core.launch.summary")
     yield from (f"run status {code.name} = {code.value}" for code in summary.ExitCode)
     yield from (f"summary.json {field.name}" for field in dataclasses.fields(summary.Summary))
     if trainer := find("lighthouse.common.exit_status"):

@@ -19,15 +19,15 @@ from unittest import mock
 from ports import free_port
 from stored_runs import anonymous
 from stored_state import pack
-
-from lighthouse.common.events import ENVIRONMENT_VARIABLE
-from lighthouse.common.security import Security
 from torchft_plus.config import RunFile
 from torchft_plus.launch import supervisor
 from torchft_plus.launch.events.backlog import Backlog
 from torchft_plus.launch.handover import check_adoptable
 from torchft_plus.launch.updates import versions
 from torchft_plus.manager.start import same_program
+
+from lighthouse.common.events import ENVIRONMENT_VARIABLE
+from lighthouse.common.security import Security
 
 HOSTS = ("host-0-0", "host-1-0")
 KEPT = ("run.toml", "train.py", "run/launcher.json", "run/events/*.jsonl", "run/versions/**/*")

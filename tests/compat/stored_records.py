@@ -10,13 +10,13 @@ from pathlib import Path
 from unittest import mock
 
 from stored_state import pack
-
-from lighthouse.common.messages import Head
 from torchft_plus.manager.job.autosaves.guards import mark_suspect
 from torchft_plus.manager.job.autosaves.sharing import Sharing
 from torchft_plus.manager.job.resuming.named_start import OwnSaves
 from torchft_plus.manager.job.saves.folder import RankFolder
 from torchft_plus.process.shelter import Shelter
+
+from lighthouse.common.messages import Head
 
 CHAIN = {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_OWN_SAVES": "own-saves-7"}
 NAMED = "/data/step-2"

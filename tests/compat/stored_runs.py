@@ -19,14 +19,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from torchdata.stateful_dataloader import StatefulDataLoader
+from torchft_plus.data.streams.checked_reader import CheckedReader
+from torchft_plus.data.streams.reader_state import to_stored
 
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.core.interface import FinishedRun, Record
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import SqliteStorage
 from torchft_plus.data import CommittedStream
-from torchft_plus.data.streams.checked_reader import CheckedReader
-from torchft_plus.data.streams.reader_state import to_stored
 
 # --- run folders -------------------------------------------------------------------------------------------------------
 

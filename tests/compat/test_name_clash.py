@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.config import RunFile
-from torchft_plus.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
 
 ROOT = Path(__file__).parents[2]
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(ROOT)}

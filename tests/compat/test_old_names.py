@@ -26,9 +26,9 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ErrorSwallowingProcessGroupWrapper, Manager, ProcessGroupGloo
 from torchft_plus.compat import old_names
-from torchft_plus.manager.job.saves.contents import live_contents
-from torchft_plus.manager.training.outcome import ManagerError, StepOutcome, StepPlan
-from torchft_plus.reduce.reduction import AttachedReduction, Posted
+from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
+from torchft_plus.core.reduce.reduction import AttachedReduction, Posted
+from torchft_plus.scripting.checkpoints.contents import live_contents
 from torchft_plus.state import CatchUp, StateError, StateRegistry
 
 
@@ -72,7 +72,7 @@ def test_moved_and_renamed_names_still_import(warned):
     from torchft_plus.process_group.lane import LaneError
 
     from lighthouse.server import LighthouseServer as OldServer
-    from torchft_plus.communicators.errors import CommunicatorError
+    from torchft_plus.core.communicators.errors import CommunicatorError
 
     assert (OldServer, OldError, LaneError) == (LighthouseServer, ManagerError, CommunicatorError)
     assert len(messages(warned)) == 3
@@ -85,7 +85,7 @@ def test_the_simulator_runs_under_its_old_name(warned, monkeypatch, capsys):
     assert end.value.code == 0
     assert "1 seeds, 0 failed" in capsys.readouterr().out
     assert messages(warned) == [
-        "python -m torchft_plus.testing is deprecated: use python -m torchft_plus.simulator"
+        "python -m torchft_plus.testing is deprecated: use python -m torchft_plus.tools.simulator"
     ]
 
 

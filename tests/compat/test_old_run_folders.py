@@ -10,7 +10,7 @@ from releases import RELEASES, STORED_RELEASES
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.history.report import report_of
 from torchft_plus.cli import main
-from torchft_plus.launch.events.event_folder import read_history
+from torchft_plus.core.launch.events.event_folder import read_history
 
 FIXTURES = Path(__file__).parent / "fixtures"
 RUNS = ("plain_kill", "plain_total_loss", "diloco_kill", "diloco_crash")

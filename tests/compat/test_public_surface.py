@@ -12,7 +12,7 @@ import torchft_plus
 from lighthouse import tools
 from lighthouse.cli import COMMANDS
 from lighthouse.common import exit_status
-from torchft_plus import config
+from torchft_plus.core import config
 
 SNAPSHOTS = Path(__file__).with_name("snapshots")
 

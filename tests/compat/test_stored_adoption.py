@@ -14,13 +14,13 @@ from test_stored_launcher import leaves
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from torchft_plus import SettingsError
 from torchft_plus.cli import main
-from torchft_plus.commands import updating
-from torchft_plus.config import ConfigError
-from torchft_plus.launch.updates import versions
-from torchft_plus.manager.start import fixed_settings, same_program
-from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.process import loaded_program, version
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch.updates import versions
+from torchft_plus.core.manager.start import fixed_settings, same_program
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.process import loaded_program, version
 from torchft_plus.state import StateRegistry
+from torchft_plus.tools.commands import updating
 
 FIXTURES = Path(__file__).with_name("fixtures")
 

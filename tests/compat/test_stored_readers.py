@@ -12,7 +12,7 @@ from releases import stored_since
 from stored_runs import Numbers, stream, titan_reader
 
 from lighthouse.common.formats import FormatError
-from torchft_plus.data.streams.reader_state import FORMAT, from_stored, to_stored
+from torchft_plus.core.data.streams.reader_state import FORMAT, from_stored, to_stored
 
 
 def stored_by(release):

@@ -12,8 +12,8 @@ from stored_records import CHAIN, NAMED, SAVES
 from stored_state import unpack
 
 from torchft_plus import SettingsError
-from torchft_plus.manager.job.resuming.named_start import OwnSaves
-from torchft_plus.process.shelter import Shelter
+from torchft_plus.core.manager.job.resuming.named_start import OwnSaves
+from torchft_plus.core.process.shelter import Shelter
 
 FIXTURES = Path(__file__).with_name("fixtures")
 

@@ -110,7 +110,7 @@ class Actions:
             wait_until(lambda: self._probe.rows("trained"))
 
     def spike(self):
-        from torchft_plus.manager.injected import faults
+        from torchft_plus.core.manager.injected import faults
 
         faults.scale_next_backward(faults.SPIKE)
 

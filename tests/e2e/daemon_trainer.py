@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import torchft_plus as ft
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.manager.job.services import job_of
 
 
 def obey(point):

@@ -13,8 +13,8 @@ from pathlib import Path
 import torch
 
 import torchft_plus as ft
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.gloo import GlooBackend
 
 out, end, name = Path(os.environ["TRAINER_OUT"]), os.environ.get("TRAINER_END"), os.environ["REPLICA_ID"]
 

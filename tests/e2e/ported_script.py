@@ -9,7 +9,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import torchft_plus
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.core.reduce.local_tensors import local_part
 
 script, result, dies_after = sys.argv[1:]
 updates = []

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from lighthouse.common.deadlines import ranks as deadlines
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-from torchft_plus.manager import survivor
+from torchft_plus.core.manager import survivor
 
 RAISED = Path(os.environ["TORCHFT_PLUS_EVENTS"]).with_name("raised")
 

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import nn
 
 from torchft_plus import Manager, Optimizer, ProcessGroupGloo
-from torchft_plus.torchft_api.process_group import ProcessGroupDummy
+from torchft_plus.scripting.torchft_api.process_group import ProcessGroupDummy
 
 PARTS = 40
 

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import torch
 
-from torchft_plus.manager.agent.system import System
-from torchft_plus.reduce.local_tensors import local_part
-from torchft_plus.sentinel.whole import WholeDigest
-from torchft_plus.state.joiner.catch_up import CatchUp
+from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.state.joiner.catch_up import CatchUp
 
 STEPS = 5
 fetch_state, record, replay_update = System.fetch_state, CatchUp.record, CatchUp._run

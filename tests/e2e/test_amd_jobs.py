@@ -23,7 +23,7 @@ from titan_kill import stop_after_the_return
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from torchft_plus.titan import assets, versions
-from torchft_plus.verify import readers
+from torchft_plus.tools.verify import readers
 
 pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(900)]
 

@@ -36,7 +36,7 @@ def test_no_quorum_is_formed_for_groups_that_are_shutting_down(make_cluster, tmp
 
 ABANDONED_CALL = """
 import datetime, time, torch.distributed as dist
-from torchft_plus.communicators.deadline import DeadlineExceeded, call_within
+from torchft_plus.core.communicators.deadline import DeadlineExceeded, call_within
 
 class SlowFinalizer:
     def __del__(self, sleep=time.sleep):

@@ -9,7 +9,7 @@ import torch
 from forks import Forked
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.core.launch.host.ports import PortPicker
 
 PAGE = Path(__file__).parents[2] / "docs/pytorch.md"
 DDP, FSDP = re.findall(r"```diff\n(.*?)```", PAGE.read_text(), re.DOTALL)

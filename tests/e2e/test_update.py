@@ -20,7 +20,7 @@ SCRIPT = """\
 import os, time
 import torch
 import torchft_plus
-from torchft_plus.data.constant_batch import ConstantBatch
+from torchft_plus.core.data.constant_batch import ConstantBatch
 
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)

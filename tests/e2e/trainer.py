@@ -25,8 +25,8 @@ from torch import nn
 
 from lighthouse.common.messages import Head
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroup
-from torchft_plus.manager.agent.system import SYSTEM
-from torchft_plus.manager.core import step_core
+from torchft_plus.core.manager.agent.system import SYSTEM
+from torchft_plus.core.manager.core import step_core
 
 
 def setting(name: str, default: int) -> int:

@@ -19,7 +19,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo, WeightReader
-from torchft_plus.weights import download, manifest, server
+from torchft_plus.core.weights import download, manifest, server
 
 NAME, FOLDER = os.environ["REPLICA_ID"], Path(os.environ["TORCHFT_PLUS_EVENTS"])
 EVERY = 2

@@ -14,12 +14,12 @@ from torch.distributed import HashStore
 
 from fake_cuda.build import RCCL_VERSIONS, fake_libraries
 from fake_cuda.control import Fake, eventually
-from torchft_plus.communicators.base import CommunicatorSpec, Operation
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.nccl.api import Nccl
-from torchft_plus.communicators.nccl.backend import NcclBackend
-from torchft_plus.communicators.nccl.settings import NcclSettings
-from torchft_plus.device.runtime import Runtime
+from torchft_plus.core.communicators.base import CommunicatorSpec, Operation
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.nccl.api import Nccl
+from torchft_plus.core.communicators.nccl.backend import NcclBackend
+from torchft_plus.core.communicators.nccl.settings import NcclSettings
+from torchft_plus.core.device.runtime import Runtime
 
 _numbers = itertools.count(1)
 

@@ -19,10 +19,10 @@ from torch.distributed import ReduceOp
 from fake_cuda.build import BLOCKING_RCCLS, NCCL_LACKS, Unavailable
 from fake_cuda.control import eventually
 from fake_cuda.members import Member, begin_build, build, outcome
-from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
-from torchft_plus.communicators.nccl.api import DTYPES
-from torchft_plus.communicators.nccl.backend import MAX_BLOCKED_BUILDS
-from torchft_plus.device.environment import WITHOUT_REVOKE
+from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
+from torchft_plus.core.communicators.nccl.api import DTYPES
+from torchft_plus.core.communicators.nccl.backend import MAX_BLOCKED_BUILDS
+from torchft_plus.core.device.environment import WITHOUT_REVOKE
 
 Make = Callable[..., list[Member]]
 FOR_EVER_MS = 600_000

@@ -17,8 +17,8 @@ import pytest
 
 from fake_cuda.build import RCCL_VERSIONS, Unavailable, amd_bindings, fake_libraries, real_libraries
 from fake_cuda.control import eventually
-from torchft_plus.communicators.nccl import api
-from torchft_plus.device import runtime
+from torchft_plus.core.communicators.nccl import api
+from torchft_plus.core.device import runtime
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -8,7 +8,7 @@ import os
 
 import forks
 
-from torchft_plus.launch.host.preloading import preload
+from torchft_plus.core.launch.host.preloading import preload
 
 preload((*forks.TITAN, "tiny_llama"))
 

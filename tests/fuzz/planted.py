@@ -23,7 +23,7 @@ def plant(name: str) -> None:
 
 
 def _one_parameter_is_not_averaged() -> None:
-    from torchft_plus.reduce.reducer import GradientReducer
+    from torchft_plus.core.reduce.reducer import GradientReducer
 
     write_back = GradientReducer.write_back
 
@@ -38,15 +38,15 @@ def _one_parameter_is_not_averaged() -> None:
 
 
 def _the_divisor_is_off_by_one() -> None:
-    from torchft_plus.reduce.reducer import GradientReducer
+    from torchft_plus.core.reduce.reducer import GradientReducer
 
     write_back = GradientReducer.write_back
     GradientReducer.write_back = lambda self, total_weight: write_back(self, total_weight + 1)  # type: ignore
 
 
 def _the_step_is_applied_before_the_vote() -> None:
-    from torchft_plus.torchft_api.manager import Manager
-    from torchft_plus.torchft_api.optim import Optimizer
+    from torchft_plus.scripting.torchft_api.manager import Manager
+    from torchft_plus.scripting.torchft_api.optim import Optimizer
 
     def planted(self: Any, closure: Any = None) -> None:
         manager: Manager = self.manager
@@ -60,8 +60,8 @@ def _the_step_is_applied_before_the_vote() -> None:
 
 
 def _momentum_is_forgotten_at_a_heal() -> None:
-    from torchft_plus.state.joiner.catch_up import CatchUp
-    from torchft_plus.state.model.sources import OptimizerSource
+    from torchft_plus.core.state.joiner.catch_up import CatchUp
+    from torchft_plus.core.state.model.sources import OptimizerSource
 
     replay = CatchUp.replay
 
@@ -80,8 +80,8 @@ def _momentum_is_forgotten_at_a_heal() -> None:
 
 
 def _clipping_is_ignored() -> None:
-    from torchft_plus.reduce.reducer import GradientReducer
-    from torchft_plus.torchft_api.manager import Manager
+    from torchft_plus.core.reduce.reducer import GradientReducer
+    from torchft_plus.scripting.torchft_api.manager import Manager
 
     write_back, record_or_step = GradientReducer.write_back, Manager.record_or_step
     averages: dict[torch.Tensor, torch.Tensor] = {}
@@ -103,13 +103,13 @@ def _clipping_is_ignored() -> None:
 
 
 def _buffers_stay_local() -> None:
-    from torchft_plus.reduce.model_buffers import ModelBuffers
+    from torchft_plus.core.reduce.model_buffers import ModelBuffers
 
     ModelBuffers.write_back = lambda self, total_weight: None  # type: ignore[method-assign]
 
 
 def _a_step_that_is_not_finite_is_applied() -> None:
-    from torchft_plus.reduce.reducer import GradientReducer
+    from torchft_plus.core.reduce.reducer import GradientReducer
 
     post = GradientReducer.post
 

@@ -131,7 +131,7 @@ class Seat:
 
     def _slow_down_fetches(self) -> None:
         """Delay the tensors of every recovery. The manifest and the plain values arrive at once."""
-        from torchft_plus.state.joiner.fetch_worker import FetchWorker
+        from torchft_plus.core.state.joiner.fetch_worker import FetchWorker
 
         run = FetchWorker.run
 

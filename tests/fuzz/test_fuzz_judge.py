@@ -102,7 +102,7 @@ def test_an_unknown_error_message_is_not_accepted() -> None:
 
 def test_a_known_error_is_accepted_only_for_loops_it_applies_to() -> None:
     said = (
-        "torchft_plus.manager.training.outcome.ManagerError: a second backward in one step would add local gradients to "
+        "torchft_plus.core.manager.training.outcome.ManagerError: a second backward in one step would add local gradients to "
         "averaged ones: run all but the last backward of a step within no_sync()"
     )
     accumulates = Loop(seed=0).having(micro=2, sync="every")

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Head, SettingsError, UnsupportedLoopError
-from torchft_plus.data.epochs import DataLoopError
 from torchft_plus.integrations.accelerate import Accelerator
+from torchft_plus.scripting.loaders.epochs import DataLoopError
 
 POINTS = torch.randn(22, 4, generator=torch.Generator().manual_seed(0))
 
@@ -40,7 +40,7 @@ def start(monkeypatch, tmp_path):
     def start(**options):
         end()
         monkeypatch.setattr(
-            "torchft_plus.integrations.common.job._trained", {}
+            "torchft_plus.scripting.integrations.common.job._trained", {}
         )  # A port may be given out again.
         lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=1)
         ends.append(lighthouse.shutdown)

@@ -13,7 +13,7 @@ import torch
 from ports import free_port
 from summaries import codes_of
 
-from torchft_plus.autopatch import job_size
+from torchft_plus.scripting.autopatch import job_size
 
 SCRIPT = Path(__file__).with_name("code_around_trainer.py")
 

@@ -12,11 +12,11 @@ import pytest
 import transformers
 
 from torchft_plus import SettingsError
+from torchft_plus.core.internals.check import Feature, is_needed, require
+from torchft_plus.core.internals.table import TABLE
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
 from torchft_plus.integrations.transformers import Trainer
-from torchft_plus.internals.check import Feature, is_needed, require
-from torchft_plus.internals.table import TABLE
 
 STARTS = {
     Feature.TRAINER: Trainer,

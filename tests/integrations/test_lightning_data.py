@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, SettingsError
+from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.integrations.lightning import FaultTolerantStrategy
-from torchft_plus.manager.training.outcome import UnsupportedLoopError
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("lightning_data")]
 IN_CI = ["weighted", "stream", "teacher", "one_cycle", "wrapped_stream", "wrapped_stream_that_advances"]

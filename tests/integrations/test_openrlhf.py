@@ -21,8 +21,8 @@ from rl_openrlhf import (
 )
 from seeding import FIRST_SEED
 
-from torchft_plus.manager.settings import SettingsError
-from torchft_plus.rl import openrlhf
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.scripting.rl import openrlhf
 
 STEPS = 24
 

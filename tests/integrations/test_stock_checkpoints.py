@@ -13,9 +13,9 @@ from ports import free_port
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
-from torchft_plus.manager.end import process_end
-from torchft_plus.manager.job.resuming import loading
-from torchft_plus.manager.job.resuming.loading import CheckpointMismatch
+from torchft_plus.core.manager.end import process_end
+from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600), pytest.mark.xdist_group("stock_checkpoints")]
 IN_CI = ("trainer", "trainer_stream", "lightning", "lightning_stream")

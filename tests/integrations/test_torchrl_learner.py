@@ -19,8 +19,8 @@ from torchrl.trainers.trainers import EarlyStopping, RewardNormalizer
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager
-from torchft_plus.manager.settings import SettingsError
-from torchft_plus.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.rl.torchrl import CommittedWeights, Learner, SharedMoments, policy_tensors, replicate
 
 

@@ -11,13 +11,13 @@ import torch
 from forked_groups import run, weights
 from forks import TORCH
 
-from torchft_plus.integrations.common.staging import leftovers
+from torchft_plus.scripting.integrations.common.staging import leftovers
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400), pytest.mark.xdist_group("hub")]
 PRELOAD = (
     *TORCH,
     "huggingface_hub.constants",  # It reads the endpoint, so these processes have a zygote of their own.
-    "torchft_plus.preload",
+    "torchft_plus.scripting.preload",
     "torchft_plus.integrations.transformers",
     "transformers.models.gpt2.modeling_gpt2",
     "deepspeed",

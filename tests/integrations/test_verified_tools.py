@@ -9,9 +9,9 @@ import pytest
 from seeding import FIRST_SEED
 from torch.distributed import TCPStore
 
-from torchft_plus.launch.host.rank_environment import patching_path
-from torchft_plus.process.recorder_notes import NOTES, VARIABLE, Brief
-from torchft_plus.verify.rehearsal import one_job
+from torchft_plus.core.launch.host.rank_environment import patching_path
+from torchft_plus.core.process.recorder_notes import NOTES, VARIABLE, Brief
+from torchft_plus.tools.verify.rehearsal import one_job
 
 STEPS = "batches, losses, gradient norms, learning rates"
 SCRIPT = """
@@ -53,7 +53,7 @@ else:
 
 def verify(folder, script, package, *options):
     (folder / "train.py").write_text(script)
-    preload = f'--launch.preload=["torchft_plus.preload", "torchft_plus.integrations.{package}"]'
+    preload = f'--launch.preload=["torchft_plus.scripting.preload", "torchft_plus.scripting.integrations.{package}"]'
     command = [sys.executable, "-m", "torchft_plus", "verify", "--patch-trainers", "--replicas=2", *options]
     return subprocess.run(
         [*command, preload, "train.py", package],

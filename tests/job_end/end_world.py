@@ -28,17 +28,17 @@ from lighthouse.core.interface import JobView, PeerView
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import Summary
-from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.cluster.incarnations import Incarnation
-from torchft_plus.launch.job_end import JobEnd
-from torchft_plus.launch.policy import interface as policy
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.manager.end import exit_report, process_end
-from torchft_plus.manager.job import checkpoints
-from torchft_plus.manager.job.peers import meetings
-from torchft_plus.manager.job.services import JobServices
-from torchft_plus.pb import peer_pb2
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch.cluster.incarnations import Incarnation
+from torchft_plus.core.launch.job_end import JobEnd
+from torchft_plus.core.launch.policy import interface as policy
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.manager.end import exit_report, process_end
+from torchft_plus.core.manager.job import checkpoints
+from torchft_plus.core.manager.job.peers import meetings
+from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.pb import peer_pb2
+from torchft_plus.core.state.model.registry import StateRegistry
 
 STEPS = 2
 GRACE_S = 6
@@ -183,11 +183,13 @@ class Process:
         runtime = SimpleNamespace(
             settings=settings,
             timeouts=SimpleNamespace(current=TIMEOUTS),
-            loop=SimpleNamespace(core=self.core),
+            loop=SimpleNamespace(core=self.core, norms=None),
             events=self,
             state=StateRegistry(),
+            communicators=SimpleNamespace(current=None),
+            **dict.fromkeys(["touch", "readers", "recorded", "rely_on_peers", "phase_listeners"]),
         )
-        self.job = JobServices(self, runtime, self, lambda: False)
+        self.job = JobServices(self, runtime, self)
 
     @property
     def is_alive(self) -> bool:

@@ -21,9 +21,9 @@ from seeding import RANDOM_SEED
 from lighthouse.core import board
 from lighthouse.core.finishers import Finishers
 from lighthouse.history.output import Output
-from torchft_plus.launch.job_end import JobEnd
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.manager.job.peers.meetings import Meetings
+from torchft_plus.core.launch.job_end import JobEnd
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.manager.job.peers.meetings import Meetings
 
 JOBS = [
     Job(*values)

@@ -11,7 +11,7 @@ from lighthouse.common.messages import Head, Process
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.board import Answer, Attendance, Board, Verdict
 from lighthouse.core.shared_work import Work
-from torchft_plus.manager.job.peers.shared_work import Parts
+from torchft_plus.core.manager.job.peers.shared_work import Parts
 
 
 class Groups:

@@ -9,10 +9,10 @@ from typing import Any
 
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.simulator.group import Processes
-from torchft_plus.simulator.simulation import Simulation
-from torchft_plus.simulator.trainer import Trainer
-from torchft_plus.simulator.world import Settings
+from torchft_plus.tools.simulator.group import Processes
+from torchft_plus.tools.simulator.simulation import Simulation
+from torchft_plus.tools.simulator.trainer import Trainer
+from torchft_plus.tools.simulator.world import Settings
 
 SHORT = Timeouts(1_000, 60_000, 400)
 

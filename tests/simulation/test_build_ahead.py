@@ -10,12 +10,12 @@ from scripted import Scripted
 from seeding import FIRST_SEED
 
 from lighthouse.common.messages import Quorum
-from torchft_plus.manager.agent.preparation import Preparation
-from torchft_plus.manager.core.topology import TreeShape
-from torchft_plus.simulator.faults import PROFILES
-from torchft_plus.simulator.group import Group
-from torchft_plus.simulator.seeds import settings_of
-from torchft_plus.simulator.simulation import Simulation
+from torchft_plus.core.manager.agent.preparation import Preparation
+from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.tools.simulator.faults import PROFILES
+from torchft_plus.tools.simulator.group import Group
+from torchft_plus.tools.simulator.seeds import settings_of
+from torchft_plus.tools.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(900)
 

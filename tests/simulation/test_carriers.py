@@ -8,15 +8,15 @@ import pytest
 from scripted import SHORT, Scripted
 from seeding import FIRST_SEED
 
-from torchft_plus.manager.core.topology import TreeShape
-from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.simulator.doubles.donors import Directory, Server
-from torchft_plus.simulator.doubles.replica import Replica
-from torchft_plus.simulator.faults import PROFILES
-from torchft_plus.simulator.group import Group
-from torchft_plus.simulator.seeds import settings_of
-from torchft_plus.simulator.simulation import Simulation
-from torchft_plus.state.errors import DigestError
+from torchft_plus.core.manager.core.topology import TreeShape
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.state.errors import DigestError
+from torchft_plus.tools.simulator.doubles.donors import Directory, Server
+from torchft_plus.tools.simulator.doubles.replica import Replica
+from torchft_plus.tools.simulator.faults import PROFILES
+from torchft_plus.tools.simulator.group import Group
+from torchft_plus.tools.simulator.seeds import settings_of
+from torchft_plus.tools.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from torchft_plus.simulator.event_loop import EventLoop
-from torchft_plus.simulator.network import Life
-from torchft_plus.simulator.world import Settings, Violation, World
+from torchft_plus.tools.simulator.event_loop import EventLoop
+from torchft_plus.tools.simulator.network import Life
+from torchft_plus.tools.simulator.world import Settings, Violation, World
 
 
 async def program() -> list[object]:

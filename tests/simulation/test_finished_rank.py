@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.manager.agent.group_link import LeaderHub
-from torchft_plus.manager.training.outcome import Left, ManagerError
-from torchft_plus.manager.training.step_loop import StepLoop
-from torchft_plus.simulator.group import Processes
-from torchft_plus.simulator.simulation import Simulation
-from torchft_plus.simulator.threads import sleep
-from torchft_plus.simulator.trainer import Trainer
-from torchft_plus.simulator.world import Settings
+from torchft_plus.core.manager.agent.group_link import LeaderHub
+from torchft_plus.core.manager.training.outcome import Left, ManagerError
+from torchft_plus.core.manager.training.step_loop import StepLoop
+from torchft_plus.tools.simulator.group import Processes
+from torchft_plus.tools.simulator.simulation import Simulation
+from torchft_plus.tools.simulator.threads import sleep
+from torchft_plus.tools.simulator.trainer import Trainer
+from torchft_plus.tools.simulator.world import Settings
 
 TIMEOUTS = Timeouts(1_000, 4_000, 1_000)
 

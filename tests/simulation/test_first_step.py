@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from test_slow_groups import run
 
-from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.simulator.doubles.donors import Directory
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.tools.simulator.doubles.donors import Directory
 
 START = {
     "batch": pb.BatchPolicy(shards=6, top_up=True),

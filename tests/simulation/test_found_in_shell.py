@@ -9,11 +9,11 @@ import pytest
 
 from lighthouse.common.messages import Process
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.simulator.doubles.donors import Directory
-from torchft_plus.simulator.doubles.replica import CatchUp
-from torchft_plus.simulator.simulation import Simulation
-from torchft_plus.simulator.threads import sleep
-from torchft_plus.simulator.world import Settings
+from torchft_plus.tools.simulator.doubles.donors import Directory
+from torchft_plus.tools.simulator.doubles.replica import CatchUp
+from torchft_plus.tools.simulator.simulation import Simulation
+from torchft_plus.tools.simulator.threads import sleep
+from torchft_plus.tools.simulator.world import Settings
 
 
 def quiet(groups: int, seed: int = 0, **changes: Any) -> Simulation:

@@ -10,10 +10,10 @@ from collections import Counter
 import pytest
 from seeding import FIRST_SEED
 
-from torchft_plus.manager.core.topology import DEFAULT_SHAPE
-from torchft_plus.simulator.faults import PROFILES
-from torchft_plus.simulator.seeds import explain, run_seed, settings_of
-from torchft_plus.simulator.simulation import Simulation
+from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE
+from torchft_plus.tools.simulator.faults import PROFILES
+from torchft_plus.tools.simulator.seeds import explain, run_seed, settings_of
+from torchft_plus.tools.simulator.simulation import Simulation
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -109,8 +109,8 @@ def test_every_fault_takes_effect_and_every_rare_situation_occurs() -> None:
 def test_a_run_depends_only_on_its_seed() -> None:
     """In particular, it must not depend on set order, which differs between processes."""
     code = (
-        "from torchft_plus.simulator.seeds import settings_of\n"
-        "from torchft_plus.simulator.simulation import Simulation\n"
+        "from torchft_plus.tools.simulator.seeds import settings_of\n"
+        "from torchft_plus.tools.simulator.simulation import Simulation\n"
         "for seed in range(40, 42):\n"
         "    run = Simulation(settings_of(seed), trace=True)\n"
         "    print(run.run(), hash_of(run.world.trace_lines()))\n"

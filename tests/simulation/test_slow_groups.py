@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.manager.core.effects import Outbox
-from torchft_plus.manager.core.topology import DEFAULT_SHAPE, TreeShape
-from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.simulator.simulation import Simulation
-from torchft_plus.simulator.world import Settings
+from torchft_plus.core.manager.core.effects import Outbox
+from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.tools.simulator.simulation import Simulation
+from torchft_plus.tools.simulator.world import Settings
 
 
 def run(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> dict[int, list[dict[str, Any]]]:

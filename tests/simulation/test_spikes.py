@@ -2,8 +2,8 @@
 
 import pytest
 
-from torchft_plus.simulator.seeds import settings_of
-from torchft_plus.simulator.simulation import Simulation
+from torchft_plus.tools.simulator.seeds import settings_of
+from torchft_plus.tools.simulator.simulation import Simulation
 
 
 @pytest.mark.parametrize("profile", ["shards", "windows", "network"])

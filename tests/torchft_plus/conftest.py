@@ -16,7 +16,7 @@ from seeding import FIRST_SEED
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo
-from torchft_plus.process import loaded_program
+from torchft_plus.core.process import loaded_program
 
 _note_modules = loaded_program.note_modules
 

@@ -12,11 +12,11 @@ import fork_server
 from forked_launcher import detach, forked_child
 
 from torchft_plus import cli
-from torchft_plus.launch.host import zygote_keeper
-from torchft_plus.launch.own_lighthouse import lighthouse_keeper
-from torchft_plus.launch.run import supervise
-from torchft_plus.process import heap
-from torchft_plus.verify import trial
+from torchft_plus.core.launch.host import zygote_keeper
+from torchft_plus.core.launch.own_lighthouse import lighthouse_keeper
+from torchft_plus.core.process import heap
+from torchft_plus.tools.runs.run import supervise
+from torchft_plus.tools.verify import trial
 
 
 def serve(channel):

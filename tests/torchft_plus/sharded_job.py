@@ -13,8 +13,8 @@ from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo, ProcessGroupNCCL
-from torchft_plus.communicators.gloo import GlooCommunicator
-from torchft_plus.communicators.nccl.communicator import NcclCommunicator
+from torchft_plus.core.communicators.gloo import GlooCommunicator
+from torchft_plus.core.communicators.nccl.communicator import NcclCommunicator
 
 STEPS = 7
 BROKEN_STEP, NOT_FINITE_STEP, UNFROZEN_STEP = 3, 4, 5

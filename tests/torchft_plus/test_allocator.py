@@ -20,6 +20,6 @@ def faults_of_a_step(*arguments):
 
 
 def test_freed_blocks_are_not_faulted_in_again():
-    from torchft_plus.process import allocator
+    from torchft_plus.core.process import allocator
 
     assert 10 * faults_of_a_step(allocator.__file__) < faults_of_a_step()

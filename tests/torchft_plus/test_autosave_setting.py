@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from torchft_plus.cli import main
-from torchft_plus.commands import chain, running
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.launch.backends.base import AgentCommand
-from torchft_plus.launch.host.rank_environment import common_environment
-from torchft_plus.launch.run_paths import for_launcher
-from torchft_plus.manager.settings import Settings
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.launch.backends.base import AgentCommand
+from torchft_plus.core.launch.host.rank_environment import common_environment
+from torchft_plus.core.launch.run_paths import for_launcher
+from torchft_plus.core.manager.settings import Settings
+from torchft_plus.tools.commands import chain, running
 
 TASK = {"SCRATCH": "/scratch", "TASK": "3", "ODD": "a$TASK", "SWITCH": "False"}
 

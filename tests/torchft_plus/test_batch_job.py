@@ -10,11 +10,11 @@ from signal import SIGTERM, SIGUSR1
 
 import pytest
 
-from torchft_plus.commands.batch import decisions, hosts_job
-from torchft_plus.commands.batch.decisions import Job, Next
-from torchft_plus.commands.batch.launches import Launches
-from torchft_plus.config import ConfigError
-from torchft_plus.config.paths import Expander, for_shell, if_path_for_shell
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config.paths import Expander, for_shell, if_path_for_shell
+from torchft_plus.tools.commands.batch import decisions, hosts_job
+from torchft_plus.tools.commands.batch.decisions import Job, Next
+from torchft_plus.tools.commands.batch.launches import Launches
 
 LINE = "7|RUNNING|1000|N/A|None|train|2|n[1-2]"
 JOB = Job.parse(LINE)

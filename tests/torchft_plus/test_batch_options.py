@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.config.batch import BatchOptions, ShardOptions
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.batch import BatchOptions, ShardOptions
 
 
 def run_file(**table: object) -> RunFile:

@@ -22,7 +22,7 @@ GOOD = '[fault_tolerance]\nenable = true\n[launch]\nreplicas = 2\ncommand = ["py
 
 
 def test_the_command_line_and_the_launcher_do_not_import_torch() -> None:
-    code = "import sys, torchft_plus.cli, torchft_plus.launch.run; sys.exit('torch' in sys.modules)"
+    code = "import sys, torchft_plus.cli, torchft_plus.tools.runs.run; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=60).returncode == 0
 
 

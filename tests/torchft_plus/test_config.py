@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchft_plus.config import (
+from torchft_plus.core.config import (
     Chaos,
     ConfigError,
     FaultTolerance,
@@ -17,10 +17,10 @@ from torchft_plus.config import (
     RunFile,
     load_table,
 )
-from torchft_plus.config.strict_table import documented_keys, keys_of
-from torchft_plus.config.windows import WindowOptions
-from torchft_plus.config.workers import WorkerPool
-from torchft_plus.sentinel.slices import MAX_SLICES
+from torchft_plus.core.config.strict_table import documented_keys, keys_of
+from torchft_plus.core.config.windows import WindowOptions
+from torchft_plus.core.config.workers import WorkerPool
+from torchft_plus.core.sentinel.slices import MAX_SLICES
 
 DILOCO = "semi_sync_method = 'diloco'\nsync_steps = 20\n"
 GOOD = """

@@ -9,11 +9,11 @@ import threading
 
 import pytest
 
-from torchft_plus.process import heap
+from torchft_plus.core.process import heap
 
 PROGRAM = """
 import gc, sys
-from torchft_plus.process import heap
+from torchft_plus.core.process import heap
 class Base: pass
 class Derived(Base): pass
 made, thawed, unfreeze = [], [], gc.unfreeze

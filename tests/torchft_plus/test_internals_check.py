@@ -11,9 +11,9 @@ import torch
 from internals_installed import renamed
 
 from torchft_plus import Manager, SettingsError
-from torchft_plus.internals import check, versions
-from torchft_plus.internals.check import Feature, require
-from torchft_plus.internals.entry import Names
+from torchft_plus.core.internals import check, versions
+from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.internals.entry import Names
 from torchft_plus.titan.versions import TORCH_RANGES
 
 LIBRARY = """

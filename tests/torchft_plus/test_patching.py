@@ -1,6 +1,6 @@
 import pytest
 
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.process.patching import replaced
 
 
 class Base:

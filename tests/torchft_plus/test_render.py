@@ -401,7 +401,7 @@ def test_a_run_is_one_job_unless_its_launcher_needs_its_own(call: Call, words: s
 
 
 def test_what_only_the_hosts_python_has_is_left_to_it(call: Call, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torchft_plus.launch.check.find_spec", lambda _: None)
+    monkeypatch.setattr("torchft_plus.tools.runs.check.find_spec", lambda _: None)
     line = "check --require-files --launch.backend slurm --fault_tolerance.batch constant"
     text = f'{RECIPE}{TITAN}preload = ["only_in_the_image"]'
     assert "only_in_the_image" in call(line, text, status=2)

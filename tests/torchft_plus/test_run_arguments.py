@@ -13,10 +13,10 @@ import yaml
 
 from lighthouse.common.command_line import BadUse
 from torchft_plus.cli import _commands, main
-from torchft_plus.commands.run_arguments import read_command, read_run_arguments
-from torchft_plus.config import ConfigError
-from torchft_plus.launch.run import load_for_launch
-from torchft_plus.launch.run_paths import for_host
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch.run_paths import for_host
+from torchft_plus.tools.commands.run_arguments import read_command, read_run_arguments
+from torchft_plus.tools.runs.run import load_for_launch
 
 TEXT = [
     *("", "--", "-m", "--replicas", "--launch.replicas", "x.toml", "3.10", "~/data", "$HOME/data", "$$", "$(HOST)"),

@@ -17,13 +17,13 @@ from lighthouse.compat import deprecation
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo
 from torchft_plus.cli import main
-from torchft_plus.config import ConfigError, RunFile, SecurityTable, toml_file
-from torchft_plus.config.paths import Expander
-from torchft_plus.config.unused_keys import SET_BY_LAUNCHER
-from torchft_plus.launch.backends.base import AgentCommand
-from torchft_plus.launch.host.rank_environment import Place, rank_environment
-from torchft_plus.launch.run_paths import for_host, for_launcher
-from torchft_plus.manager.settings import Settings
+from torchft_plus.core.config import ConfigError, RunFile, SecurityTable, toml_file
+from torchft_plus.core.config.paths import Expander
+from torchft_plus.core.config.unused_keys import SET_BY_LAUNCHER
+from torchft_plus.core.launch.backends.base import AgentCommand
+from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
+from torchft_plus.core.launch.run_paths import for_host, for_launcher
+from torchft_plus.core.manager.settings import Settings
 from torchft_plus.state import StateError
 
 TOKEN = "0123456789abcdef"

@@ -15,11 +15,11 @@ from torch.optim import SGD, lr_scheduler, swa_utils
 
 from lighthouse.common import exit_status
 from torchft_plus import ProcessGroupGloo
-from torchft_plus.manager import survivor
-from torchft_plus.process import standby
-from torchft_plus.reduce.ordered_norms import ordered_norms
-from torchft_plus.script.schedulers import register_schedulers
-from torchft_plus.semi_sync.rate_schedule import RateSchedule
+from torchft_plus.core.manager import survivor
+from torchft_plus.core.process import standby
+from torchft_plus.core.reduce.ordered_norms import ordered_norms
+from torchft_plus.scripting.watch.schedulers import register_schedulers
+from torchft_plus.scripting.windows.rate_schedule import RateSchedule
 from torchft_plus.state import StateError, StateRegistry
 
 VALUES = torch.tensor([1.0, -7.0, 2.0, 3.0, 0.5, 4.0])

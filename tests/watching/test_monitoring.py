@@ -19,7 +19,7 @@ import yaml
 from cluster_run import PROGRAM, ROOT, ClusterRun, kill
 
 from lighthouse.common.web_api import ApiError, call_json
-from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.core.launch.host.ports import PortPicker
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400), pytest.mark.long]
 MakeRun = Callable[..., ClusterRun]

@@ -16,10 +16,10 @@ from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, An
 from lighthouse.history.report import report_of
 from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
-from torchft_plus.launch.display.view import View
-from torchft_plus.launch.events.event_folder import read_history
-from torchft_plus.launch.verdict import verdict_of
-from torchft_plus.manager.rank_events import RankEvents
+from torchft_plus.core.launch.display.view import View
+from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.verdict import verdict_of
+from torchft_plus.core.manager.rank_events import RankEvents
 
 ROOT = Path(__file__).parents[2]
 AB = ["a", "b"]
@@ -161,7 +161,7 @@ def test_a_save_is_not_announced_as_missing_while_it_may_still_be_written():
 
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_the_console_announces_each_reservation_about_the_model_once(is_terminal, monkeypatch):
-    monkeypatch.setattr("torchft_plus.launch.display.view._REFRESH_EVERY_S", 0)
+    monkeypatch.setattr("torchft_plus.core.launch.display.view._REFRESH_EVERY_S", 0)
     monkeypatch.setenv("TERM", "xterm")
     history = run_with(*(event(name, 30, "warning", **DOUBT) for name in AB))
     output = io.StringIO()

@@ -8,9 +8,9 @@ from made_up import BEGAN, begin, event, history_of, step
 
 from lighthouse.history.report import report_of
 from lighthouse.history.summary import End
-from torchft_plus.config.chaos import Chaos
-from torchft_plus.launch.display.start_watch import StartWatch
-from torchft_plus.launch.faults.chaos import ChaosSchedule, describe
+from torchft_plus.core.config.chaos import Chaos
+from torchft_plus.core.launch.display.start_watch import StartWatch
+from torchft_plus.core.launch.faults.chaos import ChaosSchedule, describe
 
 AB = ["a", "b"]
 

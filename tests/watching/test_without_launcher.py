@@ -18,10 +18,10 @@ from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.report import report_of
 from lighthouse.server.histories import JobHistory
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.config import RunFile
-from torchft_plus.launch.events.event_folder import read_history
-from torchft_plus.launch.host.rank_environment import common_environment
-from torchft_plus.manager.end import exit_report
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.host.rank_environment import common_environment
+from torchft_plus.core.manager.end import exit_report
 
 pytestmark = pytest.mark.e2e
 TRAINER = str(Path(__file__).with_name("leaving_trainer.py"))

@@ -1,4 +1,4 @@
-"""The names that ``torchft_plus`` and ``torchft_plus.manager`` export, and the modules that define them.
+"""The names that ``torchft_plus`` and ``torchft_plus.core.manager`` export, and the modules that define them.
 
 They are loaded on first use, so that reading a run file or running a command does not import torch.
 """
@@ -26,33 +26,35 @@ MODULES = {
 """The public modules that torchft has too, each with those of its names that the top package also exports."""
 
 HOMES = {
-    **{name: f"torchft_api.{module}" for module, names in MODULES.items() for name in names.split()},
-    "CommittedDataLoader": "data",
-    "CommittedStream": "data",
-    "CommunicatorError": "communicators.errors",
-    "ConfigError": "config",
-    "ConstantBatch": "data.constant_batch",
-    "DataLoopError": "data.epoch_loader",
-    "EpochDataLoader": "data",
-    "GracefulExit": "torchft_api.manager",
-    "Left": "manager.training.outcome",
-    "ManagerError": "manager.training.outcome",
-    "RegistrationError": "manager.training.outcome",
-    "SettingsError": "manager.settings",
-    "StateError": "state.errors",
-    "UnsupportedLoopError": "manager.training.outcome",
-    "UnsupportedStateError": "state.errors",
-    "Verdict": "launch.verdict",
-    "WeightMismatchError": "weights",
-    "WeightReader": "weights",
-    "prepare": "torchft_api.preparation",
-    "run_job": "commands.run_job",
+    **{
+        name: f"scripting.torchft_api.{module}" for module, names in MODULES.items() for name in names.split()
+    },
+    "CommittedDataLoader": "scripting.loaders",
+    "CommittedStream": "scripting.loaders",
+    "CommunicatorError": "core.communicators.errors",
+    "ConfigError": "core.config",
+    "ConstantBatch": "core.data.constant_batch",
+    "DataLoopError": "scripting.loaders.epoch_loader",
+    "EpochDataLoader": "scripting.loaders",
+    "GracefulExit": "scripting.torchft_api.manager",
+    "Left": "core.manager.training.outcome",
+    "ManagerError": "core.manager.training.outcome",
+    "RegistrationError": "core.manager.training.outcome",
+    "SettingsError": "core.manager.settings",
+    "StateError": "core.state.errors",
+    "UnsupportedLoopError": "core.manager.training.outcome",
+    "UnsupportedStateError": "core.state.errors",
+    "Verdict": "core.launch.verdict",
+    "WeightMismatchError": "core.weights",
+    "WeightReader": "core.weights",
+    "prepare": "scripting.torchft_api.preparation",
+    "run_job": "tools.commands.run_job",
 }
 """The module below ``torchft_plus`` that provides each name."""
 
 
 def look_up(package: str, name: str) -> Any:
-    """Implement ``__getattr__`` for ``torchft_plus`` or ``torchft_plus.manager``.
+    """Implement ``__getattr__`` for ``torchft_plus`` or ``torchft_plus.core.manager``.
 
     Raises:
         AttributeError: ``package`` does not export ``name``.

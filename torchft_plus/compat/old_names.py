@@ -19,6 +19,7 @@ from lighthouse.compat.deprecation import (
     rename_member,
     warn,
 )
+from torchft_plus.compat.regrouped import home_of
 
 T = TypeVar("T", bound=type)
 
@@ -65,6 +66,7 @@ _HOMES = {
     "titan.trainer_v02": "titan.v02.trainer",
     "titan.trainer_v03": "titan.v03.trainer",
 }
+"""For each earlier module, where release 0.5.0 had its names."""
 _GROUPED = {
     "launch.cluster": "agent_server fleet remote_fleet host_checks host_watch reachability incarnations successors exit_cause",
     "launch.events": "backlog event_folder event_follower foreign_logs",
@@ -85,7 +87,7 @@ _GROUPED_HOMES = {
 }
 MOVED = MovedModules(
     homes={
-        f"torchft_plus.{old}": " ".join(f"torchft_plus.{home}" for home in homes.split())
+        f"torchft_plus.{old}": " ".join(home_of(f"torchft_plus.{home}") for home in homes.split())
         for old, homes in (_HOMES | _GROUPED_HOMES).items()
     },
     renamed={
@@ -145,7 +147,7 @@ def _manager(cls: Any) -> None:
 
 def _adopt_optimizer(manager: Any, name: str, optimizer: Any) -> None:
     if name in manager.script_state.optimizers:
-        error = _find("torchft_plus.manager.training.outcome", "ManagerError")
+        error = _find("torchft_plus.core.manager.training.outcome", "ManagerError")
         raise error(f"an optimizer named {name!r} is already wrapped: pass another name")
     manager.script_state.adopt_optimizer(name, optimizer)
 
@@ -242,7 +244,7 @@ def _max_steps(catch_up: Any) -> int:
 def _limit_by_steps(
     init: Callable[..., None], max_steps: int, catch_up: Any, *arguments: Any, **named: Any
 ) -> None:
-    error = _find("torchft_plus.state.errors", "StateError")
+    error = _find("torchft_plus.core.state.errors", "StateError")
     if max_steps < 1:
         raise error(f"max_steps is {max_steps}: it must be at least 1")
     init(catch_up, *arguments, **named, max_bytes=sys.maxsize)
@@ -253,7 +255,7 @@ def limit_steps(catch_up: Any, max_steps: int | None, name: str = "catch_up_max_
     """Limit the steps that a ``CatchUp`` records, beside its limit in bytes. ``name`` is the deprecated setting."""
     if max_steps is None:
         return
-    error = _find("torchft_plus.state.errors", "StateError")
+    error = _find("torchft_plus.core.state.errors", "StateError")
     record, is_full = catch_up.record, catch_up.is_full
 
     def record_limited(*arguments: Any, **named: Any) -> None:

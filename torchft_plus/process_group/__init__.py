@@ -1,6 +1,6 @@
 """Process groups between replica groups."""
 
-from torchft_plus.torchft_api.process_group import (
+from torchft_plus.scripting.torchft_api.process_group import (
     ErrorSwallowingProcessGroupWrapper,
     FakeProcessGroupWrapper,
     ManagedProcessGroup,

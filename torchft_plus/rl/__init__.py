@@ -1,1 +1,1 @@
-"""Adapters for reinforcement learning frameworks. Each module imports its own framework."""
+"""Fault tolerance for TorchRL, TRL and OpenRLHF. Import the module of your library."""

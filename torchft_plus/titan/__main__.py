@@ -12,9 +12,9 @@ import traceback
 from collections.abc import Sequence
 
 from lighthouse.common import exit_status
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.process import last_words
-from torchft_plus.process.verify_orders import stock_group_size
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.process import last_words
+from torchft_plus.core.process.verify_orders import stock_group_size
 from torchft_plus.titan import program, versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.check import check_checkpoint_folder, check_layout
@@ -38,8 +38,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for note in (*versions.warnings(), *config.warnings, *config.notes):
             print(f"torchft-plus: {note}", file=sys.stderr)
         # Imported late: these import torch, and configuration errors should be reported first.
-        from torchft_plus.manager import survivor
-        from torchft_plus.manager.job import single_use
+        from torchft_plus.core.manager import survivor
+        from torchft_plus.core.manager.job import single_use
         from torchft_plus.titan.seam import prepare_backend
 
         def train() -> None:

@@ -11,10 +11,10 @@ from importlib.metadata import version as installed
 from pathlib import Path
 from typing import Any
 
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.config.strict_table import override_value, parse_overrides, respell
-from torchft_plus.config.urls import protocol_problem
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.strict_table import override_value, parse_overrides, respell
+from torchft_plus.core.config.urls import protocol_problem
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import TitanConfig, read, share_batch

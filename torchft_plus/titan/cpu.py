@@ -23,7 +23,7 @@ import torch._utils
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.process.patching import replaced
 
 logger = logging.getLogger(__name__)
 

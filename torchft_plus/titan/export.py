@@ -22,12 +22,12 @@ from torch.distributed.checkpoint.state_dict_saver import save
 from lighthouse.common import exit_status
 from lighthouse.common.formats import FormatError
 from lighthouse.common.ownership import write_own
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.copies.identity import Identity
-from torchft_plus.data.sources.closing import one_pass, stop_workers
-from torchft_plus.data.streams.checked_reader import CheckedReader, Match
-from torchft_plus.data.streams.reader_state import from_stored
-from torchft_plus.manager.job.saves.storage_errors import cause_of
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.data.copies.identity import Identity
+from torchft_plus.core.data.sources.closing import one_pass, stop_workers
+from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
+from torchft_plus.core.data.streams.reader_state import from_stored
+from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import StockLoaders, complete, load_adapter
 from torchft_plus.titan.config import read

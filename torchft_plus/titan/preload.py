@@ -9,7 +9,7 @@ import contextlib
 import importlib
 import sys
 
-from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.config import read
@@ -17,7 +17,7 @@ from torchft_plus.titan.config import read
 with contextlib.suppress(ConfigError):
     _version = versions.check_installed()
     load_adapter(_version)
-    for _name in ("torchft_plus.manager.manager", "torchft_plus.reduce.reducer"):
+    for _name in ("torchft_plus.core.manager.manager", "torchft_plus.core.reduce.reducer"):
         importlib.import_module(_name)
     _config = read(sys.argv[1:], {"TORCHFT_LIGHTHOUSE": "localhost:1", "REPLICA_ID": "0"})
     _module = _config.function.partition(":")[0]

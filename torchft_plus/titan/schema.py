@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import make_dataclass
 from typing import Any, Literal, cast
 
-from torchft_plus.config.strict_table import ConfigError, Override, load_table, override_value, respell
+from torchft_plus.core.config.strict_table import ConfigError, Override, load_table, override_value, respell
 
 Dtype = Literal["bfloat16", "float32"]
 Dataset = Literal["c4", "c4_test", "c4_validation"] | str

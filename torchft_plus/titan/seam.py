@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from torchft_plus.communicators.backends import backend, prepare
 from torchft_plus.compat.keys import OldOptions
-from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.core.communicators.backends import backend, prepare
+from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 
 if TYPE_CHECKING:
-    from torchft_plus.manager.manager import Manager
-    from torchft_plus.manager.settings import Settings
-    from torchft_plus.reduce.reducer import GradientReducer, WireOptions
+    from torchft_plus.core.manager.manager import Manager
+    from torchft_plus.core.manager.settings import Settings
+    from torchft_plus.core.reduce.reducer import GradientReducer, WireOptions
 
 
 def gradient_reducer(
@@ -27,7 +27,7 @@ def gradient_reducer(
 
     If ``held`` is True, it sends nothing until the step's last backward has finished.
     """
-    from torchft_plus.reduce.reducer import GradientReducer
+    from torchft_plus.core.reduce.reducer import GradientReducer
 
     reducer = GradientReducer(parameters, check_finite=True, **wire)
     reducer.hold(held)
@@ -53,7 +53,7 @@ def connect(config: TitanConfig) -> Manager:
     Raises:
         SettingsError: torchrun's environment is missing.
     """
-    from torchft_plus.manager.settings import SettingsError
+    from torchft_plus.core.manager.settings import SettingsError
     from torchft_plus.titan.training.manager import TitanManager
 
     settings = _settings(config)
@@ -67,7 +67,7 @@ def connect(config: TitanConfig) -> Manager:
 @contextmanager
 def loading_together(config: TitanConfig) -> Generator[None]:
     """Like ``Meetings.loading``. torchtitan loads its checkpoint before there is a Manager."""
-    from torchft_plus.manager.job.peers.prelude import meetings_without_manager
+    from torchft_plus.core.manager.job.peers.prelude import meetings_without_manager
 
     meetings = meetings_without_manager(_settings(config))
     try:
@@ -78,7 +78,7 @@ def loading_together(config: TitanConfig) -> Generator[None]:
 
 
 def _settings(config: TitanConfig) -> Settings:
-    from torchft_plus.manager.settings import Settings
+    from torchft_plus.core.manager.settings import Settings
 
     table = config.fault_tolerance
     # These are set afterwards, because the run file's warning about them has been printed already.
@@ -96,7 +96,7 @@ def _settings(config: TitanConfig) -> Settings:
 
 def peers_hold_state(config: TitanConfig) -> bool:
     """Return whether the Lighthouse knows another connected group that holds the state of a committed step."""
-    from torchft_plus.manager.job.resuming import loading
+    from torchft_plus.core.manager.job.resuming import loading
 
     return loading.peers_hold_state(
         config.lighthouse, config.fault_tolerance.job_id, config.replica_name, config.security

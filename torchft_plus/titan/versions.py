@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import importlib.metadata
-import re
 
-from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config.version_numbers import numbers as numbers
 
 LEAST_TORCHTITAN = (0, 2, 2)
 TORCH_RANGES = {
@@ -17,15 +17,6 @@ TORCH_RANGES = {
 """For each torchtitan: the oldest torch that works with it, and the newest that it was tested with."""
 BELOW_TOKENIZERS = (1, 0, 0)
 """torchtitan accepts any version, but tokenizers 1.0 has neither ``Tokenizer.encode`` nor trainers."""
-
-
-def numbers(version: str) -> tuple[int, int, int]:
-    """Return the first three numbers of a version, ignoring suffixes such as "+cpu", "rc1" and ".dev2026"."""
-    match = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?", version)
-    if match is None:
-        raise ConfigError(f"{version!r} is not a version number: reinstall the package.")
-    major, minor, patch = match.groups()
-    return int(major), int(minor), int(patch or 0)
 
 
 def check_installed() -> tuple[int, int]:

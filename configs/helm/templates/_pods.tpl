@@ -31,7 +31,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- end }}
 {{- end }}
 
-{{/* Merges the second mapping into the first, in place, by the rules of torchft_plus/render/pod_patch.py. */}}
+{{/* Merges the second mapping into the first, in place, by the rules of torchft_plus/tools/render/pod_patch.py. */}}
 {{- define "merge" -}}
 {{- $base := first . }}
 {{- range $key, $value := last . }}

@@ -17,10 +17,10 @@ from torch import nn
 from torch.distributed import PrefixStore, TCPStore
 
 from benchmarks.harness.channel import Channel
-from torchft_plus.communicators.base import CommunicatorSpec, Operation
-from torchft_plus.communicators.gloo import GlooBackend, GlooCommunicator
-from torchft_plus.reduce.codec import codec
-from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.core.communicators.base import CommunicatorSpec, Operation
+from torchft_plus.core.communicators.gloo import GlooBackend, GlooCommunicator
+from torchft_plus.core.reduce.codec import codec
+from torchft_plus.core.reduce.reducer import GradientReducer
 
 DEADLINE = timedelta(seconds=60)
 _BYTES_RECEIVED = struct.Struct("=Q")

@@ -17,11 +17,11 @@ from torch.nn import functional
 
 from benchmarks.harness.channel import Channel
 from torchft_plus import ConstantBatch, Manager, ProcessGroupGloo
-from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
-from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.semi_sync.fragment import Fragment
-from torchft_plus.semi_sync.outer_loop import OuterLoop
-from torchft_plus.semi_sync.schedule import Schedule
+from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.semi_sync.fragment import Fragment
+from torchft_plus.core.semi_sync.outer_loop import OuterLoop
+from torchft_plus.core.semi_sync.schedule import Schedule
 from torchft_plus.titan.assets import documents
 
 VOCABULARY = 128

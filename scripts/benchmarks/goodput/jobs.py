@@ -21,7 +21,7 @@ from benchmarks.harness.stage import Stage
 from benchmarks.systems.groups import GROUPS, Groups, Variant
 from benchmarks.systems.journal import Journal
 from benchmarks.systems.workload import Workload
-from torchft_plus.process.pidfd import open_pidfd
+from torchft_plus.core.process.pidfd import open_pidfd
 
 MIN_REPLICAS = 1
 CHECKPOINT_EVERY = 5

@@ -18,7 +18,7 @@ from typing import Any
 from lighthouse import __version__
 
 ROOT = Path(__file__).resolve().parents[3]
-EXEC_CHILD = ROOT / "torchft_plus" / "launch" / "host" / "exec_child.py"
+EXEC_CHILD = ROOT / "torchft_plus" / "core" / "launch" / "host" / "exec_child.py"
 DEADLINE_S, END_DEADLINE_S = 120.0, 10.0
 
 

@@ -12,7 +12,7 @@ from multiprocessing import connection
 from pathlib import Path
 
 from benchmarks.harness.children import Child, ChildFailed
-from torchft_plus.process.pidfd import open_pidfd
+from torchft_plus.core.process.pidfd import open_pidfd
 
 PR_SET_CHILD_SUBREAPER = 36
 INTERRUPT_S = 30.0

@@ -16,7 +16,7 @@ from benchmarks.harness.report import counted
 from benchmarks.harness.stage import Stage
 from benchmarks.kills.figures import measured, modelled, normal_step_s
 from benchmarks.kills.job import Job, Row
-from torchft_plus.goodput import rounds
+from torchft_plus.tools.goodput import rounds
 
 ROWS = {
     "constant-4": Row("torchft_plus, constant batch, 4 micro-batches a group", "torchft_plus", "constant", 4),

@@ -6,10 +6,10 @@ from itertools import pairwise
 from statistics import mean
 
 from benchmarks.harness.bench import Result
-from torchft_plus.goodput.failures import Failure
-from torchft_plus.goodput.rounds import Recovery
-from torchft_plus.goodput.scenario import Scenario
-from torchft_plus.goodput.study import run_policy
+from torchft_plus.tools.goodput.failures import Failure
+from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.scenario import Scenario
+from torchft_plus.tools.goodput.study import run_policy
 
 POLICIES = {"torchft_plus": "ours", "torchft": "torchft-tuned", "torchrun": "checkpoint"}
 RETURN_STEPS = 10

@@ -21,7 +21,7 @@ from benchmarks.lighthouse.tap import LighthouseTap
 from benchmarks.lighthouse.watchers import watching
 from benchmarks.overhead.bench import PLUS, Pair
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.core.launch.host.ports import PortPicker
 
 TORCHFT_GROUPS = (16, 128, 512)
 """Its client needs two threads and connections per member."""

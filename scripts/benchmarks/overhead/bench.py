@@ -137,7 +137,7 @@ def digest_speed(size_mb: int = 64) -> dict[str, float]:
     """Single-thread GB/s of the digest's two forms on this CPU, on uncached memory."""
     import torch
 
-    from torchft_plus.state.model.digest import device_digest, host_digest
+    from torchft_plus.core.state.model.digest import device_digest, host_digest
 
     torch.set_num_threads(1)
     data = torch.randint(0, 255, (size_mb << 20,), dtype=torch.uint8)

@@ -11,10 +11,10 @@ from benchmarks.harness.bench import Result, Table, option, table_of
 from benchmarks.harness.children import ROOT, run_worker
 from benchmarks.real_size.models import BUILD_S, DOWNLOAD_GB_S, FAKE_GB_S, MICRO_BATCHES, MODELS, RATES
 from benchmarks.rig.bench import ON_RIG
-from torchft_plus.goodput.failures import failures_of
-from torchft_plus.goodput.rounds import Recovery
-from torchft_plus.goodput.scenario import Scenario
-from torchft_plus.goodput.study import run_policy
+from torchft_plus.tools.goodput.failures import failures_of
+from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.scenario import Scenario
+from torchft_plus.tools.goodput.study import run_policy
 
 HEARTBEAT_S = 5
 SEEDS = 20

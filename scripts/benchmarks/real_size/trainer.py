@@ -13,9 +13,9 @@ from pathlib import Path
 import torch
 
 import torchft_plus as ft
-from torchft_plus.communicators.nccl.communicator import NcclCommunicator
-from torchft_plus.state.model import staging
-from torchft_plus.state.transport.pieces import HttpChannel
+from torchft_plus.core.communicators.nccl.communicator import NcclCommunicator
+from torchft_plus.core.state.model import staging
+from torchft_plus.core.state.transport.pieces import HttpChannel
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from fake_cuda.control import Fake

@@ -49,8 +49,8 @@ def steps(checkout: str) -> object:
     import torch
     from fake_cuda.control import Fake
 
-    from torchft_plus.communicators.operation import ended
-    from torchft_plus.reduce.reducer import GradientReducer
+    from torchft_plus.core.communicators.operation import ended
+    from torchft_plus.core.reduce.reducer import GradientReducer
 
     communicator = SimpleNamespace(
         spec=SimpleNamespace(world_size=3), error=None, shares_queues=False, allreduce=lambda *_: ended()

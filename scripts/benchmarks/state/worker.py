@@ -83,7 +83,7 @@ class Donor:
         if mode == "pg":
             self._pg.send_checkpoint([1], step, self._state, DEADLINE)
         elif mode == "ours_gloo":
-            send = importlib.import_module("torchft_plus.state.donor.send")
+            send = importlib.import_module("torchft_plus.core.state.donor.send")
             send.send_state(self._server, plus_head(step), self._link, [1])
         elif mode == "raw":
             connection, _ = self._raw.accept()
@@ -152,7 +152,7 @@ class Receiver:
         self._apply(state.fetch_state(self._registry, plus_head(step), [offer], _hashes_once=True))
 
     def _ours_gloo(self, step: int, offer: str) -> None:
-        receive = importlib.import_module("torchft_plus.state.joiner.receive").receive_state
+        receive = importlib.import_module("torchft_plus.core.state.joiner.receive").receive_state
         options = {"transfer_stall_ms": 60_000, "cancel": threading.Event()}
         self._apply(receive(self._registry, plus_head(step), {offer: 0}, lambda: self._link, **options))
 

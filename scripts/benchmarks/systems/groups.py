@@ -15,8 +15,8 @@ from benchmarks.harness.stage import Stage
 from benchmarks.systems.journal import Journal
 from benchmarks.systems.workload import Workload
 from lighthouse.common.messages import Process
-from torchft_plus.launch.host.process import parse_exiting
-from torchft_plus.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
+from torchft_plus.core.launch.host.process import parse_exiting
+from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 
 GROUPS = 3
 EXIT_POLL_S = 0.005

@@ -107,7 +107,7 @@ class Classifier(nn.Module):
 def _spike_if_ordered(step):
     """With the variable ``SPIKE_STEP``, group 1 computes one wrong gradient."""
     if os.environ.get("SPIKE_STEP") == str(step) and os.environ["REPLICA_ID"] == "replica_1":
-        from torchft_plus.manager.injected import faults
+        from torchft_plus.core.manager.injected import faults
 
         del os.environ["SPIKE_STEP"]
         faults.scale_next_backward(faults.SPIKE)

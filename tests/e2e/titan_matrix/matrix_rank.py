@@ -23,10 +23,10 @@ from typing import Any
 import torch
 from matrix_rows import REPLAYED_STEPS
 
-from torchft_plus.manager.agent.system import SYSTEM
-from torchft_plus.reduce.local_tensors import local_part
-from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.state.joiner.catch_up import LEAST_STEPS, CatchUp
+from torchft_plus.core.manager.agent.system import SYSTEM
+from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.state.joiner.catch_up import LEAST_STEPS, CatchUp
 from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.adapters import load_adapter

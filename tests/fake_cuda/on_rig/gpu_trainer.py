@@ -30,7 +30,7 @@ from torchft_plus import (
     ProcessGroupGloo,
     ProcessGroupNCCL,
 )
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.core.reduce.local_tensors import local_part
 
 COUNTERS = (
     "contexts",

@@ -23,10 +23,10 @@ from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 
 from torchft_plus import ProcessGroupNCCL
-from torchft_plus.communicators.backends import backend
-from torchft_plus.communicators.base import CommunicatorSpec
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.rendezvous import StoreRendezvous
+from torchft_plus.core.communicators.backends import backend
+from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.rendezvous import StoreRendezvous
 
 
 def _groups(rank: Rank, timeout_s: float = 30) -> ProcessGroupNCCL:

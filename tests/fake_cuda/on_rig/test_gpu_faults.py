@@ -14,7 +14,7 @@ from cluster import MakeCluster, clusters, started, until
 from fake_cuda.control import PRIMUS
 from gpu_cluster import IMPATIENT_TORCH, WATCH_S, GpuCluster
 
-from torchft_plus.device.environment import TORCH_DEFAULTS
+from torchft_plus.core.device.environment import TORCH_DEFAULTS
 
 
 @dataclass(frozen=True)

@@ -16,13 +16,13 @@ from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DiLoCo, Manager, ProcessGroupNCCL
-from torchft_plus.communicators.backends import backend
-from torchft_plus.communicators.base import CommunicatorSpec
-from torchft_plus.communicators.nccl.communicator import NcclCommunicator
-from torchft_plus.reduce.codec import codec
-from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.reduce.sharded import GroupShards
-from torchft_plus.reduce.within_group import WithinGroup
+from torchft_plus.core.communicators.backends import backend
+from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.nccl.communicator import NcclCommunicator
+from torchft_plus.core.reduce.codec import codec
+from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.reduce.sharded import GroupShards
+from torchft_plus.core.reduce.within_group import WithinGroup
 
 pytestmark = pytest.mark.timeout(200)
 

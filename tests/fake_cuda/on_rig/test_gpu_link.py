@@ -12,16 +12,16 @@ from fake_cuda.control import Fake, act_as_rocm
 from rank_processes import Rank, run_ranks, start_ranks
 
 from lighthouse.common.messages import Head
-from torchft_plus.communicators.backends import backend
-from torchft_plus.communicators.base import CommunicatorSpec
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.rendezvous import StoreRendezvous
-from torchft_plus.device.threads import become_helper, note_training_thread
+from torchft_plus.core.communicators.backends import backend
+from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.rendezvous import StoreRendezvous
+from torchft_plus.core.device.threads import become_helper, note_training_thread
+from torchft_plus.core.state.donor.send import send_state
+from torchft_plus.core.state.joiner.receive import receive_state
+from torchft_plus.core.state.model.digest import chunk_sums
+from torchft_plus.core.state.transport import link
 from torchft_plus.state import StateRegistry, StateServer
-from torchft_plus.state.donor.send import send_state
-from torchft_plus.state.joiner.receive import receive_state
-from torchft_plus.state.model.digest import chunk_sums
-from torchft_plus.state.transport import link
 
 HEAD = Head(3, 1)
 JOINER = 2

@@ -15,13 +15,13 @@ from torch import nn
 from torch.distributed import ReduceOp
 
 from torchft_plus import ProcessGroupNCCL
-from torchft_plus.communicators.backends import backend
-from torchft_plus.communicators.base import Communicator, CommunicatorSpec
-from torchft_plus.communicators.works import SwallowingWork
-from torchft_plus.reduce.codec import codec
-from torchft_plus.reduce.recorded import RecordedOperations
-from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.torchft_api.futures import future_timeout
+from torchft_plus.core.communicators.backends import backend
+from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
+from torchft_plus.core.communicators.works import SwallowingWork
+from torchft_plus.core.reduce.codec import codec
+from torchft_plus.core.reduce.recorded import RecordedOperations
+from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.scripting.torchft_api.futures import future_timeout
 
 
 def _communicator(rank: Rank) -> Communicator:
@@ -157,7 +157,7 @@ def test_the_memory_table_matches_the_allocator(name: str | None) -> None:
 
 
 def _query_under_lock(rank: Rank) -> None:
-    from torchft_plus.device.runtime import has_passed
+    from torchft_plus.core.device.runtime import has_passed
 
     fake, event = Fake(), torch.cuda.Event()
     with fake.holding(0):

@@ -14,7 +14,7 @@ from cluster import until
 from fake_cuda.build import environment
 from fake_cuda.control import PRIMUS
 
-from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -61,7 +61,7 @@ def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
     variables, told = environment(tmp_path, rocm=True) | {"CUDA_VISIBLE_DEVICES": "0,1"}, []
     keeper = ZygoteKeeper(
         [str(tmp_path / "x.py")],
-        ["torchft_plus.preload", "counts"],
+        ["torchft_plus.scripting.preload", "counts"],
         variables,
         tmp_path / "log",
         lambda *news: told.append(news),

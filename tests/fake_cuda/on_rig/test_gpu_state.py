@@ -13,16 +13,16 @@ from fake_cuda.control import Fake, eventually
 from rank_processes import Rank, run_ranks
 
 from lighthouse.common.messages import Head
-from torchft_plus.device.threads import become_helper, note_training_thread
-from torchft_plus.manager.job.saves.contents import copied_contents
-from torchft_plus.manager.job.saves.files import write_file
-from torchft_plus.sentinel.whole import WholeDigest
+from torchft_plus.core.device.threads import become_helper, note_training_thread
+from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.state.joiner import siblings
+from torchft_plus.core.state.model.copies import written
+from torchft_plus.core.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
+from torchft_plus.core.state.transport.pieces import HttpChannel
+from torchft_plus.scripting.checkpoints.contents import copied_contents
+from torchft_plus.scripting.checkpoints.files import write_file
 from torchft_plus.state import CatchUp, StateRegistry, StateServer, fetch_state
-from torchft_plus.state.joiner import siblings
-from torchft_plus.state.model.copies import written
-from torchft_plus.state.model.digest import chunk_sums, device_digest, digests_from_sums, unsigned
-from torchft_plus.state.model.manifest import PIECE_BYTES
-from torchft_plus.state.transport.pieces import HttpChannel
 
 HEAD = Head(3, 1)
 MB = 1 << 20

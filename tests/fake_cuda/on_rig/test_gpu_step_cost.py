@@ -18,8 +18,8 @@ from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupNCCL
-from torchft_plus.reduce.finite import read_scalars
-from torchft_plus.state.model.movement import CONTENT_BYTES, _looks
+from torchft_plus.core.reduce.finite import read_scalars
+from torchft_plus.core.state.model.movement import CONTENT_BYTES, _looks
 
 pytestmark = pytest.mark.timeout(1200)
 

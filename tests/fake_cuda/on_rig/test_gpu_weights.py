@@ -9,8 +9,8 @@ from rank_processes import Rank, run_ranks
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.device.threads import note_training_thread
-from torchft_plus.weights.publisher import Learner, Publisher
+from torchft_plus.core.device.threads import note_training_thread
+from torchft_plus.core.weights.publisher import Learner, Publisher
 
 
 def _publish(_: Rank) -> None:

@@ -6,9 +6,9 @@ import pytest
 import test_carriers
 
 from mutations.registry import mutation
-from torchft_plus.manager.core.membership import Membership
-from torchft_plus.manager.core.replica import Replica, Sync
-from torchft_plus.manager.training.carrier import Carrier
+from torchft_plus.core.manager.core.membership import Membership
+from torchft_plus.core.manager.core.replica import Replica, Sync
+from torchft_plus.core.manager.training.carrier import Carrier
 
 
 def _a_join(m: pytest.MonkeyPatch) -> None:

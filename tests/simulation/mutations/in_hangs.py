@@ -7,13 +7,13 @@ import schedules
 
 from lighthouse.core.failure_detector import FailureDetector
 from mutations.registry import mutation
-from torchft_plus.manager.agent import thread_watch
-from torchft_plus.manager.agent.agent import RankAgent
-from torchft_plus.manager.core.rank_progress import RankProgress
-from torchft_plus.manager.core.stall_watch import StallWatch
-from torchft_plus.manager.core.step_core import StepCore
-from torchft_plus.manager.core.step_limit import StepLimit
-from torchft_plus.manager.core.voting import Voting
+from torchft_plus.core.manager.agent import thread_watch
+from torchft_plus.core.manager.agent.agent import RankAgent
+from torchft_plus.core.manager.core.rank_progress import RankProgress
+from torchft_plus.core.manager.core.stall_watch import StallWatch
+from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.manager.core.step_limit import StepLimit
+from torchft_plus.core.manager.core.voting import Voting
 
 
 @mutation("M19: every rank's progress counts", "hangs")

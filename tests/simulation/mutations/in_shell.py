@@ -14,21 +14,21 @@ from lighthouse.common.messages import Head
 from lighthouse.server.job import Job
 from lighthouse.server.storage import StorageError
 from mutations.registry import mutation
-from torchft_plus.communicators.base import Communicator
-from torchft_plus.manager.agent.leader import LeaderAgent
-from torchft_plus.manager.core.rank_core import RankCore
-from torchft_plus.manager.core.replica import Sync
-from torchft_plus.manager.core.voting import Voting
-from torchft_plus.manager.training.step_loop import StepLoop
-from torchft_plus.reduce.recorded import RecordedOperations
-from torchft_plus.reduce.recorded_work import RecordedWork
-from torchft_plus.semi_sync.schedule import Schedule
-from torchft_plus.simulator.content import State
-from torchft_plus.simulator.doubles import sentinel
-from torchft_plus.simulator.doubles.donors import Server
-from torchft_plus.simulator.lighthouse_host import Disk
-from torchft_plus.simulator.trainer import Trainer
-from torchft_plus.state.joiner import donor_choice
+from torchft_plus.core.communicators.base import Communicator
+from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.core.rank_core import RankCore
+from torchft_plus.core.manager.core.replica import Sync
+from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.manager.training.step_loop import StepLoop
+from torchft_plus.core.reduce.recorded import RecordedOperations
+from torchft_plus.core.reduce.recorded_work import RecordedWork
+from torchft_plus.core.semi_sync.schedule import Schedule
+from torchft_plus.core.state.joiner import donor_choice
+from torchft_plus.tools.simulator.content import State
+from torchft_plus.tools.simulator.doubles import sentinel
+from torchft_plus.tools.simulator.doubles.donors import Server
+from torchft_plus.tools.simulator.lighthouse_host import Disk
+from torchft_plus.tools.simulator.trainer import Trainer
 
 
 @mutation("M1: a gradient counts only at the head it was computed at", "network")

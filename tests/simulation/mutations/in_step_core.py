@@ -11,17 +11,17 @@ from lighthouse.common.messages import Head, Position
 from lighthouse.core import forming
 from lighthouse.core.interface import Effect
 from mutations.registry import mutation
-from torchft_plus.manager.core import control_blocks, tally, voting
-from torchft_plus.manager.core.attempt import Phase
-from torchft_plus.manager.core.control_blocks import Summary
-from torchft_plus.manager.core.membership import Membership
-from torchft_plus.manager.core.relay import Relay
-from torchft_plus.manager.core.replica import Replica
-from torchft_plus.manager.core.step_core import StepCore
-from torchft_plus.manager.core.verification import Verification
-from torchft_plus.manager.core.voting import Voting
-from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.sentinel import verdict, watch
+from torchft_plus.core.manager.core import control_blocks, tally, voting
+from torchft_plus.core.manager.core.attempt import Phase
+from torchft_plus.core.manager.core.control_blocks import Summary
+from torchft_plus.core.manager.core.membership import Membership
+from torchft_plus.core.manager.core.relay import Relay
+from torchft_plus.core.manager.core.replica import Replica
+from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.manager.core.verification import Verification
+from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.sentinel import verdict, watch
 
 
 @mutation("M2: voted")

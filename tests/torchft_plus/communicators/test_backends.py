@@ -7,9 +7,9 @@ import importlib
 import pytest
 
 from torchft_plus import ProcessGroup
-from torchft_plus.communicators.backends import BACKENDS
-from torchft_plus.config import FaultTolerance
-from torchft_plus.config.strict_table import load_table
+from torchft_plus.core.communicators.backends import BACKENDS
+from torchft_plus.core.config import FaultTolerance
+from torchft_plus.core.config.strict_table import load_table
 
 
 @pytest.mark.parametrize("name", BACKENDS)

@@ -13,9 +13,9 @@ import torch
 from rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore
 
-from torchft_plus.communicators.base import Communicator, CommunicatorSpec, Operation
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.gloo import GlooBackend
 
 
 def _start(communicator: Communicator, stage: str, part: int) -> tuple[torch.Tensor, Operation]:

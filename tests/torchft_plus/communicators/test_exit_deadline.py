@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.communicators import deadline
+from torchft_plus.core.communicators import deadline
 
 SCRIPT = """
 import contextlib, ctypes, sys, threading

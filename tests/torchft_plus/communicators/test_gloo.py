@@ -15,11 +15,11 @@ from rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore, Store
 from torch.distributed import ReduceOp
 
-from torchft_plus.communicators import gloo
-from torchft_plus.communicators.base import CommunicatorSpec
-from torchft_plus.communicators.errors import CommunicatorError, CommunicatorTimeout
-from torchft_plus.communicators.gloo import GlooBackend
-from torchft_plus.communicators.rendezvous import MeshRendezvous
+from torchft_plus.core.communicators import gloo
+from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
+from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.rendezvous import MeshRendezvous
 
 
 def _sums(rank: Rank) -> list[float]:
@@ -144,9 +144,9 @@ def test_an_abort_unblocks_all_members_from_a_frozen_peer() -> None:
 _EXIT_SCRIPT = """
 import threading, torch
 from torch._C._distributed_c10d import HashStore
-from torchft_plus.communicators.gloo import GlooBackend
-from torchft_plus.communicators.rendezvous import MeshRendezvous
-from torchft_plus.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.rendezvous import MeshRendezvous
+from torchft_plus.core.communicators.base import CommunicatorSpec
 communicators = {}
 def build(store, pair, rank):
     communicators[pair, rank] = GlooBackend().create(CommunicatorSpec(store, rank, 2, pair, timeout_ms=40_000))

@@ -5,9 +5,9 @@ import threading
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.operation import PostedOperation, ended
-from torchft_plus.communicators.posting_order import AHEAD, Place, PostingOrder
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.operation import PostedOperation, ended
+from torchft_plus.core.communicators.posting_order import AHEAD, Place, PostingOrder
 
 Call = str
 """p: a plain collective, s: a two-stage reduction, l: a two-stage reduction that is the last."""

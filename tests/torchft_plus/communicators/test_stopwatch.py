@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchft_plus.communicators import stopwatch
+from torchft_plus.core.communicators import stopwatch
 
 pytestmark = pytest.mark.parametrize("pause_s", [0, 8, 45, 150, 4000])
 

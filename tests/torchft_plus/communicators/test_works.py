@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.distributed import ReduceOp
 
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.works import OperationWork, as_sum
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.works import OperationWork, as_sum
 
 
 def test_an_average_whose_division_fails_ends_with_that_error() -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
-from torchft_plus.manager.training.step_data import DataOfSteps
+from torchft_plus.core.manager.training.step_data import DataOfSteps
 
 
 class Numbers:
@@ -42,8 +43,8 @@ class FakeManager:
         self.reader_states: dict[str, list[Any]] = {}
         self._observers: list[Any] = []
 
-    def _observe(self, observer: Any) -> None:
-        self._observers.append(observer)
+    def __job__(self) -> Any:
+        return SimpleNamespace(add=self._observers.append)
 
     def shutdown(self) -> None:
         for observer in self._observers:

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.data import CommittedDataLoader
-from torchft_plus.data.positions.group_samples import GroupSamples
+from torchft_plus.scripting.loaders.positions.group_samples import GroupSamples
 
 events = st.lists(
     st.one_of(

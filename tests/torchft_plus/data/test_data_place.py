@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from data_world import FakeManager, Numbers
 
+from torchft_plus.core.manager.job.peers.place import group_in_run
 from torchft_plus.data import CommittedDataLoader, DistributedSampler
-from torchft_plus.data.positions.place import rank_in_group
-from torchft_plus.manager.job.peers.place import group_in_run
+from torchft_plus.scripting.loaders.positions.place import rank_in_group
 
 
 def test_the_sampler_needs_no_process_group(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,11 +15,11 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from torchft_plus import SettingsError, prepare
-from torchft_plus.data.copies.rank_loaders import EPOCH
-from torchft_plus.data.randomness.seeding import generators_kept, seed_all
-from torchft_plus.data.randomness.stream_generators import get_states
-from torchft_plus.data.sources.epoch_source import Reading
-from torchft_plus.data.sources.function_source import FunctionSource
+from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all
+from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH
+from torchft_plus.scripting.loaders.randomness.stream_generators import get_states
+from torchft_plus.scripting.loaders.sources.epoch_source import Reading
+from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def train(monkeypatch, tmp_path):
     """``train(step)`` runs two groups whose streams differ in that step. It returns their errors, updates and reservations."""
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
-    monkeypatch.setattr("torchft_plus.data.randomness.run_seed.script_seed", lambda: 0)
+    monkeypatch.setattr("torchft_plus.core.data.randomness.run_seed.script_seed", lambda: 0)
 
     def run(manager, rows):
         net = nn.Linear(1, 1, bias=False)
@@ -125,7 +125,7 @@ def test_groups_with_different_generators_start_with_those_of_the_first(train, m
     def borrow(source, own, first):
         borrowed.append((source._reading.home, own["python"], first["python"]))
 
-    monkeypatch.setattr("torchft_plus.data.randomness.first_generators.get_states", own_states)
+    monkeypatch.setattr("torchft_plus.scripting.loaders.randomness.first_generators.get_states", own_states)
     monkeypatch.setattr(FunctionSource, "borrow_generators", borrow)
     assert train(9) == ({(None, 4)}, [])
     (_, of_first, for_first), (_, of_second, for_second) = sorted(borrowed)

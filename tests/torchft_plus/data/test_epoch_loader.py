@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, WeightedRandomSampler
 
 from torchft_plus import DataLoopError, EpochDataLoader, UnsupportedLoopError, prepare
-from torchft_plus.data.positions.epoch_plan import EpochPlan
+from torchft_plus.scripting.loaders.positions.epoch_plan import EpochPlan
 
 
 @pytest.fixture(autouse=True)

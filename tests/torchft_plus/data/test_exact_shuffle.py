@@ -8,8 +8,8 @@ import datasets
 import pytest
 from datasets.distributed import split_dataset_by_node
 
-from torchft_plus.data.streams.exact_shuffle import is_exact, make_exact
-from torchft_plus.data.streams.reader_state import from_json, to_json
+from torchft_plus.core.data.streams.exact_shuffle import is_exact, make_exact
+from torchft_plus.core.data.streams.reader_state import from_json, to_json
 
 ROWS = 400
 

@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from torchft_plus.data.checks.fingerprint import fingerprint, gradient_result
+from torchft_plus.core.data.checks.fingerprint import fingerprint, gradient_result
 
 
 @pytest.mark.parametrize("error", [torch.ones(1_001), torch.eye(1_001)[7], torch.arange(1_001).cos()])

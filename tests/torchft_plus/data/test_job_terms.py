@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
-from torchft_plus.manager.job.observers import StepObserver
+from torchft_plus.core.manager.job.observers import StepObserver
+from torchft_plus.core.manager.job.services import job_of
 
 STEPS = 10_000
 
@@ -128,7 +129,7 @@ def test_a_group_with_a_current_checkpoint_is_refused_too_and_is_a_reservation_i
             assert has_saved.wait(60)
             late = Group(lighthouse, 1, samples=25)
             late.manager.load_checkpoint(tmp_path / "checkpoints")
-            late.manager._observe(observer := StepObserver())
+            job_of(late.manager).add(observer := StepObserver())
             observer.first_start = has_asked.set
             refusal = late.train(lambda: False)
         finally:

@@ -19,7 +19,7 @@ from torchft_plus import (
     Manager,
     Optimizer,
 )
-from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.core.manager.training.outcome import ManagerError
 
 
 class Weight(nn.Module):

@@ -11,10 +11,10 @@ from data_world import FakeManager, Numbers
 from datasets.distributed import split_dataset_by_node
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, get_worker_info
 
-from torchft_plus.data.randomness.seeding import generators_kept, seed_all, seed_of
-from torchft_plus.data.sources.dealt import Dealt
-from torchft_plus.data.sources.epoch_source import Reading, Split, SplitSource
-from torchft_plus.data.sources.function_source import FunctionSource
+from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.scripting.loaders.sources.dealt import Dealt
+from torchft_plus.scripting.loaders.sources.epoch_source import Reading, Split, SplitSource
+from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
 
 RANKS = 2
 WORK = Counter()

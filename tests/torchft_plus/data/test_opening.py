@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import ConstantBatch, Manager, ProcessGroupGloo, prepare
-from torchft_plus.data.randomness.seeding import generators_kept
-from torchft_plus.data.sources import opening
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.data.randomness.seeding import generators_kept
+from torchft_plus.core.data.sources import opening
+from torchft_plus.core.manager.job.services import job_of
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def test_a_loader_is_opened_again_in_a_phase_and_retried(managers, is_stream, tm
 
     def fail():
         if failures:
-            phases.append(manager._phase)
+            phases.append(manager._stepper._phase)
             raise failures.pop()
 
     def build(rank, ranks):

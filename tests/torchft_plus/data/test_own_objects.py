@@ -20,20 +20,20 @@ from data_world import FakeManager
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from torchft_plus import prepare
-from torchft_plus.data.checks.reservations import DataReservations
-from torchft_plus.data.copies.changes import ScriptChanges
-from torchft_plus.data.copies.identity import Identity
-from torchft_plus.data.copies.rank_loaders import EPOCH, Builder
-from torchft_plus.data.randomness.seeding import (
+from torchft_plus.core.data.checks.reservations import DataReservations
+from torchft_plus.core.data.copies.changes import ScriptChanges
+from torchft_plus.core.data.copies.identity import Identity
+from torchft_plus.core.data.randomness.seeding import (
     generator_states,
     generators_kept,
     restore_generators,
     seed_all,
     seed_of,
 )
-from torchft_plus.data.sources.epoch_source import Reading
-from torchft_plus.data.sources.function_source import FunctionSource
-from torchft_plus.data.sources.source import Cursors
+from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH, Builder
+from torchft_plus.scripting.loaders.sources.epoch_source import Reading
+from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
+from torchft_plus.scripting.loaders.sources.source import Cursors
 
 RANKS, EPOCHS, BATCHES = 2, 3, 50
 ROWS = range(RANKS * BATCHES)

@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from torchft_plus import prepare
-from torchft_plus.data.sources.epoch_source import Reading
-from torchft_plus.data.sources.function_source import FunctionSource
-from torchft_plus.manager.job.peers.prelude import PRELUDE, Prelude
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.manager.job.peers.prelude import PRELUDE, Prelude
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.scripting.loaders.sources.epoch_source import Reading
+from torchft_plus.scripting.loaders.sources.function_source import FunctionSource
 
 ROWS = [float(row) for row in range(8)]
 

@@ -9,7 +9,7 @@ import torch
 from data_world import Numbers
 from torch.utils.data import get_worker_info
 
-from torchft_plus.data.indexed.by_index import IndexLoader
+from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader
 
 BATCHES = [[0], [1], [2], [3]]
 OF_THE_MODULE = random.Random(0)

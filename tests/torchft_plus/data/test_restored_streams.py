@@ -11,9 +11,9 @@ from data_world import FakeManager
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from torchft_plus.core.data.checks.batch_digest import contents_of
+from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.data import CommittedStream
-from torchft_plus.data.checks.batch_digest import contents_of
-from torchft_plus.data.streams.checked_reader import CheckedReader
 
 
 def hugging_face(count=120):
@@ -133,7 +133,7 @@ def test_a_finite_run_keeps_its_number_of_epochs():
 @pytest.mark.parametrize("is_supported", [False, True])
 def test_a_lossy_state_rereads_only_the_current_epoch(monkeypatch, is_supported):
     """The state is lossy with a version of datasets whose shuffle buffer cannot be restored."""
-    monkeypatch.setattr("torchft_plus.data.streams.exact_shuffle.is_exact", lambda: is_supported)
+    monkeypatch.setattr("torchft_plus.core.data.streams.exact_shuffle.is_exact", lambda: is_supported)
     read = []
 
     def make():

@@ -18,7 +18,7 @@ from returning_group import GROUPS, Group, Script, by_torch_alone, noisy
 
 from lighthouse.common import exit_status
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.data.randomness.seeding import generators_kept
+from torchft_plus.core.data.randomness.seeding import generators_kept
 
 LOOPS = pytest.mark.parametrize("with_loader", [True, False], ids=["steps", "ConstantBatch"])
 

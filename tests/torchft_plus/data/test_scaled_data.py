@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 from data_world import FakeManager, Numbers, World
 
-from torchft_plus.data.loader import CommittedDataLoader
-from torchft_plus.data.stream import CommittedStream
-from torchft_plus.manager.training.outcome import RegistrationError
-from torchft_plus.process.scaling import STARTING_GROUPS_VARIABLE
+from torchft_plus.core.manager.training.outcome import RegistrationError
+from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
+from torchft_plus.scripting.loaders.loader import CommittedDataLoader
+from torchft_plus.scripting.loaders.stream import CommittedStream
 
 
 class ScaledWorld(World):

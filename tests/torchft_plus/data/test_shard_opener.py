@@ -11,9 +11,10 @@ import pytest
 import torch
 
 from lighthouse.common.messages import Head
-from torchft_plus.data.constant_batch import ConstantBatch
-from torchft_plus.data.sources.background_opener import BackgroundOpener
-from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.core.data.constant_batch import ConstantBatch
+from torchft_plus.core.data.sources.background_opener import BackgroundOpener
+from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.core.manager.training.shard_step import StepCalls
 
 
 def until_ready(opener: BackgroundOpener, coming: list[int], positions: dict[str, int]) -> None:
@@ -52,8 +53,11 @@ def test_a_failed_opening_is_reported_and_tried_again(caplog) -> None:
 def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
     """The slow group dies while its shard is being opened here. Opening it again would rewind a reader that is in use."""
     manager, died, calls = MagicMock(positions={}), threading.Event(), []
-    manager._loop.core.configure_mock(coming=(1,), audit_is_due=False, proof=None)
-    manager._loop.exact, manager._runtime.settings.version = None, 0
+    loop = MagicMock(exact=None)
+    loop.core.configure_mock(coming=(1,), audit_is_due=False, proof=None)
+    job = MagicMock(calls=StepCalls(loop, MagicMock()))
+    job.settings.version = 0
+    manager.__job__ = lambda: job
     outcomes = iter([StepOutcome(Head(0, 0), top_up=(1,)), StepOutcome(Head(1, 1))])
     manager.finish_step = lambda *_: died.set() or next(outcomes)
     batch = ConstantBatch(

@@ -10,9 +10,9 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from torchft_plus import DataLoopError, EpochDataLoader, UnsupportedLoopError, prepare
-from torchft_plus.data.positions.layout import Layout
-from torchft_plus.integrations.common.job import Job
-from torchft_plus.manager.settings import SettingsError
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.scripting.integrations.common.job import Job
+from torchft_plus.scripting.loaders.positions.layout import Layout
 
 
 @pytest.fixture(autouse=True)

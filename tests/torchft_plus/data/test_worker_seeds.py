@@ -4,7 +4,7 @@ import pytest
 from data_world import Numbers
 from torch.utils.data import get_worker_info
 
-from torchft_plus.data.indexed.by_index import IndexLoader
+from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader
 
 BATCHES = [[0], [1], [2], [3]]
 

@@ -12,23 +12,23 @@ import torch
 
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
-from torchft_plus.communicators.backends import backend
-from torchft_plus.communicators.nccl.variables import (
+from torchft_plus.core.communicators.backends import backend
+from torchft_plus.core.communicators.nccl.variables import (
     max_ctas,
     prepare_environment,
     queue_shortage,
     stream_priority,
     wanted_features,
 )
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
-from torchft_plus.device.interfaces import describe_network, nearest_interface
-from torchft_plus.launch.check import check
-from torchft_plus.launch.host.rank_environment import Place, common_environment, rank_environment
-from torchft_plus.manager.settings import Settings, SettingsError
-from torchft_plus.manager.start import state_settings
-from torchft_plus.manager.start.state_settings import StateSettings
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.device.environment import RCCL_DEFAULTS, TORCH_DEFAULTS, WITHOUT_REVOKE
+from torchft_plus.core.device.interfaces import describe_network, nearest_interface
+from torchft_plus.core.launch.host.rank_environment import Place, common_environment, rank_environment
+from torchft_plus.core.manager.settings import Settings, SettingsError
+from torchft_plus.core.manager.start import state_settings
+from torchft_plus.core.manager.start.state_settings import StateSettings
 from torchft_plus.state import StateRegistry, StateServer, fetch_state
+from torchft_plus.tools.runs.check import check
 
 CUDA, HIP, ROCR = (f"{name}_VISIBLE_DEVICES" for name in ("CUDA", "HIP", "ROCR"))
 _settings = partial(Settings.resolve, min_replica_size=1, lighthouse_address="127.0.0.1:1", environment={})

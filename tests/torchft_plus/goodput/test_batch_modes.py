@@ -13,16 +13,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchft_plus.cli import main
-from torchft_plus.config import RunFile
-from torchft_plus.goodput.absence import absence_of
-from torchft_plus.goodput.failures import Failure, failures_of
-from torchft_plus.goodput.rounds import Recovery
-from torchft_plus.goodput.run_batch import batch_of
-from torchft_plus.goodput.scenario import Scenario
-from torchft_plus.goodput.sharing import Sharing
-from torchft_plus.goodput.study import run_policy
-from torchft_plus.manager.core.shards import assign
-from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.manager.core.shards import assign
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.tools.goodput.absence import absence_of
+from torchft_plus.tools.goodput.failures import Failure, failures_of
+from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.run_batch import batch_of
+from torchft_plus.tools.goodput.scenario import Scenario
+from torchft_plus.tools.goodput.sharing import Sharing
+from torchft_plus.tools.goodput.study import run_policy
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 LLAMA = CONFIGS / "llama3_8b_mi300.toml"

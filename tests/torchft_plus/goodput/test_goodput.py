@@ -11,13 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.goodput.failures import Failure, failures_of
-from torchft_plus.goodput.ledger import Account
-from torchft_plus.goodput.rounds import Recovery, measure
-from torchft_plus.goodput.scenario import POLICIES, Scenario
-from torchft_plus.goodput.study import run_policy, run_study
-from torchft_plus.simulator.simulation import Simulation
-from torchft_plus.simulator.world import Settings
+from torchft_plus.tools.goodput.failures import Failure, failures_of
+from torchft_plus.tools.goodput.ledger import Account
+from torchft_plus.tools.goodput.rounds import Recovery, measure
+from torchft_plus.tools.goodput.scenario import POLICIES, Scenario
+from torchft_plus.tools.goodput.study import run_policy, run_study
+from torchft_plus.tools.simulator.simulation import Simulation
+from torchft_plus.tools.simulator.world import Settings
 
 PLAIN = Scenario(
     replicas=4,

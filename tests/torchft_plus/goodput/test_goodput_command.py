@@ -17,7 +17,7 @@ SMALL = ["--replicas", "2", "--hours", "2", "--mtbf", "20m", "--seeds", "3", "--
 
 
 def test_the_command_does_not_import_torch() -> None:
-    code = "import sys, torchft_plus.goodput.command; sys.exit('torch' in sys.modules)"
+    code = "import sys, torchft_plus.tools.goodput.command; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=60).returncode == 0
 
 

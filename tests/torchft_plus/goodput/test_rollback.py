@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from torchft_plus.goodput.failures import Failure, failures_of
-from torchft_plus.goodput.ledger import Account
-from torchft_plus.goodput.rollback import WAYS
-from torchft_plus.goodput.rounds import Recovery
-from torchft_plus.goodput.scenario import Scenario
-from torchft_plus.goodput.study import run_policy
+from torchft_plus.tools.goodput.failures import Failure, failures_of
+from torchft_plus.tools.goodput.ledger import Account
+from torchft_plus.tools.goodput.rollback import WAYS
+from torchft_plus.tools.goodput.rounds import Recovery
+from torchft_plus.tools.goodput.scenario import Scenario
+from torchft_plus.tools.goodput.study import run_policy
 
 PLAIN = Scenario(
     replicas=4,

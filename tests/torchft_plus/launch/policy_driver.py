@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.interface import (
+from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.interface import (
     Emit,
     GroupGone,
     HostUp,

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from lighthouse.common.events import EventLog
-from torchft_plus.process import own_stacks
+from torchft_plus.core.process import own_stacks
 
 REPLICA, RANK, HOW = os.environ["REPLICA_ID"], int(os.environ["RANK"]), os.environ["STUCK"]
 NAME, FOLDER = f"{REPLICA}.{RANK}", Path(os.environ["TORCHFT_PLUS_EVENTS"]).parent

@@ -13,8 +13,8 @@ from policy_driver import GRACE_MS, STOP, A, B, C, Policy, exited, gone, start, 
 from lighthouse.history.event import Event
 from lighthouse.history.output import Output
 from lighthouse.history.summary_text import summary_lines
-from torchft_plus.launch.events.event_folder import read_history
-from torchft_plus.launch.policy.interface import Emit, End, Finishing, Kill, Progressed
+from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.policy.interface import Emit, End, Finishing, Kill, Progressed
 
 LIMIT_MS = 14_400_000
 SLOW_SAVE = "time.sleep(1); Path('model').touch()"

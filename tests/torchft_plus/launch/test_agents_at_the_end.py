@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from launching import ROOT, Launched, eventually, scripted
 
-from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.core.launch.host.ports import PortPicker
 
 pytestmark = pytest.mark.slow
 Start = Callable[..., Launched]

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from lighthouse.history.event import Event, line_of
 from lighthouse.history.summary import End
-from torchft_plus.launch.events.backlog import Backlog
-from torchft_plus.launch.events.event_folder import read_history
+from torchft_plus.core.launch.events.backlog import Backlog
+from torchft_plus.core.launch.events.event_folder import read_history
 
 STEPS = 3_000
 

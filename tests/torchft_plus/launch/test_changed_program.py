@@ -37,7 +37,7 @@ for step in manager.steps(300):
         time.sleep(0.3)  # Leave time for the restart.
 manager.shutdown()
 """
-PRINT = "import json, pytest, helper; from torchft_plus.process.loaded_program import *; print(json.dumps(fingerprint()))"
+PRINT = "import json, pytest, helper; from torchft_plus.core.process.loaded_program import *; print(json.dumps(fingerprint()))"
 
 
 def python(folder, *arguments):
@@ -155,7 +155,7 @@ def test_modules_may_be_imported_while_the_fingerprint_is_taken(tmp_path):
     """Any allocation can run the collector, and with it other Python code or threads."""
     script = """
 import gc, itertools, sys
-from torchft_plus.process.loaded_program import fingerprint
+from torchft_plus.core.process.loaded_program import fingerprint
 sys.modules.update({f"early_{number}": sys for number in range(5000)})  # More than the free list of tuples.
 late = itertools.count()
 gc.callbacks.append(lambda *_: sys.modules.setdefault(f"late_{next(late)}", sys))

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from lighthouse.history.event import Event
 from lighthouse.history.faults import FAULTS
 from lighthouse.history.record import RunRecord
-from torchft_plus.config.chaos import Chaos
-from torchft_plus.launch.events.event_folder import read_history
-from torchft_plus.launch.faults.chaos import ChaosSchedule, Injection
+from torchft_plus.core.config.chaos import Chaos
+from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.faults.chaos import ChaosSchedule, Injection
 
 ROOT = Path(__file__).parents[3]
 ALL = ["replica_0", "replica_1", "replica_2"]

@@ -11,7 +11,7 @@ import forks
 import pytest
 
 from lighthouse.history.event import Event
-from torchft_plus.launch.faults.chaos_plan import RECOVERY_S, ChaosPlan, PlanOptions
+from torchft_plus.core.launch.faults.chaos_plan import RECOVERY_S, ChaosPlan, PlanOptions
 
 ROOT = Path(__file__).parents[3]
 GROUPS = ["a", "b"]

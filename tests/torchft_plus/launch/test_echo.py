@@ -4,7 +4,7 @@ import queue
 import time
 
 from lighthouse.history.event import Event
-from torchft_plus.launch.display.echo import Echo, lines_to_show
+from torchft_plus.core.launch.display.echo import Echo, lines_to_show
 
 
 def test_progress_bars_and_control_characters_are_left_out():

@@ -16,9 +16,9 @@ from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.common.spool import flush_all
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
-from torchft_plus.launch.events import event_follower
-from torchft_plus.launch.events.event_follower import EventFollower
-from torchft_plus.launch.events.line_buffer import MOST_LINE_BYTES, LineBuffer
+from torchft_plus.core.launch.events import event_follower
+from torchft_plus.core.launch.events.event_follower import EventFollower
+from torchft_plus.core.launch.events.line_buffer import MOST_LINE_BYTES, LineBuffer
 
 
 @pytest.fixture(autouse=True)

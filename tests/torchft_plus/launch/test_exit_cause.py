@@ -8,7 +8,7 @@ import pytest
 from launching import launch, scripted
 
 from lighthouse.history.event import Event
-from torchft_plus.launch.cluster.exit_cause import cause_of, explaining_lines
+from torchft_plus.core.launch.cluster.exit_cause import cause_of, explaining_lines
 
 NOISE = "import atexit, sys; atexit.register(print, 'noise\\n' * {}, file=sys.stderr)\n"
 FAILED_CHILD = "subprocess.CalledProcessError: Command '['train']' returned non-zero exit status 1."

@@ -3,7 +3,7 @@
 import json
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE, EventLog
-from torchft_plus.process import succession
+from torchft_plus.core.process import succession
 
 
 def test_a_save_after_the_handover_reaches_the_log_of_the_group(tmp_path, monkeypatch):

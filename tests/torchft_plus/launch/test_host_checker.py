@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from launching import eventually
 
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.launch.check import check
-from torchft_plus.launch.host.checker import Checker
-from torchft_plus.launch.run_paths import for_host
-from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.launch.host.checker import Checker
+from torchft_plus.core.launch.run_paths import for_host
+from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.tools.runs.check import check
 
 
 @pytest.mark.parametrize(

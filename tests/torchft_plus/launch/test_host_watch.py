@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from lighthouse.history.progress import RunProgress
-from torchft_plus.config import RunFile
-from torchft_plus.launch.cluster.fleet import Arrival, Loss
-from torchft_plus.launch.cluster.host_watch import HostWatch
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.cluster.fleet import Arrival, Loss
+from torchft_plus.core.launch.cluster.host_watch import HostWatch
 
 
 @pytest.mark.parametrize("has_disconnected", [False, True])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from torchft_plus.launch.backends.kubernetes_pods import HostPods
+from torchft_plus.core.launch.backends.kubernetes_pods import HostPods
 
 HOST = "host-0-0"
 RUNNING = {"phase": "Running", "containerStatuses": [{"name": "agent", "state": {"running": {}}}]}

@@ -8,7 +8,7 @@ import yaml
 from lighthouse.common.events import EventLog
 from lighthouse.common.web_api import ApiError
 from torchft_plus.cli import main
-from torchft_plus.launch.backends import kubernetes
+from torchft_plus.core.launch.backends import kubernetes
 
 
 @pytest.mark.parametrize(

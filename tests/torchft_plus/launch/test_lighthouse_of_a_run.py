@@ -20,8 +20,8 @@ from lighthouse.history.event import Event
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
 from lighthouse.server.scale_orders import ScaleOrders
-from torchft_plus.launch.host.ports import PortPicker, ephemeral_start
-from torchft_plus.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
+from torchft_plus.core.launch.host.ports import PortPicker, ephemeral_start
+from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ def test_a_scale_order_arrives_once_although_a_reply_is_lost(monkeypatch: pytest
         return taken
 
     left = asyncio.run(replies())
-    module = "torchft_plus.launch.own_lighthouse.lighthouse_reporter"
+    module = "torchft_plus.core.launch.own_lighthouse.lighthouse_reporter"
     monkeypatch.setattr(f"{module}._POLL_S", 0.01)
     monkeypatch.setattr(f"{module}.exchange_events", lambda *_, **__: left.pop() if left else [])
     reporter = LighthouseReporter(lambda: "unused", "job")

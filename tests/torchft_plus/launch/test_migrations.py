@@ -12,8 +12,8 @@ import pytest
 from launching import ROOT, eventually, launch
 from policy_driver import IDS, LIMITS, STOP, A, B, C, Policy, exited, gone, hosts_of, start
 
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.interface import (
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.interface import (
     DrainWanted,
     Emit,
     GiveOrder,
@@ -157,7 +157,7 @@ def test_every_step_has_all_groups_and_the_result_is_unchanged(tmp_path: Path, d
 
     table = f"""
         ranks_per_replica = {ranks}
-        preload = ["torchft_plus.preload"]
+        preload = ["torchft_plus.scripting.preload"]
         gpus_per_rank = 1
         spare_hosts = 2
         notice_command = ["sh", "-c", "cat notice.$TORCHFT_PLUS_HOST"]

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from lighthouse.history.run import RunHistory
-from torchft_plus.launch.job_end import JobEnd
-from torchft_plus.launch.policy.groups import Phase
+from torchft_plus.core.launch.job_end import JobEnd
+from torchft_plus.core.launch.policy.groups import Phase
 
 
 @pytest.mark.parametrize(("other", "is_needed"), [(Phase.RUNNING, True), (Phase.FINISHED, False)])

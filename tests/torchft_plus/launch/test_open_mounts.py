@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.launch.run import make_folder, make_security
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.tools.runs.run import make_folder, make_security
 
 
 def test_the_folder_is_accepted_but_gets_no_token(tmp_path, monkeypatch):

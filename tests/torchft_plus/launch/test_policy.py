@@ -25,10 +25,10 @@ from policy_driver import (
     terminated,
 )
 
-from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.groups import ENDED, Phase
-from torchft_plus.launch.policy.interface import (
+from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.groups import ENDED, Phase
+from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
     Busy,
     End,

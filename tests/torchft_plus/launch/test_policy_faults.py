@@ -8,10 +8,10 @@ import pytest
 from policy_driver import A, B, Policy, gone
 
 from lighthouse.history.pulse import Pulse
-from torchft_plus.launch.policy.faults import StartFault, StepFault, fault_of_exit
-from torchft_plus.launch.policy.groups import Phase
-from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Vitals
-from torchft_plus.launch.policy.interface import HostLost, HostUp, Hung, Notice, Progressed, RankExited
+from torchft_plus.core.launch.policy.faults import StartFault, StepFault, fault_of_exit
+from torchft_plus.core.launch.policy.groups import Phase
+from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, Vitals
+from torchft_plus.core.launch.policy.interface import HostLost, HostUp, Hung, Notice, Progressed, RankExited
 
 BUG = StepFault(12, "KeyError")
 TRAINS = Pulse(held_step=12, reached_step=12)

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from policy_driver import LIMITS, STOP, A, B, C, Policy, exited, given_up, gone, start
 
-from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.interface import (
+from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.interface import (
     Drained,
     Emit,
     HostLost,

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from policy_driver import IDS, LIMITS, STOP, A, B, C, Policy, exited, given_up, gone, start, terminated
 
-from torchft_plus.launch.policy.budgets import Budget, Host, HostState, SpareHosts, doubled
-from torchft_plus.launch.policy.interface import (
+from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, SpareHosts, doubled
+from torchft_plus.core.launch.policy.interface import (
     Emit,
     End,
     Kill,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from policy_driver import GRACE_MS, STOP, A, B, Policy, exited, given_up, gone, start, terminated
 
-from torchft_plus.launch.policy.interface import Kill, Progressed, RankExited, ReplaceRank, Say, Unwound
+from torchft_plus.core.launch.policy.interface import Kill, Progressed, RankExited, ReplaceRank, Say, Unwound
 
 
 def policy_of(**options: object) -> Policy:

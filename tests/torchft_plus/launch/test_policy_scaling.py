@@ -11,11 +11,11 @@ from policy_driver import GRACE_MS, LIMITS, STOP, exited, gone, terminated
 
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
-from torchft_plus.config.restarts import RestartOptions
-from torchft_plus.launch.policy.budgets import HostState
-from torchft_plus.launch.policy.core import RestartPolicy
-from torchft_plus.launch.policy.groups import ACTIVE, ENDED, Phase
-from torchft_plus.launch.policy.interface import (
+from torchft_plus.core.config.restarts import RestartOptions
+from torchft_plus.core.launch.policy.budgets import HostState
+from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.core.launch.policy.groups import ACTIVE, ENDED, Phase
+from torchft_plus.core.launch.policy.interface import (
     BlockHosts,
     Drained,
     Emit,
@@ -33,7 +33,7 @@ from torchft_plus.launch.policy.interface import (
     Start,
     Terminate,
 )
-from torchft_plus.launch.watch.slow_watch import find_slow
+from torchft_plus.core.launch.watch.slow_watch import find_slow
 
 
 class Run(RestartPolicy):
@@ -281,7 +281,7 @@ def test_find_slow_names_slow_groups_and_whether_the_others_are_faster_without_t
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_successor_scales_as_its_predecessor_would(seed, monkeypatch):
-    monkeypatch.setattr("torchft_plus.launch.policy.core.KILL_DEADLINE_MS", 1)
+    monkeypatch.setattr("torchft_plus.core.launch.policy.core.KILL_DEADLINE_MS", 1)
     draw = random.Random(seed)
     run = Run("12345", on_slow="evict", failure_window_s=5, host_wait_s=1e6, max_restarts=50, grows=seed % 2)
     for _ in range(80):

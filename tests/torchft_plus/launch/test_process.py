@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from lighthouse.common.spool import flush_all
-from torchft_plus.launch.host.ports import PortPicker, ephemeral_start
-from torchft_plus.launch.host.process import ChildProcess, parse_exiting
+from torchft_plus.core.launch.host.ports import PortPicker, ephemeral_start
+from torchft_plus.core.launch.host.process import ChildProcess, parse_exiting
 
 
 def wait_gone(child: ChildProcess) -> None:

@@ -7,12 +7,12 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from torchft_plus.commands.updating import refused_keys
-from torchft_plus.config import RunFile
-from torchft_plus.config.run_file import NO_FILE
-from torchft_plus.launch.policy.crashes import Crash, Crashes, is_crash
-from torchft_plus.launch.policy.interface import Prepare, Renew
-from torchft_plus.launch.policy.rollout import GroupState, Report, Rollout
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.launch.policy.crashes import Crash, Crashes, is_crash
+from torchft_plus.core.launch.policy.interface import Prepare, Renew
+from torchft_plus.core.launch.policy.rollout import GroupState, Report, Rollout
+from torchft_plus.tools.commands.updating import refused_keys
 
 
 class Run:

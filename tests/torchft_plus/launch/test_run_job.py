@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from torchft_plus import ConfigError, run_job
-from torchft_plus.launch.host.ports import PortPicker
+from torchft_plus.core.launch.host.ports import PortPicker
 
 
 @pytest.fixture(autouse=True)

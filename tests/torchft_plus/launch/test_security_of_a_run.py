@@ -14,7 +14,7 @@ from run_security import OTHER_TOKEN, TOKEN, make_security, make_tls
 from lighthouse.calls import LighthouseRefused, fetch_status
 from lighthouse.common.security import Security
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.config import ConfigError, RunFile
+from torchft_plus.core.config import ConfigError, RunFile
 
 
 @pytest.mark.slow

@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 from launching import eventually
 
-from torchft_plus.launch.cluster.shelter_sweeper import ShelterSweeper
-from torchft_plus.launch.host.start_shelter import StartShelter
-from torchft_plus.process.shelter import FOLDER, Shelter
+from torchft_plus.core.launch.cluster.shelter_sweeper import ShelterSweeper
+from torchft_plus.core.launch.host.start_shelter import StartShelter
+from torchft_plus.core.process.shelter import FOLDER, Shelter
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def test_links_remain_until_what_the_lost_script_has_cleared_is_back(tmp_path, s
 
 @pytest.mark.parametrize(("offered", "used"), [("run", "run"), ("not mounted", "pod")])
 def test_a_pod_uses_the_launchers_folder_if_it_sees_that(tmp_path, saved, monkeypatch, offered, used):
-    monkeypatch.setattr("torchft_plus.launch.host.start_shelter.SHELTER", mock.Mock(s=100))
+    monkeypatch.setattr("torchft_plus.core.launch.host.start_shelter.SHELTER", mock.Mock(s=100))
     own = StartShelter(Shelter(tmp_path / "pod" / FOLDER), mock.Mock())
     own.share(tmp_path / offered)
     eventually(lambda: own.settle() and own.prepare("start"))

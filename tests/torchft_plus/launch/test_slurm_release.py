@@ -5,8 +5,8 @@ from functools import partial
 from types import SimpleNamespace
 
 from lighthouse.common.deadlines import launcher as deadlines
-from torchft_plus.launch.backends.slurm import SlurmBackend
-from torchft_plus.launch.backends.slurm_growth import ExtraNodes
+from torchft_plus.core.launch.backends.slurm import SlurmBackend
+from torchft_plus.core.launch.backends.slurm_growth import ExtraNodes
 
 
 def test_a_silent_scancel_does_not_hold_the_exit(tmp_path, monkeypatch, caplog):

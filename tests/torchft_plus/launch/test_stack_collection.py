@@ -17,9 +17,9 @@ from launching import Launched, eventually, launch
 from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
 from lighthouse.history.stacks import RankName
-from torchft_plus.launch.host import stack_reader
-from torchft_plus.launch.host.process import ChildProcess
-from torchft_plus.process import own_stacks
+from torchft_plus.core.launch.host import stack_reader
+from torchft_plus.core.launch.host.process import ChildProcess
+from torchft_plus.core.process import own_stacks
 
 TRAINER = Path(__file__).with_name("stuck_trainer.py")
 Start = Callable[..., Launched]
@@ -121,7 +121,7 @@ def test_without_py_spy_a_stopped_rank_is_named_and_a_foreign_process_is_not_rea
     reader = stack_reader.StackReader(log)
     reader.open()
     environment = {"PYTHONPATH": str(launching.ROOT), own_stacks.VARIABLE: reader.address}
-    code = "import os, time, torchft_plus.process.own_stacks as s; s.serve('a', 0); print(1); time.sleep(60)"
+    code = "import os, time, torchft_plus.core.process.own_stacks as s; s.serve('a', 0); print(1); time.sleep(60)"
     command = [sys.executable, "-u", "-c", code]
     child = ChildProcess(command, environment, tmp_path / "rank.log")
     eventually(lambda: child.last_lines() == ["1"])

@@ -11,8 +11,8 @@ from lighthouse.common import wire
 from lighthouse.history.event import Event
 from lighthouse.history.stack_text import describe, event_fields, finding_of, stack_lines
 from lighthouse.history.stacks import HOLDS_GIL, RUNNING, Frame, RankName, Stack, by_suspicion, stacks_in
-from torchft_plus.launch.watch.stack_triggers import StackTriggers
-from torchft_plus.process.own_stacks import stack_from
+from torchft_plus.core.launch.watch.stack_triggers import StackTriggers
+from torchft_plus.core.process.own_stacks import stack_from
 
 SITE = "/env/lib/python3.11/site-packages"
 HOMES = {"torchft_plus": "/src/torchft_plus/torchft_plus", "python": "/env/lib/python3.11"}

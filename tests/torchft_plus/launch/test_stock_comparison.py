@@ -14,13 +14,13 @@ from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
-from torchft_plus.commands.run_arguments import read_run_arguments
-from torchft_plus.commands.verifying import COMMANDS, _parser
-from torchft_plus.launch.compared.notice import ComparisonNotice
-from torchft_plus.launch.compared.results import Finding, Results
-from torchft_plus.launch.run import load_for_launch
-from torchft_plus.launch.run_paths import for_launcher
-from torchft_plus.verify.verdict import Outcome
+from torchft_plus.core.launch.compared.notice import ComparisonNotice
+from torchft_plus.core.launch.compared.results import Finding, Results
+from torchft_plus.core.launch.run_paths import for_launcher
+from torchft_plus.tools.commands.run_arguments import read_run_arguments
+from torchft_plus.tools.commands.verifying import COMMANDS, _parser
+from torchft_plus.tools.runs.run import load_for_launch
+from torchft_plus.tools.verify.verdict import Outcome
 
 ROOT = Path(__file__).parents[3]
 PORTED = ("--replicas=2", "--", "python", "train.py", "--config=args.json")

@@ -8,7 +8,7 @@ from signal import SIGHUP, SIGINT, SIGTERM, SIGUSR1
 import pytest
 from launching import Launched, eventually, launch
 
-from torchft_plus.launch.stop_signals import StopSignals
+from torchft_plus.core.launch.stop_signals import StopSignals
 
 
 @pytest.mark.parametrize(

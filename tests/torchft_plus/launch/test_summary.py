@@ -12,7 +12,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.record import RunRecord
 from lighthouse.history.summary import Summary, summarise
 from lighthouse.history.summary_text import summary_lines
-from torchft_plus.launch.policy.interface import End
+from torchft_plus.core.launch.policy.interface import End
 
 
 def event(source: str, time: float, kind: str, **fields: Any) -> Event:

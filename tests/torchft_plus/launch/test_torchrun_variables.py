@@ -10,10 +10,10 @@ import pytest
 import torch.distributed as dist
 from ports import free_port
 
-from torchft_plus.config import RunFile
-from torchft_plus.launch.host.rank_environment import Place, rank_environment
-from torchft_plus.manager.agent.leader import _must_unwind
-from torchft_plus.process.launch_id import new_incarnation
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.host.rank_environment import Place, rank_environment
+from torchft_plus.core.manager.agent.leader import _must_unwind
+from torchft_plus.core.process.launch_id import new_incarnation
 
 OWN_VALUES = {"TORCHELASTIC_RUN_ID", "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_ERROR_FILE"}
 """These describe torchrun's own agent."""

@@ -3,7 +3,7 @@
 import pytest
 
 from lighthouse.common.command_line import BadUse, Parser
-from torchft_plus.commands.updating import COMMANDS
+from torchft_plus.tools.commands.updating import COMMANDS
 
 
 @pytest.mark.parametrize("own", ["run --timeout_s 5", "--timeout-s=5 run"])

@@ -12,9 +12,9 @@ import pytest
 from launching import eventually
 
 from torchft_plus.cli import main
-from torchft_plus.manager.job.saves.storage import open_storage
-from torchft_plus.manager.settings import SettingsError
-from torchft_plus.process.verify_orders import VARIABLE
+from torchft_plus.core.manager.job.saves.storage import open_storage
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.core.process.verify_orders import VARIABLE
 
 SCRIPT = Path(__file__).with_name("verified_script.py")
 ROOT = Path(__file__).parents[3]

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.config.run_file import NO_FILE
-from torchft_plus.launch.host.rank_environment import common_environment, with_own_python
-from torchft_plus.launch.updates import project_files, versions
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.launch.host.rank_environment import common_environment, with_own_python
+from torchft_plus.core.launch.updates import project_files, versions
 
 MAIN = """\
 import importlib.util, inspect, multiprocessing, os, pickle, subprocess, sys, tomllib

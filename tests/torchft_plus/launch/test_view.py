@@ -13,9 +13,9 @@ from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import End
-from torchft_plus.launch.display.view import View, message_of
-from torchft_plus.launch.run import _conclude
-from torchft_plus.launch.supervisor import RunResult
+from torchft_plus.core.launch.display.view import View, message_of
+from torchft_plus.core.launch.supervisor import RunResult
+from torchft_plus.tools.runs.run import _conclude
 
 
 def event(source: str, kind: str, **fields: Any) -> Event:

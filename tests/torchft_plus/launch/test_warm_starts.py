@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from launching import ROOT, eventually
 
-from torchft_plus.launch.host import prctl
-from torchft_plus.launch.host.process import ChildProcess
-from torchft_plus.launch.host.warm_starts import WarmStarts
-from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.launch.host import prctl
+from torchft_plus.core.launch.host.process import ChildProcess
+from torchft_plus.core.launch.host.warm_starts import WarmStarts
+from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
 
 PROGRAM = """
 import json, os, sys
@@ -23,7 +23,7 @@ import first
 import middle, last, mine
 if os.path.exists("fail") and loaded:
     sys.exit(1)
-from torchft_plus.process import imported
+from torchft_plus.core.process import imported
 imported.report()
 print(json.dumps([loaded, getattr(middle, "seen", None)]))
 """

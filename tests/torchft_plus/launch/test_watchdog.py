@@ -19,13 +19,13 @@ from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.history.event import Event
 from lighthouse.history.pulse import Pulse
-from torchft_plus.config import RunFile
-from torchft_plus.launch.clock import LoopClock
-from torchft_plus.launch.host import activity
-from torchft_plus.launch.own_lighthouse import lighthouse_probe
-from torchft_plus.launch.policy.hangs import HangClocks, HangLimits, Vitals
-from torchft_plus.launch.policy.interface import Emit, Hung, Kill
-from torchft_plus.launch.watch.watchdog import MOVED_BYTES, hang_limits
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.clock import LoopClock
+from torchft_plus.core.launch.host import activity
+from torchft_plus.core.launch.own_lighthouse import lighthouse_probe
+from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, Vitals
+from torchft_plus.core.launch.policy.interface import Emit, Hung, Kill
+from torchft_plus.core.launch.watch.watchdog import MOVED_BYTES, hang_limits
 
 LIMITS = HangLimits(evicted_ms=60_000, hang_ms=3_600_000, busy_ms=1_800_000)
 HEALTHY = Vitals(0, holds_state=True)

@@ -16,14 +16,14 @@ from summaries import texts_of
 from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.launch.check import check
-from torchft_plus.launch.events.event_folder import read_history
-from torchft_plus.launch.handover import check_adoptable
-from torchft_plus.launch.host.worker_environment import worker_process
-from torchft_plus.launch.run_paths import for_host
-from torchft_plus.launch.workers import Workers
-from torchft_plus.pb import host_pb2 as pb
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.handover import check_adoptable
+from torchft_plus.core.launch.host.worker_environment import worker_process
+from torchft_plus.core.launch.run_paths import for_host
+from torchft_plus.core.launch.workers import Workers
+from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.tools.runs.check import check
 
 TOKEN = "a-token-for-tests-0123456789"
 POOL = '[[launch.workers]]\nname = "a"\ncommand = ["python", "-c", "pass"]\n'

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from launching import ROOT, eventually, launch
 
-from torchft_plus.config import RunFile
-from torchft_plus.launch.host import prctl, zygote_keeper
-from torchft_plus.launch.host.process import ChildProcess
-from torchft_plus.launch.host.rank_environment import Place, common_environment, rank_environment
-from torchft_plus.launch.host.zygote import python_arguments
-from torchft_plus.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.host import prctl, zygote_keeper
+from torchft_plus.core.launch.host.process import ChildProcess
+from torchft_plus.core.launch.host.rank_environment import Place, common_environment, rank_environment
+from torchft_plus.core.launch.host.zygote import python_arguments
+from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
 
 LOOK = """
 import atexit, json, multiprocessing, os, signal, sys

@@ -7,9 +7,8 @@ from dataclasses import replace
 import pytest
 
 from lighthouse.common.formats import FormatError
-from torchft_plus.commands import chain
-from torchft_plus.manager.job.autosaves import record as records
-from torchft_plus.manager.job.autosaves.evidence import (
+from torchft_plus.scripting.autosave import record as records
+from torchft_plus.scripting.autosave.evidence import (
     Answer,
     Finding,
     Result,
@@ -19,8 +18,9 @@ from torchft_plus.manager.job.autosaves.evidence import (
     compare_starts,
     compare_with_loaded,
 )
-from torchft_plus.manager.job.autosaves.identity import changes_between, identity_of
-from torchft_plus.manager.job.saves.folder import RankFolder
+from torchft_plus.scripting.autosave.identity import changes_between, identity_of
+from torchft_plus.scripting.checkpoints.folder import RankFolder
+from torchft_plus.tools.commands import chain
 
 COMMAND = ["/a/train.py", "--hub_token", "secret", "--clip=3"]
 

@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from torchft_plus.manager.job.peers.board import BoardLink
-from torchft_plus.manager.settings import Settings
+from torchft_plus.core.manager.job.peers.board import BoardLink
+from torchft_plus.core.manager.settings import Settings
 
 SERVE = """
 from lighthouse.server.threaded import LighthouseServer

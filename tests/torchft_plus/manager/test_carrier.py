@@ -11,13 +11,13 @@ from unittest import mock
 import pytest
 import torch
 
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.manager.agent.mailbox import Mailbox
-from torchft_plus.manager.agent.system import System
-from torchft_plus.manager.settings import SettingsError
-from torchft_plus.manager.start import state_settings
-from torchft_plus.manager.training.carrier import Carrier
-from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.manager.agent.mailbox import Mailbox
+from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.core.manager.start import state_settings
+from torchft_plus.core.manager.training.carrier import Carrier
+from torchft_plus.core.pb import peer_pb2 as pb
 
 
 def make_carrier():

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, prepare
-from torchft_plus.manager.job.exits.evaluation import evaluations_of
-from torchft_plus.manager.job.group.rendezvous import Rendezvous
+from torchft_plus.core.manager.job.exits.exits import evaluations_of
+from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 
 
 @pytest.mark.parametrize("swaps_weights", [False, True])

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchft_plus.manager.agent.transport import FrameConnection
+from torchft_plus.core.manager.agent.transport import FrameConnection
 
 
 @pytest.fixture

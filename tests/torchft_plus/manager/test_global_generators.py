@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from torchft_plus.manager.training.generators import GlobalGenerators
+from torchft_plus.core.manager.training.generators import GlobalGenerators
 
 
 def draw() -> None:

@@ -13,7 +13,7 @@ from torch import nn
 import torchft_plus as ft
 from lighthouse.common import exit_status
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.reduce.finite import examine, norm_of
+from torchft_plus.core.reduce.finite import examine, norm_of
 
 GROUPS, STEPS, BAD = 3, 15, 12
 ROWS = torch.randn(STEPS, GROUPS, 16, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

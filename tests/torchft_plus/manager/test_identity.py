@@ -5,9 +5,9 @@ import sys
 import pytest
 
 from lighthouse.core.kinship import COMMAND, OPTIMIZER, RATE, SEED, differences, signs_of_another_run
-from torchft_plus.manager.settings import Settings
-from torchft_plus.manager.start.identity import describe
-from torchft_plus.process.launch_id import launch_id, new_incarnation
+from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.manager.start.identity import describe
+from torchft_plus.core.process.launch_id import launch_id, new_incarnation
 
 
 @pytest.mark.parametrize(

@@ -19,14 +19,14 @@ from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
-from torchft_plus.manager.job.member import Member
-from torchft_plus.manager.job.peers import meetings
-from torchft_plus.manager.job.peers.role import Role
-from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
-from torchft_plus.manager.job.resuming.named_start import _checksums
-from torchft_plus.manager.job.saves.storage_errors import is_storage_error
-from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.core.manager.job.member import Member
+from torchft_plus.core.manager.job.peers import meetings
+from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.core.manager.job.resuming.named_start import _checksums
+from torchft_plus.core.manager.job.saves.storage_errors import is_storage_error
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import ManagerError
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 SECURITY = Security(token="0123456789abcdef" * 4)

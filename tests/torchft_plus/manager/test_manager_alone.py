@@ -10,7 +10,7 @@ from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.core.manager.training.outcome import ManagerError
 
 
 def model_of(seed: int = 0) -> nn.Module:

@@ -16,12 +16,12 @@ import torch
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Head
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.manager.settings import SharedTimeouts
-from torchft_plus.manager.training import fetcher
+from torchft_plus.core.manager.settings import SharedTimeouts
+from torchft_plus.core.manager.training import fetcher
+from torchft_plus.core.state.errors import StalledError
+from torchft_plus.core.state.joiner.fetch import FetchReport
+from torchft_plus.core.state.transport.pieces import HttpChannel
 from torchft_plus.state import StateError, StateRegistry, StateServer
-from torchft_plus.state.errors import StalledError
-from torchft_plus.state.joiner.fetch import FetchReport
-from torchft_plus.state.transport.pieces import HttpChannel
 
 
 class _Fetches:

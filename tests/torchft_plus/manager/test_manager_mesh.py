@@ -16,12 +16,12 @@ from lighthouse.common.addresses import parse_address
 from lighthouse.common.messages import Head, Member, Process, Quorum
 from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
-from torchft_plus.manager.agent.transport import MAX_FRAME_BYTES, FrameConnection
-from torchft_plus.manager.core.relay import Relay
-from torchft_plus.manager.core.topology import Topology
-from torchft_plus.manager.settings import SharedTimeouts
-from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
+from torchft_plus.core.manager.agent.transport import MAX_FRAME_BYTES, FrameConnection
+from torchft_plus.core.manager.core.relay import Relay
+from torchft_plus.core.manager.core.topology import Topology
+from torchft_plus.core.manager.settings import SharedTimeouts
+from torchft_plus.core.pb import peer_pb2 as pb
 
 JOB = "job"
 SILENCE_MS = 7_000

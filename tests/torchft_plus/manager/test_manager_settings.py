@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from lighthouse.common.deadlines import ranks as deadlines
-from torchft_plus.config.options import Options, variable_of
-from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.core.config.options import Options, variable_of
+from torchft_plus.core.manager.settings import Settings, SettingsError
 
 LOCAL = {"TORCHFT_LIGHTHOUSE": "http://127.0.0.1:29510"}
 

@@ -18,8 +18,8 @@ from torch.distributed import ReduceOp
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.failure_detector import FailureDetector
 from torchft_plus import ManagedProcessGroup, Manager
-from torchft_plus.torchft_api.coordination import LighthouseServer
-from torchft_plus.torchft_api.process_group import FakeProcessGroupWrapper, ProcessGroupGloo
+from torchft_plus.scripting.torchft_api.coordination import LighthouseServer
+from torchft_plus.scripting.torchft_api.process_group import FakeProcessGroupWrapper, ProcessGroupGloo
 
 SUM = ReduceOp.SUM
 

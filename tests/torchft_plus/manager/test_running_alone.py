@@ -12,7 +12,7 @@ import pytest
 import torch
 from ports import free_port
 
-from torchft_plus.manager.settings import Settings, SettingsError
+from torchft_plus.core.manager.settings import Settings, SettingsError
 
 SCRIPT = Path(__file__).with_name("alone_script.py")
 ENVIRONMENT = os.environ | {

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchft_plus.manager.job.saves import backlog
+from torchft_plus.core.manager.job.saves import backlog
 
 
 @pytest.mark.parametrize(

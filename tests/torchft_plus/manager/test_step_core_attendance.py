@@ -9,10 +9,10 @@ from test_step_core_leaving import ME, core_in, quorum, requests
 from test_step_core_shown import block, core_of, posted, told, yes
 
 from lighthouse.common.messages import AWAY, BUSY, Progress
-from torchft_plus.manager.core.control_blocks import MAX_BASES, plan_fetches, summarise
-from torchft_plus.manager.core.effects import Exit
-from torchft_plus.manager.core.step_core import StepCore
-from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.core.manager.core.control_blocks import MAX_BASES, plan_fetches, summarise
+from torchft_plus.core.manager.core.effects import Exit
+from torchft_plus.core.manager.core.step_core import StepCore
+from torchft_plus.core.pb import peer_pb2 as pb
 
 
 def test_a_busy_group_stays_for_the_grace_time_and_is_back_when_it_is_ready() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from step_driver import TIMEOUTS, Driver
 
 from lighthouse.common.messages import BUSY, Progress
-from torchft_plus.manager.core.attempt import sample_interval_ms
-from torchft_plus.pb import peer_pb2 as pb
+from torchft_plus.core.manager.core.attempt import sample_interval_ms
+from torchft_plus.core.pb import peer_pb2 as pb
 
 COMPUTING = Progress(3, "compute", 1)
 

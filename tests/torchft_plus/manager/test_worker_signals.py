@@ -10,7 +10,7 @@ import time
 import pytest
 from torch.utils.data import DataLoader
 
-from torchft_plus.process import worker_signals
+from torchft_plus.core.process import worker_signals
 
 
 class Signalled:

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch._C._distributed_c10d import HashStore
 
-from torchft_plus.communicators.base import CommunicatorSpec
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.operation import PostedOperation, ended
+from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.operation import PostedOperation, ended
 
 
 class HeldCommunicator:

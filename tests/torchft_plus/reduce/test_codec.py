@@ -5,8 +5,8 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.reduce import codec as codecs
-from torchft_plus.reduce.codec import BLOCK, NAMES, Codec, codec
+from torchft_plus.core.reduce import codec as codecs
+from torchft_plus.core.reduce.codec import BLOCK, NAMES, Codec, codec
 
 
 def _there_and_back(one: Codec, values: torch.Tensor) -> torch.Tensor:

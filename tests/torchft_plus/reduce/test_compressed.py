@@ -18,12 +18,12 @@ from torch import nn
 from torch._C._distributed_c10d import HashStore
 from torch.distributed import ReduceOp
 
-from torchft_plus.communicators.base import Communicator, CommunicatorSpec
-from torchft_plus.communicators.gloo import GlooBackend
-from torchft_plus.reduce.codec import NAMES, Int8Codec, codec
-from torchft_plus.reduce.compressed import CompressedReduction, Parts
-from torchft_plus.reduce.recorded import RecordedOperations
-from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
+from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.reduce.codec import NAMES, Int8Codec, codec
+from torchft_plus.core.reduce.compressed import CompressedReduction, Parts
+from torchft_plus.core.reduce.recorded import RecordedOperations
+from torchft_plus.core.reduce.reducer import GradientReducer
 
 BOUNDS = {"bf16": 2.0**-7, "int8": 1 / 100, "fp8": 2.0**-3}
 """Error of a sum of two or more, relative to the largest magnitudes."""

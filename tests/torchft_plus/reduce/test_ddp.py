@@ -12,15 +12,15 @@ from reduction_cases import data
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from torchft_plus.communicators.base import Communicator
-from torchft_plus.config.options import Options
-from torchft_plus.manager.manager import Manager
-from torchft_plus.reduce.backward import BackwardWatch
-from torchft_plus.reduce.reduction import Reduction
-from torchft_plus.script.holdings import Declarations
-from torchft_plus.script.training_loop import WrappedModel
-from torchft_plus.state.model.registry import StateRegistry
-from torchft_plus.torchft_api.ddp import DistributedDataParallel
+from torchft_plus.core.communicators.base import Communicator
+from torchft_plus.core.config.options import Options
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.reduce.backward import BackwardWatch
+from torchft_plus.core.reduce.reduction import Reduction
+from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.scripting.torchft_api.ddp import DistributedDataParallel
+from torchft_plus.scripting.watch.holdings import Declarations
+from torchft_plus.scripting.watch.training_loop import WrappedModel
 
 
 class PlainManager:

@@ -10,9 +10,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import torchft_plus as ft
-from torchft_plus.reduce.codec import codec
-from torchft_plus.reduce.model_buffers import persistent_buffers
-from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.core.reduce.codec import codec
+from torchft_plus.core.reduce.model_buffers import persistent_buffers
+from torchft_plus.core.reduce.reducer import GradientReducer
 
 WEIGHTS = [3.0, 0.1, 7.0, 1000.0, 2.5]
 DTYPES = [torch.float32, torch.bfloat16, torch.float64, torch.float32, torch.float32, torch.float32]

@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.reduce import fixed_point
+from torchft_plus.core.reduce import fixed_point
 
 CPU = torch.device("cpu")
 KEPT_BITS = {torch.float32: 36, torch.float64: 72}

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.reduce.layout import TensorSpec, plan
+from torchft_plus.core.reduce.layout import TensorSpec, plan
 
 _shapes = st.lists(st.integers(0, 40), min_size=0, max_size=3).map(tuple)
 _entries = st.lists(

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from torchft_plus.reduce.outputs import MAX_DEPTH, graph_tensors
+from torchft_plus.scripting.torchft_api.outputs import MAX_DEPTH, graph_tensors
 
 Pair = namedtuple("Pair", "a b")
 

@@ -13,9 +13,9 @@ from rank_processes import Rank, run_ranks, wait_ended
 from torch import nn
 from torch.distributed import ReduceOp
 
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.reduce.recorded import RecordedOperations
-from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.reduce.recorded import RecordedOperations
+from torchft_plus.core.reduce.reducer import GradientReducer
 
 SUM, AVG, MAX, MIN, PRODUCT = ReduceOp.SUM, ReduceOp.AVG, ReduceOp.MAX, ReduceOp.MIN, ReduceOp.PRODUCT
 BAND, BOR, BXOR = ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR

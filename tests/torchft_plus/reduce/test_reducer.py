@@ -15,11 +15,11 @@ from torch import nn
 from torch._C._distributed_c10d import HashStore
 
 import torchft_plus
-from torchft_plus.communicators.base import Communicator, CommunicatorSpec
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.gloo import GlooBackend
-from torchft_plus.reduce.model_buffers import persistent_buffers
-from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.reduce.model_buffers import persistent_buffers
+from torchft_plus.core.reduce.reducer import GradientReducer
 
 
 def _sum(communicator: Communicator, tensor: torch.Tensor) -> torch.Tensor:

@@ -18,12 +18,12 @@ from rank_processes import Rank, run_ranks, wait_ended
 from torch.distributed import ReduceOp
 from torch.nn import Module, Parameter
 
-from torchft_plus.communicators.operation import PostedOperation
-from torchft_plus.reduce.codec import codec
-from torchft_plus.reduce.model_buffers import persistent_buffers
-from torchft_plus.reduce.recorded import RecordedOperations
-from torchft_plus.reduce.reducer import GradientReducer
-from torchft_plus.reduce.scale import (
+from torchft_plus.core.communicators.operation import PostedOperation
+from torchft_plus.core.reduce.codec import codec
+from torchft_plus.core.reduce.model_buffers import persistent_buffers
+from torchft_plus.core.reduce.recorded import RecordedOperations
+from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.reduce.scale import (
     HEADROOM_BITS,
     SLACK_BITS,
     average_factor,

@@ -15,8 +15,8 @@ import torch
 from held_communicator import HeldCommunicator
 from torch.distributed import ReduceOp
 
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.reduce.recorded import RecordedOperations
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.reduce.recorded import RecordedOperations
 
 LOST = CommunicatorError("peer left")
 SECOND = timedelta(seconds=20)
@@ -348,7 +348,7 @@ def test_on_a_device_packing_follows_the_copy_of_the_input_and_the_caller_follow
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     streams = Streams()
-    monkeypatch.setattr("torchft_plus.reduce.recorded.streams_for", lambda device: streams)
+    monkeypatch.setattr("torchft_plus.core.reduce.recorded.streams_for", lambda device: streams)
     broken, fresh = HeldCommunicator(), HeldCommunicator(others=plus(7))
     recorded, helper = begun(broken)
     work = recorded.start(torch.ones(3), ReduceOp.SUM)

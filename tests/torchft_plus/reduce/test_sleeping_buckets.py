@@ -11,10 +11,10 @@ from rank_processes import Rank, run_ranks, wait_ended
 from torch import nn
 from torch.distributed import ReduceOp
 
-from torchft_plus.communicators.base import Communicator
-from torchft_plus.reduce.codec import codec
-from torchft_plus.reduce.layout import TensorSpec, plan, with_sleeping
-from torchft_plus.reduce.reducer import GradientReducer
+from torchft_plus.core.communicators.base import Communicator
+from torchft_plus.core.reduce.codec import codec
+from torchft_plus.core.reduce.layout import TensorSpec, plan, with_sleeping
+from torchft_plus.core.reduce.reducer import GradientReducer
 
 
 def entries(*sizes: int, name: str = "p") -> list[TensorSpec]:

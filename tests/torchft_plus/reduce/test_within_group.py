@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from torch.distributed import HashStore, TCPStore
 
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.reduce import within_group
-from torchft_plus.reduce.within_group import WithinGroup
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.reduce import within_group
+from torchft_plus.core.reduce.within_group import WithinGroup
 
 
 def test_rank_0_may_end_the_store_as_soon_as_its_exchange_returns():

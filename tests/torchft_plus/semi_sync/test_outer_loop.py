@@ -11,11 +11,11 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.manager.training.outcome import Left, Speed, StepOutcome, StepPlan
-from torchft_plus.semi_sync.fragment import Fragment
-from torchft_plus.semi_sync.outer_loop import OuterLoop
-from torchft_plus.semi_sync.schedule import Schedule, TimedWindow
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.core.manager.training.outcome import Left, Speed, StepOutcome, StepPlan
+from torchft_plus.core.semi_sync.fragment import Fragment
+from torchft_plus.core.semi_sync.outer_loop import OuterLoop
+from torchft_plus.core.semi_sync.schedule import Schedule, TimedWindow
+from torchft_plus.core.state.model.registry import StateRegistry
 
 
 class Scripted:

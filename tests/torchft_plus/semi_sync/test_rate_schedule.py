@@ -14,10 +14,10 @@ from torch.optim import lr_scheduler as lrs
 from lighthouse.common.messages import Head
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DiLoCo, Manager, ProcessGroupGloo
-from torchft_plus.manager.agent.system import System
-from torchft_plus.manager.training.outcome import StepOutcome
-from torchft_plus.script.schedulers import schedulers_of
-from torchft_plus.semi_sync.rate_schedule import RateSchedule
+from torchft_plus.core.manager.agent.system import System
+from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.scripting.watch.schedulers import schedulers_of
+from torchft_plus.scripting.windows.rate_schedule import RateSchedule
 from torchft_plus.state import StateRegistry
 
 WINDOW, LATER = 4, 6

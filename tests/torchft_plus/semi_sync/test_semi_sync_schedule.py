@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchft_plus.semi_sync.schedule import Schedule
+from torchft_plus.core.semi_sync.schedule import Schedule
 
 
 @pytest.mark.parametrize(

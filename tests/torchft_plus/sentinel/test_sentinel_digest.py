@@ -10,11 +10,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.sentinel.shared import _kind
-from torchft_plus.state.model import digest as digests
-from torchft_plus.state.model.composite import version_of
-from torchft_plus.state.model.digest import combine, device_digest, host_digest, mix, plain, unsigned
-from torchft_plus.state.model.memory import _DTYPES
+from torchft_plus.core.sentinel.shared import _kind
+from torchft_plus.core.state.model import digest as digests
+from torchft_plus.core.state.model.composite import version_of
+from torchft_plus.core.state.model.digest import combine, device_digest, host_digest, mix, plain, unsigned
+from torchft_plus.core.state.model.memory import _DTYPES
 
 QuorumFormed = Callable[[torch.Tensor], int]
 
@@ -200,7 +200,7 @@ def test_a_dtensor_is_digested_by_its_local_shard() -> None:
     from torch.distributed.tensor import Shard, distribute_tensor
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
-    from torchft_plus.state.model.memory import local_tensor
+    from torchft_plus.core.state.model.memory import local_tensor
 
     init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
     try:

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.optim import Adam, Optimizer
 
-from torchft_plus.sentinel.options import OptionsDigest, option_values, options_digest
+from torchft_plus.core.sentinel.options import OptionsDigest, option_values, options_digest
 
 
 def optimizer() -> Optimizer:

@@ -10,12 +10,12 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.pb import peer_pb2 as pb
-from torchft_plus.sentinel.sentinel import Sentinel
-from torchft_plus.sentinel.slices import slice_of
-from torchft_plus.sentinel.verdict import LAYOUT
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.sentinel.sentinel import Sentinel
+from torchft_plus.core.sentinel.slices import slice_of
+from torchft_plus.core.sentinel.verdict import LAYOUT
+from torchft_plus.core.state.errors import StateError
 from torchft_plus.state import StateRegistry
-from torchft_plus.state.errors import StateError
 
 
 class Rank:
@@ -120,7 +120,7 @@ def test_buffers_changed_by_a_forward_are_digested_as_before_it() -> None:
 
 
 def test_weights_that_are_moved_while_they_are_read_are_not_compared(monkeypatch: pytest.MonkeyPatch) -> None:
-    from torchft_plus.sentinel import hasher
+    from torchft_plus.core.sentinel import hasher
 
     rank = Rank(width=700)
     rank.train(1)
@@ -143,7 +143,7 @@ def test_weights_that_are_moved_while_they_are_read_are_not_compared(monkeypatch
 
 def test_a_pause_during_a_digest_does_not_end_the_divergence_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Time runs 1,000 times as fast for the wait, so the digest takes 150 s."""
-    from torchft_plus.sentinel import hasher
+    from torchft_plus.core.sentinel import hasher
 
     digest, drain = hasher.host_digest, hasher.Hasher.drain
     rank = Rank(width=700)

@@ -7,8 +7,16 @@ import itertools
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchft_plus.sentinel.cadence import Cadence
-from torchft_plus.sentinel.slices import Layout, Part, agreed_slices, cut, slice_of, units_of, wanted_slices
+from torchft_plus.core.sentinel.cadence import Cadence
+from torchft_plus.core.sentinel.slices import (
+    Layout,
+    Part,
+    agreed_slices,
+    cut,
+    slice_of,
+    units_of,
+    wanted_slices,
+)
 
 
 def part(name: str, size_bytes: int, class_: str = "cpu steady", whole: bool = False) -> Part:

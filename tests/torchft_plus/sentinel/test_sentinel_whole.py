@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.sentinel.whole import WholeDigest
-from torchft_plus.state.model.registry import StateRegistry
+from torchft_plus.core.sentinel.whole import WholeDigest
+from torchft_plus.core.state.model.registry import StateRegistry
 
 HEAD = Head(3, 1)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 import pytest
 import torch
 
-from torchft_plus.state.model.staging import CopyStream
+from torchft_plus.core.state.model.staging import CopyStream
 
 LATE_S = 0.002
 
@@ -30,8 +30,10 @@ class Accelerator:
         for module in ("model.staging", "donor.version_memory"):
             patch.setattr(f"torchft_plus.state.{module}.lies_on_host", self._lies_on_host)
         self.has_headroom = True
-        patch.setattr("torchft_plus.state.donor.version_memory.has_headroom", lambda *_: self.has_headroom)
-        patch.setattr("torchft_plus.state.model.staging.CopyStream", self._stream)
+        patch.setattr(
+            "torchft_plus.core.state.donor.version_memory.has_headroom", lambda *_: self.has_headroom
+        )
+        patch.setattr("torchft_plus.core.state.model.staging.CopyStream", self._stream)
 
     def take(self, tensors: Iterable[torch.Tensor]) -> None:
         """Treat the memory of ``tensors`` as accelerator memory from now on."""

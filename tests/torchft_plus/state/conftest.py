@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from torchft_plus.state.joiner import fetch_worker
+from torchft_plus.core.state.joiner import fetch_worker
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from rank_processes import Rank, start_ranks
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
+from torchft_plus.core.state.transport.pieces import piece_transport
 from torchft_plus.state import StateRegistry, StateServer
-from torchft_plus.state.transport.pieces import piece_transport
 
 TENSOR_BYTES = 3 << 20  # not a multiple of the piece size
 

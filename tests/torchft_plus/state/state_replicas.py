@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, SequentialLR
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.state.donor.version_memory import Piece
+from torchft_plus.core.state.model.staging import SendStaging
 from torchft_plus.state import FetchReport, StateRegistry, StateServer, fetch_state
-from torchft_plus.state.donor.version_memory import Piece
-from torchft_plus.state.model.staging import SendStaging
 
 MakeOptimizer = Callable[[list[dict[str, object]]], Optimizer]
 

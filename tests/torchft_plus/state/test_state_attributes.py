@@ -11,9 +11,9 @@ import torch
 from torch import nn
 
 from lighthouse.common.messages import Head
-from torchft_plus.sentinel.whole import ATTRIBUTES, WholeDigest
-from torchft_plus.state.errors import StateError
-from torchft_plus.state.model.registry import StateRegistry, attributes_of
+from torchft_plus.core.sentinel.whole import ATTRIBUTES, WholeDigest
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 
 
 class Rotary(nn.Module):
@@ -223,7 +223,7 @@ def test_an_ordinary_step_does_not_search_the_model(monkeypatch):
     rank, searched = Rank(), []
     rank.train(10, halve)
     monkeypatch.setattr(
-        "torchft_plus.state.model.attributes.own_attributes", lambda one: searched.append(one) or []
+        "torchft_plus.core.state.model.attributes.own_attributes", lambda one: searched.append(one) or []
     )
     rank.train(6, halve)
     assert not searched

@@ -11,8 +11,8 @@ import torch
 from state_replicas import InBackground, MakeOptimizer, Replica, fetch, head_at, make_replica, serve
 from torch import optim
 
+from torchft_plus.core.state.joiner.catch_up import _Copier, _save_gradient
 from torchft_plus.state import CatchUp, FetchReport, StateError, StateServer
-from torchft_plus.state.joiner.catch_up import _Copier, _save_gradient
 
 OPTIMIZERS: dict[str, MakeOptimizer] = {
     "adamw": partial(optim.AdamW, lr=0.1),
@@ -293,7 +293,7 @@ def test_counters_among_the_optimizer_options_advance_in_a_replay() -> None:
 def test_without_pinned_memory_a_gradient_is_copied_into_ordinary_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("torchft_plus.state.joiner.catch_up.lies_on_host", lambda tensor: False)
+    monkeypatch.setattr("torchft_plus.core.state.joiner.catch_up.lies_on_host", lambda tensor: False)
     gradient = torch.arange(12.0).view(3, 4).t()
     saved = _save_gradient(gradient, _Copier(lambda: 0))
     assert saved is not None

@@ -11,7 +11,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.distributed.tensor.debug import CommDebugMode
 
-from torchft_plus.state.joiner.collective import CheckedContainer, may_be_collective
+from torchft_plus.core.state.joiner.collective import CheckedContainer, may_be_collective
 
 
 def _steps(rank: Rank) -> dict[str, tuple[bool, bool]]:

@@ -13,18 +13,18 @@ from hypothesis import strategies as st
 from state_replicas import InBackground, bytes_of_piece, head_at, until
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from torchft_plus.core.state.donor.version import Version
+from torchft_plus.core.state.donor.version_store import NotServed, VersionStore
+from torchft_plus.core.state.model.copies import batches, copy_on_host
 from torchft_plus.state import StateError, StateRegistry, StateServer
-from torchft_plus.state.donor.version import Version
-from torchft_plus.state.donor.version_store import NotServed, VersionStore
-from torchft_plus.state.model.copies import batches, copy_on_host
 
 COUNT, SIZE = 6, 100
-COPY = "torchft_plus.state.donor.version_memory.copy_on_host"
+COPY = "torchft_plus.core.state.donor.version_memory.copy_on_host"
 
 
 @pytest.fixture(autouse=True)
 def _one_tensor_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torchft_plus.state.model.copies._BATCH_TENSORS", 1)
+    monkeypatch.setattr("torchft_plus.core.state.model.copies._BATCH_TENSORS", 1)
 
 
 class Copying:
@@ -250,7 +250,7 @@ def test_a_version_that_cannot_be_copied_is_not_served(monkeypatch: pytest.Monke
 
 def test_a_hung_copy_drops_the_version_and_training_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     copying, donor = Copying(monkeypatch), Donor()
-    monkeypatch.setattr("torchft_plus.state.donor.version_memory.IN_HAND_DEADLINE_S", 0.05)
+    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.IN_HAND_DEADLINE_S", 0.05)
     donor.capture()
     copying.wait_in_hand()
     assert donor.update() == 0
@@ -298,7 +298,7 @@ def test_accelerator_tensors_are_copied_by_the_training_thread(monkeypatch: pyte
 
     copying, donor = Copying(monkeypatch), Donor()
     there = {donor.tensors[str(index)].data_ptr() for index in range(3)}
-    prefix = "torchft_plus.state.donor.version_memory"
+    prefix = "torchft_plus.core.state.donor.version_memory"
     monkeypatch.setattr(f"{prefix}.lies_on_host", lambda memory: memory.data_ptr() not in there)
     monkeypatch.setattr(f"{prefix}.has_headroom", lambda *_: True)
     monkeypatch.setattr(f"{prefix}.copy_on_device", copy)
@@ -360,8 +360,8 @@ def test_versions_stay_intact_under_rapid_publishes_and_updates(data: st.DataObj
 
 
 def test_batches_are_runs_of_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torchft_plus.state.model.copies._BATCH_TENSORS", 3)
-    monkeypatch.setattr("torchft_plus.state.model.copies._BATCH_BYTES", 10)
+    monkeypatch.setattr("torchft_plus.core.state.model.copies._BATCH_TENSORS", 3)
+    monkeypatch.setattr("torchft_plus.core.state.model.copies._BATCH_BYTES", 10)
     sizes = [4, 4, 4, 0, 1, 1, 1, 50, 2]
     assert list(batches(enumerate(sizes))) == [(0, 1), (2, 3, 4), (5, 6), (7,), (8,)]
     assert list(batches([])) == []

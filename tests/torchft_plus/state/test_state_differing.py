@@ -10,15 +10,15 @@ import pytest
 import torch
 from state_replicas import apply, fetch, head_at, serve
 
+from torchft_plus.core.state.donor.server import StateServer
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.joiner.catch_up import CatchUp
+from torchft_plus.core.state.model import digest
+from torchft_plus.core.state.model.checksums import Hasher
+from torchft_plus.core.state.model.load_plan import LoadPlan
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
+from torchft_plus.core.state.transport.pieces import HttpChannel
 from torchft_plus.state import StateRegistry
-from torchft_plus.state.donor.server import StateServer
-from torchft_plus.state.errors import StateError
-from torchft_plus.state.joiner.catch_up import CatchUp
-from torchft_plus.state.model import digest
-from torchft_plus.state.model.checksums import Hasher
-from torchft_plus.state.model.load_plan import LoadPlan
-from torchft_plus.state.model.manifest import PIECE_BYTES
-from torchft_plus.state.transport.pieces import HttpChannel
 
 
 def state_of(tensors: dict[str, torch.Tensor]) -> StateRegistry:

@@ -8,8 +8,8 @@ import pytest
 import torch
 from state_replicas import Replica, apply, fetch, head_at, make_replica, serve
 
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
 from torchft_plus.state import FetchReport, StateError, StateServer
-from torchft_plus.state.model.manifest import PIECE_BYTES
 
 
 @pytest.fixture(name="donor")

@@ -10,9 +10,9 @@ import pytest
 import torch
 from state_replicas import InBackground, apply, fetch, head_at, make_replica, serve, until
 
+from torchft_plus.core.state.joiner.donor_choice import DonorChoice, largest_set
+from torchft_plus.core.state.model.manifest import parse_manifest
 from torchft_plus.state import StateError, StateRegistry, StateServer
-from torchft_plus.state.joiner.donor_choice import DonorChoice, largest_set
-from torchft_plus.state.model.manifest import parse_manifest
 
 HEAD = head_at(3)
 
@@ -50,7 +50,7 @@ def expected(flipped: bool = False) -> str:
 @pytest.fixture
 def all_donors_are_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     """The grace period is then a quarter of ``transfer_stall_ms``, so a late donor still counts in the choice."""
-    monkeypatch.setattr("torchft_plus.state.joiner.fetch.CHOICE_GRACE_S", 60.0)
+    monkeypatch.setattr("torchft_plus.core.state.joiner.fetch.CHOICE_GRACE_S", 60.0)
 
 
 @pytest.mark.usefixtures("all_donors_are_awaited")

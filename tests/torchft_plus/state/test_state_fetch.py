@@ -19,8 +19,8 @@ from state_replicas import InBackground, apply, fetch, head_at, make_replica, se
 from lighthouse.common.addresses import join_address
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
+from torchft_plus.core.state.transport.pieces import piece_transport
 from torchft_plus.state import FetchReport, StateError, StateRegistry, StateServer
-from torchft_plus.state.transport.pieces import piece_transport
 
 HEAD = head_at(3)
 

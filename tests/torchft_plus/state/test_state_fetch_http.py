@@ -15,12 +15,12 @@ from state_replicas import InBackground, apply, fetch, head_at, serve
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.timeouts import Timeouts
-from torchft_plus.manager.settings import SharedTimeouts
-from torchft_plus.manager.training.fetcher import Fetcher
+from torchft_plus.core.manager.settings import SharedTimeouts
+from torchft_plus.core.manager.training.fetcher import Fetcher
+from torchft_plus.core.state.donor.session import ReaderSession
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
+from torchft_plus.core.state.transport.http import HttpError
 from torchft_plus.state import StateError, StateRegistry, StateServer
-from torchft_plus.state.donor.session import ReaderSession
-from torchft_plus.state.model.manifest import PIECE_BYTES
-from torchft_plus.state.transport.http import HttpError
 
 HEAD = head_at(3)
 

@@ -12,12 +12,12 @@ import pytest
 import torch
 from state_replicas import InBackground, apply, head_at, serve, until
 
+from torchft_plus.core.state.errors import StalledError
+from torchft_plus.core.state.joiner import fetch as module
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal
+from torchft_plus.core.state.joiner.fetch_worker import FetchWorker
+from torchft_plus.core.state.transport.http import Stream
 from torchft_plus.state import StateError, StateRegistry, StateServer
-from torchft_plus.state.errors import StalledError
-from torchft_plus.state.joiner import fetch as module
-from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal
-from torchft_plus.state.joiner.fetch_worker import FetchWorker
-from torchft_plus.state.transport.http import Stream
 
 HEAD = head_at(3)
 DEADLINE_S = 30.0
@@ -303,7 +303,7 @@ def test_a_worker_that_pauses_is_woken_when_another_has_fetched_the_rest(rig: Ri
 
 def test_a_slow_donor_is_replaced_only_when_a_faster_one_is_idle(rig: Rig) -> None:
     slow, fast = rig.donor(), rig.donor()
-    rig.patch.setattr("torchft_plus.state.joiner.fetch_worker._GRACE_SECONDS", 0)
+    rig.patch.setattr("torchft_plus.core.state.joiner.fetch_worker._GRACE_SECONDS", 0)
 
     def stall_until_aborted(connection: DonorConnection, *_: object) -> None:
         until(lambda: connection._stream._aborted)

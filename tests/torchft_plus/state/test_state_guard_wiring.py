@@ -14,10 +14,10 @@ from state_replicas import head_at
 
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.security import Security
+from torchft_plus.core.state.donor import gate
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal
+from torchft_plus.core.state.transport.http import CHECKSUM_HEADER, ProtocolError, response_head
 from torchft_plus.state import StateRegistry, StateServer
-from torchft_plus.state.donor import gate
-from torchft_plus.state.joiner.donor_connection import DonorConnection, DonorRefusal
-from torchft_plus.state.transport.http import CHECKSUM_HEADER, ProtocolError, response_head
 
 SECURITY = Security(TOKEN)
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 from state_replicas import apply, fetch, head_at, serve
 
+from torchft_plus.core.state.joiner import kept
 from torchft_plus.state import StateRegistry, StateServer
-from torchft_plus.state.joiner import kept
 
 THEIRS = {"w": torch.arange(6.0), "frozen": torch.arange(100.0)} | {
     f"small {index}": torch.full((2,), index, dtype=torch.int16) for index in range(40)

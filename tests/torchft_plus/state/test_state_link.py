@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 from state_replicas import STALL_MS, InBackground, apply, head_at, make_replica, serve, until
 from torch.distributed import HashStore
 
-from torchft_plus.communicators.base import CommunicatorSpec
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.state.donor.send import send_state
+from torchft_plus.core.state.errors import DigestError
+from torchft_plus.core.state.joiner.receive import receive_state
+from torchft_plus.core.state.model.segments import Segment
+from torchft_plus.core.state.transport import link
 from torchft_plus.state import StateError, StateRegistry, StateServer
-from torchft_plus.state.donor.send import send_state
-from torchft_plus.state.errors import DigestError
-from torchft_plus.state.joiner.receive import receive_state
-from torchft_plus.state.model.segments import Segment
-from torchft_plus.state.transport import link
 
 HEAD = head_at(3)
 

@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from safetensors.torch import load
 
 from lighthouse.common.messages import Head
-from torchft_plus.state import StateError, StateRegistry
-from torchft_plus.state.model.manifest import (
+from torchft_plus.core.state.model.manifest import (
     MAX_TENSORS,
     TORN,
     Manifest,
@@ -25,7 +24,8 @@ from torchft_plus.state.model.manifest import (
     safetensors_header,
     trailer,
 )
-from torchft_plus.state.model.values import MAX_JSON_BYTES
+from torchft_plus.core.state.model.values import MAX_JSON_BYTES
+from torchft_plus.state import StateError, StateRegistry
 
 HEAD = Head(12, 5 << 32)
 

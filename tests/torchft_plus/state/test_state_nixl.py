@@ -11,11 +11,11 @@ from state_network import Proxy, big_registry, donor_processes
 from state_replicas import apply, fetch, head_at, serve
 
 from lighthouse.common.security import Security
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection
+from torchft_plus.core.state.transport.pieces import piece_transport
 from torchft_plus.state import StateError, StateServer
-from torchft_plus.state.joiner.donor_connection import DonorConnection
-from torchft_plus.state.transport.pieces import piece_transport
 
-nixl_transport = pytest.importorskip("torchft_plus.state.transport.nixl")
+nixl_transport = pytest.importorskip("torchft_plus.core.state.transport.nixl")
 NIXL = piece_transport("nixl", Security())
 HEAD = head_at(3)
 

@@ -14,7 +14,7 @@ SCRIPT = f"""
 import os, signal, time
 from pathlib import Path
 import torch, torchft_plus as ft
-from torchft_plus.state.joiner import donor_connection, siblings
+from torchft_plus.core.state.joiner import donor_connection, siblings
 
 siblings.LEAST_BYTES, siblings.BLOCK_PIECES = 1, 1
 ask, restarted = donor_connection.DonorConnection.ask, Path("killed").exists()

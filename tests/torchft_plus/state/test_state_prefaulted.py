@@ -14,16 +14,16 @@ from hypothesis import strategies as st
 from state_replicas import InBackground, bytes_of_piece, head_at, until
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from torchft_plus.core.state.donor import prefaulted
+from torchft_plus.core.state.donor.prefaulted import DataLayout, PrefaultedMemory
+from torchft_plus.core.state.donor.version import Version
+from torchft_plus.core.state.donor.version_store import NotServed, VersionStore
+from torchft_plus.core.state.model.manifest import TensorSpec
+from torchft_plus.core.state.model.pages import _madvise
 from torchft_plus.state import StateRegistry
-from torchft_plus.state.donor import prefaulted
-from torchft_plus.state.donor.prefaulted import DataLayout, PrefaultedMemory
-from torchft_plus.state.donor.version import Version
-from torchft_plus.state.donor.version_store import NotServed, VersionStore
-from torchft_plus.state.model.manifest import TensorSpec
-from torchft_plus.state.model.pages import _madvise
 
 COUNT, SIZE = 6, 100
-STORE = "torchft_plus.state.donor.version_store"
+STORE = "torchft_plus.core.state.donor.version_store"
 
 
 @pytest.fixture(autouse=True)

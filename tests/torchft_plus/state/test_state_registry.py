@@ -14,8 +14,8 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from torchft_plus.core.state.model.manifest import Manifest, safetensors_header
 from torchft_plus.state import CatchUp, StateError, StateRegistry, StateServer, describe_mismatch
-from torchft_plus.state.model.manifest import Manifest, safetensors_header
 
 
 def _manifest(registry: StateRegistry) -> Manifest:

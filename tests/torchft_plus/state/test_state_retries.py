@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from torchft_plus.core.state.joiner.donor_connection import DonorRefusal
+from torchft_plus.core.state.joiner.retries import MAX_FAILURES, Retries
+from torchft_plus.core.state.transport.http import BrokenOff, ProtocolError
 from torchft_plus.state import StateError
-from torchft_plus.state.joiner.donor_connection import DonorRefusal
-from torchft_plus.state.joiner.retries import MAX_FAILURES, Retries
-from torchft_plus.state.transport.http import BrokenOff, ProtocolError
 
 BROKEN = [
     BrokenOff("x"),

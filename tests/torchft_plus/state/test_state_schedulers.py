@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer, swa_utils
 from torch.optim import lr_scheduler as lrs
 
-from torchft_plus.script.schedulers import register_schedulers, schedulers_of
+from torchft_plus.scripting.watch.schedulers import register_schedulers, schedulers_of
 from torchft_plus.state import StateError, StateRegistry
 
 Make = Callable[[Optimizer], lrs.LRScheduler]

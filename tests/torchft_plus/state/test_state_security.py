@@ -18,9 +18,9 @@ from state_replicas import apply, fetch, head_at, make_replica, serve
 
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.security import NO_TLS_ALERT, Security, client_context
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.transport.http import Stream
 from torchft_plus.state import StateRegistry, StateServer
-from torchft_plus.state.errors import StateError
-from torchft_plus.state.transport.http import Stream
 
 HEAD = head_at(3)
 

@@ -24,10 +24,15 @@ from state_network import big_registry
 from state_replicas import Replica, apply, fetch, head_at, make_replica, serve
 
 from lighthouse.common.addresses import join_address, parse_address
-from torchft_plus.state import StateError, StateRegistry, StateServer
-from torchft_plus.state.model.manifest import CHECKSUM_BYTES, PIECE_BYTES, TORN, TRAILER_BYTES, parse_manifest
-from torchft_plus.state.model.staging import Bytes
-from torchft_plus.state.transport.http import (
+from torchft_plus.core.state.model.manifest import (
+    CHECKSUM_BYTES,
+    PIECE_BYTES,
+    TORN,
+    TRAILER_BYTES,
+    parse_manifest,
+)
+from torchft_plus.core.state.model.staging import Bytes
+from torchft_plus.core.state.transport.http import (
     HttpError,
     ProtocolError,
     Stream,
@@ -36,6 +41,7 @@ from torchft_plus.state.transport.http import (
     parse_response,
     request_head,
 )
+from torchft_plus.state import StateError, StateRegistry, StateServer
 
 HEAD = head_at(3)
 
@@ -215,7 +221,7 @@ def test_a_stalled_reader_does_not_slow_the_donor() -> None:
 def test_a_reader_that_is_too_slow_is_disconnected(sip_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """It must read a megabyte in 300 ms. Otherwise it could hold the donor's copy forever."""
     asked = threading.Event()  # The short deadline must not begin before the request arrives.
-    monkeypatch.setattr("torchft_plus.state.donor.gate.become_helper", lambda _: asked.wait(30))
+    monkeypatch.setattr("torchft_plus.core.state.donor.gate.become_helper", lambda _: asked.wait(30))
     registry, _ = big_registry(60, filled=True)
     server = StateServer(registry, transfer_stall_ms=300)
     serve(server, HEAD)

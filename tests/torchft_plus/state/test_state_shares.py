@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.state.joiner import shares
+from torchft_plus.core.state.joiner.shares import is_replaceable, shares_of
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
+from torchft_plus.core.state.transport.pieces import HttpChannel
+from torchft_plus.core.state.transport.stripes import Stripes
 from torchft_plus.state import StateError, StateRegistry, StateServer, fetch_state
-from torchft_plus.state.joiner import shares
-from torchft_plus.state.joiner.shares import is_replaceable, shares_of
-from torchft_plus.state.model.manifest import PIECE_BYTES
-from torchft_plus.state.transport.pieces import HttpChannel
-from torchft_plus.state.transport.stripes import Stripes
 
 HEAD = Head(3, 1)
 
@@ -62,9 +62,9 @@ def test_four_donors_copy_half_of_the_state_each(
     monkeypatch: pytest.MonkeyPatch, dead: tuple[int, ...], completes: bool
 ) -> None:
     monkeypatch.setattr(shares, "LEAST_PIECES", 1)
-    monkeypatch.setattr("torchft_plus.state.joiner.fetch.CHOICE_GRACE_S", 60)
-    monkeypatch.setattr("torchft_plus.state.joiner.fetch.is_too_slow", lambda *_: False)
-    monkeypatch.setattr("torchft_plus.state.joiner.fetch_worker.Retries.failed", lambda *_: None)
+    monkeypatch.setattr("torchft_plus.core.state.joiner.fetch.CHOICE_GRACE_S", 60)
+    monkeypatch.setattr("torchft_plus.core.state.joiner.fetch.is_too_slow", lambda *_: False)
+    monkeypatch.setattr("torchft_plus.core.state.joiner.fetch_worker.Retries.failed", lambda *_: None)
     sending, updated, send = threading.Semaphore(0), threading.Event(), HttpChannel.send
 
     def held(*arguments: object) -> None:

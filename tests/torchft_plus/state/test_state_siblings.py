@@ -13,12 +13,12 @@ import torch
 from forks import LAUNCHER, Forked
 
 from lighthouse.common.messages import Head, Process
-from torchft_plus.manager.core.group_info import GroupInfo
+from torchft_plus.core.manager.core.group_info import GroupInfo
+from torchft_plus.core.state.joiner import shares, siblings
+from torchft_plus.core.state.joiner.fetch import _Fetch
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
+from torchft_plus.core.state.transport.pieces import HttpChannel
 from torchft_plus.state import StateError, StateRegistry, StateServer, fetch_state
-from torchft_plus.state.joiner import shares, siblings
-from torchft_plus.state.joiner.fetch import _Fetch
-from torchft_plus.state.model.manifest import PIECE_BYTES
-from torchft_plus.state.transport.pieces import HttpChannel
 
 HEAD, PIECES, LOCAL_BYTES = Head(3, 1), 8, 100
 SHARED_BYTES = PIECES * PIECE_BYTES
@@ -74,7 +74,7 @@ def stack(monkeypatch):
     monkeypatch.setattr(siblings, "LEAST_BYTES", 1)
     monkeypatch.setattr(siblings, "MEETING_S", 30)
     monkeypatch.setattr(shares, "LEAST_PIECES", 1)
-    monkeypatch.setattr("torchft_plus.state.joiner.fetch.is_too_slow", lambda *_: False)
+    monkeypatch.setattr("torchft_plus.core.state.joiner.fetch.is_too_slow", lambda *_: False)
     with ExitStack() as stack:
         yield stack
 
@@ -187,7 +187,7 @@ SCRIPT = """
 import os, signal, time
 from pathlib import Path
 import torch, torchft_plus as ft
-from torchft_plus.state.joiner import siblings
+from torchft_plus.core.state.joiner import siblings
 
 siblings.LEAST_BYTES, siblings.BLOCK_PIECES = 1, 1
 torch.distributed.init_process_group("gloo")

@@ -12,10 +12,10 @@ from accelerator_double import Accelerator
 from state_network import Proxy, big_registry
 from state_replicas import apply, bytes_of_piece, fetch, head_at, make_replica, serve
 
+from torchft_plus.core.state.donor.version_store import VersionStore
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
+from torchft_plus.core.state.model.staging import pinned
 from torchft_plus.state import StateRegistry, StateServer
-from torchft_plus.state.donor.version_store import VersionStore
-from torchft_plus.state.model.manifest import PIECE_BYTES
-from torchft_plus.state.model.staging import pinned
 
 HEAD = head_at(3)
 SIZE = 100
@@ -109,8 +109,8 @@ def test_a_read_waits_for_work_queued_on_the_accelerator(
 
     tensors = {str(index): torch.zeros(SIZE, dtype=torch.uint8) for index in range(3)}
     accelerator.take(tensors.values())
-    monkeypatch.setattr("torchft_plus.state.donor.version_memory.copy_on_device", copy)
-    monkeypatch.setattr("torchft_plus.state.donor.version_memory.written", written)
+    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_device", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.written", written)
     registry = StateRegistry()
     registry.register_tensors("x", lambda: tensors)
     store = VersionStore(registry, linger_ms=60_000)
@@ -136,7 +136,7 @@ def test_writes_to_new_memory_wait_for_work_queued_before_its_allocation(
     """An allocator may reuse memory that queued kernels have yet to write."""
     event = _Event()
     monkeypatch.setattr(
-        "torchft_plus.state.model.load_plan.written", lambda memory: (event,) if list(memory) else ()
+        "torchft_plus.core.state.model.load_plan.written", lambda memory: (event,) if list(memory) else ()
     )
     donor, joiner = make_replica(1), make_replica(2)
     donor.train(1, 3)

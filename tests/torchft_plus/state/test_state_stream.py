@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchft_plus.state.transport.http import ProtocolError, Stream, Views
-from torchft_plus.state.transport.listener import Listener
+from torchft_plus.core.state.transport.http import ProtocolError, Stream, Views
+from torchft_plus.core.state.transport.listener import Listener
 
 MB = 1 << 20
 

@@ -22,8 +22,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from torchft_plus.core.state.model.values import Scope, canonical, decode, encode, parse_json
 from torchft_plus.state import StateError
-from torchft_plus.state.model.values import Scope, canonical, decode, encode, parse_json
 
 SCALARS = (
     st.none()

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from state_replicas import InBackground, bytes_of_piece, head_at, make_replica
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.state.donor.ranges import RangeSet
+from torchft_plus.core.state.donor.version import Version
+from torchft_plus.core.state.donor.version_store import NotServed, NotYetServed, VersionStore
+from torchft_plus.core.state.model.copies import copy_on_device, copy_on_host
+from torchft_plus.core.state.model.manifest import PIECE_BYTES
+from torchft_plus.core.state.transport.stripes import Stripes
 from torchft_plus.state import StateError, StateRegistry
-from torchft_plus.state.donor.ranges import RangeSet
-from torchft_plus.state.donor.version import Version
-from torchft_plus.state.donor.version_store import NotServed, NotYetServed, VersionStore
-from torchft_plus.state.model.copies import copy_on_device, copy_on_host
-from torchft_plus.state.model.manifest import PIECE_BYTES
-from torchft_plus.state.transport.stripes import Stripes
 
 
 class Donor:
@@ -149,7 +149,7 @@ def test_a_piece_from_live_memory_is_not_intact_after_an_update() -> None:
 
 def test_readers_are_served_while_the_training_thread_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     """A copy of many gigabytes takes a while; what a reader verifies in that time is not copied."""
-    monkeypatch.setattr("torchft_plus.state.model.copies._BATCH_TENSORS", 1)
+    monkeypatch.setattr("torchft_plus.core.state.model.copies._BATCH_TENSORS", 1)
     donor = Donor()
     donor.store.pin(head_at(0))
     donor.store.publish(head_at(0))
@@ -167,7 +167,7 @@ def test_readers_are_served_while_the_training_thread_copies(monkeypatch: pytest
         InBackground(serve).result()
         copy_on_host(targets, sources)
 
-    monkeypatch.setattr("torchft_plus.state.donor.version_memory.copy_on_host", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_host", copy)
     assert donor.update() == 100
     assert served == [bytes(100)]
     assert _content(version, 100, 200) == bytes(100)
@@ -183,7 +183,7 @@ def test_a_version_that_is_withdrawn_while_it_is_copied_stays_gone(monkeypatch: 
         InBackground(donor.store.withdraw).result()
         copy_on_host(targets, sources)
 
-    monkeypatch.setattr("torchft_plus.state.donor.version_memory.copy_on_host", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_host", copy)
     donor.update()
     assert donor.store.served() == (None, ())
     with pytest.raises(StateError, match="was released"):
@@ -198,7 +198,7 @@ def test_a_version_is_dropped_when_there_is_no_memory_for_it(monkeypatch: pytest
     def copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
         raise RuntimeError(f"can't allocate memory: you tried to allocate {len(targets)} tensors")
 
-    monkeypatch.setattr("torchft_plus.state.donor.version_memory.copy_on_host", copy)
+    monkeypatch.setattr("torchft_plus.core.state.donor.version_memory.copy_on_host", copy)
     assert donor.update() == 0
     with pytest.raises(NotServed, match="it could not be copied before the next update"):
         donor.acquire(0)

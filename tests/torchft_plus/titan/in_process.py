@@ -20,8 +20,8 @@ from fork_server import hide_heap
 from torch.utils._pytree import tree_leaves
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.manager.training.outcome import StepOutcome
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import torch
 
-from torchft_plus.manager.manager import Manager
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan.training.session import Session
 
 WATCHED_STEP = 2

@@ -14,8 +14,8 @@ if importlib.util.find_spec("torchtitan") is None:
 from titan_runs import ROOT
 
 from torchft_plus.cli import main
-from torchft_plus.config import RunFile
-from torchft_plus.launch.faults.chaos import ChaosSchedule
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.faults.chaos import ChaosSchedule
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read

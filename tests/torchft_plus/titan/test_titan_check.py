@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.config import RunFile
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.device.environment import VISIBLE
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.device.environment import VISIBLE
 from torchft_plus.titan import check, versions
 from torchft_plus.titan.check import config_of, micro_batches_of
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.titan import versions
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.config import TitanConfig, own_folder, read

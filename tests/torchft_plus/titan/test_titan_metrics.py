@@ -17,7 +17,7 @@ if importlib.util.find_spec("torchtitan") is None:  # torchtitan installs Tensor
 from titan_runs import shown
 
 from lighthouse.common.messages import Head
-from torchft_plus.manager.training.outcome import Speed, StepOutcome
+from torchft_plus.core.manager.training.outcome import Speed, StepOutcome
 from torchft_plus.titan.metrics.curve import Curve, Row, Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, Ledger
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink

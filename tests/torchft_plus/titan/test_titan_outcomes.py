@@ -25,13 +25,13 @@ from in_process import (
 from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.manager.agent.system import SYSTEM
-from torchft_plus.manager.job.observers import StepObserver
-from torchft_plus.manager.job.resuming.loading import peers_hold_state
-from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.training.outcome import Ended
-from torchft_plus.state.joiner import fsdp
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.manager.agent.system import SYSTEM
+from torchft_plus.core.manager.job.observers import StepObserver
+from torchft_plus.core.manager.job.resuming.loading import peers_hold_state
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import Ended
+from torchft_plus.core.state.joiner import fsdp
 from torchft_plus.titan.setup_errors import SetupError
 from torchft_plus.titan.training.port import Layout
 
@@ -113,7 +113,7 @@ def test_the_tokens_and_the_loss_are_those_of_all_groups(job, weighting, own_wei
     group = with_peer(job.build(2, *flags, groups=2, replica=1), loss=20.0, tokens=100.0)
     peer = StepObserver()
     peer.notes = lambda: {"titan loss 0.0": 20.0 * 100, "titan tokens 0.0": 100.0}
-    group.manager._observe(peer)
+    job_of(group.manager).add(peer)
     group.train()
     own = [one.outcome.scalars["loss"] for one in group.attempts]
     means = [(loss * own_weight + 20 * peers_weight) / (own_weight + peers_weight) for loss in own]

@@ -12,11 +12,11 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.messages import Head
-from torchft_plus.config.batch import BatchOptions
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.config.windows import WindowOptions
-from torchft_plus.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
-from torchft_plus.manager.training.outcome import Speed, StepOutcome, StepPlan
+from torchft_plus.core.config.batch import BatchOptions
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.config.windows import WindowOptions
+from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
+from torchft_plus.core.manager.training.outcome import Speed, StepOutcome, StepPlan
 from torchft_plus.titan.metrics.curve import Row, Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS
 from torchft_plus.titan.metrics.wandb_sink import WandbSink

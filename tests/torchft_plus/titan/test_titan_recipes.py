@@ -12,8 +12,8 @@ import torch
 from torch.nn.attention.flex_attention import create_block_mask, flex_attention
 
 from torchft_plus.cli import main
-from torchft_plus.config import ConfigError
-from torchft_plus.internals.check import require
+from torchft_plus.core.config import ConfigError
+from torchft_plus.core.internals.check import require
 from torchft_plus.titan import __main__ as entry
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter

@@ -8,8 +8,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.communicators.backends import backend
-from torchft_plus.manager.settings import Settings
+from torchft_plus.core.communicators.backends import backend
+from torchft_plus.core.manager.settings import Settings
 from torchft_plus.titan.training.manager import TitanManager
 from torchft_plus.titan.training.step_mode import compared_layout
 

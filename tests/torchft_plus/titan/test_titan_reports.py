@@ -11,7 +11,7 @@ import torch
 from in_process import CONSTANT, DILOCO, STOCK, digest, refuse, sigterm
 
 from lighthouse.common.deadlines import storage as deadlines
-from torchft_plus.manager.job.peers import shared_work
+from torchft_plus.core.manager.job.peers import shared_work
 from torchft_plus.titan.metrics.combining import Part, combined
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]

@@ -12,9 +12,9 @@ from in_process import CONSTANT, DILOCO, EMA, STOCK, TOKENS, micro_batches, save
 
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.launch.job_end import JobEnd
-from torchft_plus.launch.policy.interface import End, Finishing
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.launch.job_end import JobEnd
+from torchft_plus.core.launch.policy.interface import End, Finishing
 from torchft_plus.titan import export
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.training.checkpoint_origin import saved_head_in

@@ -26,9 +26,9 @@ from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, prepare
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.manager.job.services import job_of
-from torchft_plus.process import worker_signals
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.process import worker_signals
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
@@ -329,7 +329,7 @@ def test_silent_storage_costs_only_periodic_asynchronous_saves(tmp_path, writer,
     monkeypatch.setattr(
         stock,
         "maybe_wait_for_staging",
-        lambda: staged_in.append(writer._status.activity or writer._phase) or wait(),
+        lambda: staged_in.append(writer._status.activity or writer._stepper._phase) or wait(),
     )
     try:
         assert [disk.save(step, False) for step in (1, 2, 3)] == [silent == "write", False, False]

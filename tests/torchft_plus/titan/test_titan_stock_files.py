@@ -10,11 +10,11 @@ if importlib.util.find_spec("torchtitan") is None:
     pytest.skip("needs torchtitan", allow_module_level=True)
 
 from torchft_plus.cli import main
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.launch.check import check
+from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read
+from torchft_plus.tools.runs.check import check
 
 pytestmark = pytest.mark.titan
 VERSION = versions.check_installed()

@@ -15,9 +15,9 @@ import torch
 from in_process import CONSTANT, STOCK
 from titan_runs import ROOT, Runs
 
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.streams.checked_reader import CheckedReader
-from torchft_plus.data.streams.reader_state import from_json, to_json
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.data.streams.checked_reader import CheckedReader
+from torchft_plus.core.data.streams.reader_state import from_json, to_json
 from torchft_plus.titan import assets, versions
 from torchft_plus.titan.adapters import complete, load_adapter
 from torchft_plus.titan.config import read

@@ -24,9 +24,9 @@ from typing import Any
 
 import torch
 
-from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.step_meter import StepMeter
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.training.step_meter import StepMeter
+from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan import cpu, versions
 from torchft_plus.titan.__main__ import main
 

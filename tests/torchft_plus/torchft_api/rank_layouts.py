@@ -17,9 +17,9 @@ from torch.distributed.tensor import DTensor, Partial
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from torchft_plus import DistributedDataParallel, LocalSGD, Manager, Optimizer, ProcessGroupGloo
-from torchft_plus.data.constant_batch import ConstantBatch
-from torchft_plus.manager.training.outcome import Ended, ManagerError
-from torchft_plus.process import heap
+from torchft_plus.core.data.constant_batch import ConstantBatch
+from torchft_plus.core.manager.training.outcome import Ended, ManagerError
+from torchft_plus.core.process import heap
 
 STEPS = 4
 RANKS = 2

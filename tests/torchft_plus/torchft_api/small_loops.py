@@ -13,7 +13,7 @@ from torch import nn
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.core.manager.training.outcome import ManagerError
 
 
 def a_manager(lighthouse: LighthouseServer, rank: int = 0, least: int = 1) -> Manager:

@@ -18,14 +18,14 @@ from lighthouse.calls import LighthouseUnreachable
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
-from torchft_plus.config.options import Options
-from torchft_plus.launch.autosaves import clean_up
-from torchft_plus.manager.job.autosaves import autosave, removal
-from torchft_plus.manager.job.autosaves import guards as autosave_guards
-from torchft_plus.manager.job.autosaves.autosave import autosave_of
-from torchft_plus.manager.job.saves import folder_save
-from torchft_plus.manager.job.saves.folder import RankFolder
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.config.options import Options
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.scripting.autosave import autosave, removal
+from torchft_plus.scripting.autosave import guards as autosave_guards
+from torchft_plus.scripting.autosave.autosave import autosave_of
+from torchft_plus.scripting.autosave.launcher import clean_up
+from torchft_plus.scripting.checkpoints import folder_save
+from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 OF_ANY_RESUME = ("resumed", "resumed_after_change", "autosave_unproven")

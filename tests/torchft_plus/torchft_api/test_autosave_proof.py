@@ -21,10 +21,10 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from torchft_plus import GracefulExit, SettingsError, prepare
-from torchft_plus.config import ConfigError, RunFile
-from torchft_plus.launch.check import check, check_for_elsewhere
-from torchft_plus.manager.job.autosaves.autosave import autosave_of
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.scripting.autosave.autosave import autosave_of
+from torchft_plus.tools.runs.check import check, check_for_elsewhere
 
 STEPS = 8
 RECORD = Path("saves/torchft-plus-autosave/job.json")

@@ -18,7 +18,7 @@ from fsspec.registry import _registry
 from save_sweep import NEW, OLD, TIMEOUT, Sweep, WrongCheckpoint, put_stamp, stamp_of
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.manager.job.services import job_of
 
 pytestmark = pytest.mark.slow
 

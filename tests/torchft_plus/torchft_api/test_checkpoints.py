@@ -33,11 +33,11 @@ from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DiLoCo, GracefulExit, LocalSGD, ManagerError, SettingsError, StateError, prepare
-from torchft_plus.manager.job.resuming import loading
-from torchft_plus.manager.job.resuming.loading import peers_hold_state
-from torchft_plus.manager.job.saves.storage import LocalStorage
-from torchft_plus.state.donor.version_memory import VersionMemory
-from torchft_plus.state.model import manifest
+from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.manager.job.resuming.loading import peers_hold_state
+from torchft_plus.core.manager.job.saves.storage import LocalStorage
+from torchft_plus.core.state.donor.version_memory import VersionMemory
+from torchft_plus.core.state.model import manifest
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

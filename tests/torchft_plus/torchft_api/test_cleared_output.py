@@ -11,7 +11,7 @@ import pytest
 from checkpoint_jobs import Job, lone_job, manager_of, plain_weights, steps_in
 
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.process.shelter import VARIABLE, Damage, Shelter
+from torchft_plus.core.process.shelter import VARIABLE, Damage, Shelter
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 

@@ -16,7 +16,7 @@ from torch._functorch.aot_autograd import make_boxed_func
 
 from lighthouse.common.messages import BUSY
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus.manager.agent import compiler
+from torchft_plus.core.manager.agent import compiler
 
 
 def test_each_compilation_of_a_forward_or_backward_is_a_phase() -> None:

@@ -10,9 +10,9 @@ from small_loops import backward, both, net, sgd, wrap
 from torch import nn
 
 from torchft_plus import Optimizer
-from torchft_plus.manager.training.outcome import ManagerError, UnsupportedLoopError
-from torchft_plus.script import loop_checks
-from torchft_plus.state.errors import UnsupportedStateError
+from torchft_plus.core.manager.training.outcome import ManagerError, UnsupportedLoopError
+from torchft_plus.core.state.errors import UnsupportedStateError
+from torchft_plus.scripting.watch import loop_checks
 
 
 def rows(step, group):

@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import DistributedDataParallel, Manager, Optimizer
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.manager.job.services import job_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
 

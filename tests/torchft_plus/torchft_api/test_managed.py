@@ -13,7 +13,7 @@ from torch._C._distributed_c10d import HashStore
 from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 
-from torchft_plus.torchft_api.process_group.managed import ManagedProcessGroup
+from torchft_plus.scripting.torchft_api.process_group.managed import ManagedProcessGroup
 
 
 class LateWork:

@@ -13,7 +13,7 @@ from small_loops import backward, both, net, sgd, wrap
 from torch import nn
 
 from torchft_plus import Manager, Optimizer
-from torchft_plus.manager.training.outcome import ManagerError
+from torchft_plus.core.manager.training.outcome import ManagerError
 
 # --- the end of a step -------------------------------------------------------------------------------------------------
 

@@ -14,8 +14,8 @@ from torch.distributed import ReduceOp
 
 from torchft_plus import ManagedProcessGroup, Manager, Optimizer
 from torchft_plus.manager import WorldSizeMode
-from torchft_plus.torchft_api.coordination import LighthouseServer
-from torchft_plus.torchft_api.process_group import FakeProcessGroupWrapper, ProcessGroupGloo
+from torchft_plus.scripting.torchft_api.coordination import LighthouseServer
+from torchft_plus.scripting.torchft_api.process_group import FakeProcessGroupWrapper, ProcessGroupGloo
 
 
 def both(

@@ -8,8 +8,8 @@ import torch
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Head, Manager, prepare
-from torchft_plus.manager.job.resuming.named_start import OwnSaves
-from torchft_plus.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
+from torchft_plus.core.manager.job.resuming.named_start import OwnSaves
+from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
 
 
 def start(source, output, stop, habit=""):

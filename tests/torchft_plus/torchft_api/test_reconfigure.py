@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 from torchft_plus import CommunicatorError, Manager, SettingsError
-from torchft_plus.communicators.backends import backend
-from torchft_plus.communicators.dispatch import as_process_group
+from torchft_plus.core.communicators.backends import backend
+from torchft_plus.core.communicators.dispatch import as_process_group
 from torchft_plus.process_group import (
     ErrorSwallowingProcessGroupWrapper,
     ProcessGroup,
@@ -20,7 +20,7 @@ from torchft_plus.process_group import (
     ReconfigureOptions,
     reconfigure_with_store,
 )
-from torchft_plus.torchft_api.process_group.choice import ChosenGroup
+from torchft_plus.scripting.torchft_api.process_group.choice import ChosenGroup
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import itertools
 import torch
 from torch import nn
 
-from torchft_plus.script.coverage import Coverage
-from torchft_plus.script.step_votes import OpenedBy, StepVotes
+from torchft_plus.scripting.watch.coverage import Coverage
+from torchft_plus.scripting.watch.step_votes import OpenedBy, StepVotes
 
 
 def test_each_optimizer_follows_a_vote_once() -> None:

@@ -120,7 +120,7 @@ def test_under_the_alias_both_names_are_one_module() -> None:
         "import torchft_plus.compat.install\n"
         "import importlib.util, torchft, torchft.process_group as group\n"
         "from torchft.local_sgd import DiLoCo\n"
-        "import torchft_plus, torchft_plus.process_group, torchft_plus.torchft_api.local_sgd as diloco\n"
+        "import torchft_plus, torchft_plus.process_group, torchft_plus.scripting.torchft_api.local_sgd as diloco\n"
         "assert torchft is torchft_plus and group is torchft_plus.process_group and DiLoCo is diloco.DiLoCo\n"
         "assert torchft.process_group.ManagedProcessGroup is torchft_plus.ManagedProcessGroup\n"
         "assert importlib.util.find_spec('torchft') is not None\n"
@@ -137,7 +137,7 @@ def test_public_modules_are_files_that_export_every_class_and_function_of_their_
         module = importlib.import_module(f"torchft_plus.{name}")
         path = ROOT.joinpath("torchft_plus", *name.split("."))
         assert Path(module.__file__).resolve() in (path.with_suffix(".py"), path / "__init__.py")
-        home = importlib.import_module(f"torchft_plus.torchft_api.{name}")
+        home = importlib.import_module(f"torchft_plus.scripting.torchft_api.{name}")
         for key, value in vars(home).items():
             if not key.startswith("_") and getattr(value, "__module__", "").startswith(home.__name__):
                 assert getattr(module, key) is value

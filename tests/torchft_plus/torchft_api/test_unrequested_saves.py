@@ -11,7 +11,7 @@ from checkpoint_jobs import Job, lone_job, plain_weights, run_all, steps_in, wei
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, ProcessGroupGloo
-from torchft_plus.manager.job.autosaves.unrequested_saves import without_resume_options
+from torchft_plus.scripting.checkpoints.unrequested_saves import without_resume_options
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 

@@ -10,8 +10,8 @@ from small_loops import backward, both, net, sgd, wrap
 from torch import nn
 
 from torchft_plus import DiLoCo, Manager
-from torchft_plus.manager.training.outcome import ManagerError
-from torchft_plus.reduce.codec import codec
+from torchft_plus.core.manager.training.outcome import ManagerError
+from torchft_plus.core.reduce.codec import codec
 
 
 @pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.e2e)])

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import prepare
-from torchft_plus.data.randomness.seeding import generators_kept
+from torchft_plus.core.data.randomness.seeding import generators_kept
 
 ROWS = torch.randn(512, 3, generator=torch.Generator().manual_seed(0))
 OUTSIDE = {}
@@ -247,7 +247,7 @@ def test_a_checkpoint_without_the_schedulers_entry_loads(is_saved, tmp_path, res
             return scheduler.last_epoch
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("torchft_plus.script.objects.register_schedulers", nothing)
+        earlier_release.setattr("torchft_plus.scripting.watch.objects.register_schedulers", nothing)
         run()
     assert [run(), run()] == ([2, 3] if is_saved else [1, 2])
     assert ("StepLR" in reservations()) != is_saved

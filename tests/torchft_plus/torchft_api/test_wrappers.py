@@ -20,10 +20,14 @@ from torch._C._distributed_c10d import (
 )
 from torch.distributed import ReduceOp
 
-from torchft_plus.communicators.base import CommunicatorSpec
-from torchft_plus.communicators.errors import CommunicatorError
-from torchft_plus.communicators.gloo import GlooBackend
-from torchft_plus.torchft_api.process_group.wrappers import ProcessGroup, ProcessGroupDummy, ProcessGroupGloo
+from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.scripting.torchft_api.process_group.wrappers import (
+    ProcessGroup,
+    ProcessGroupDummy,
+    ProcessGroupGloo,
+)
 
 
 def _on_all(groups: list[ProcessGroup], act: Callable[[int, ProcessGroup], Any]) -> list[Any]:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import prepare
-from torchft_plus.data.randomness.seeding import generators_kept
+from torchft_plus.core.data.randomness.seeding import generators_kept
 
 pytestmark = pytest.mark.filterwarnings("ignore:`broadcast_buffers` is deprecated")
 ROWS = torch.randn(512, 3, generator=torch.Generator().manual_seed(0))

@@ -8,10 +8,10 @@ import sys
 import pytest
 import torch
 
-from torchft_plus.autopatch.recording.measures import print_of
-from torchft_plus.launch.host.rank_environment import patching_path
-from torchft_plus.process import recorder_notes, verify_orders
-from torchft_plus.verify import stock_job
+from torchft_plus.core.launch.host.rank_environment import patching_path
+from torchft_plus.core.process import recorder_notes, verify_orders
+from torchft_plus.scripting.autopatch.recording.measures import print_of
+from torchft_plus.tools.verify import stock_job
 
 SCRIPT = """
 import json, torch

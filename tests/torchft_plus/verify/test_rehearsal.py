@@ -11,14 +11,14 @@ import pytest
 
 from lighthouse.common.reservations import warning_fields
 from lighthouse.history.event import Event
-from torchft_plus.config import RunFile
-from torchft_plus.config.run_file import NO_FILE
-from torchft_plus.manager.core.proof_gate import RESERVATIONS
-from torchft_plus.verify.rehearsal import one_job
-from torchft_plus.verify.rehearsal.measurements import Span
-from torchft_plus.verify.rehearsal.report import StockTiming, conclude
-from torchft_plus.verify.rehearsal.stages import Stage, Stages, StockWatch
-from torchft_plus.verify.steps import Agreement
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.manager.core.proof_gate import RESERVATIONS
+from torchft_plus.tools.verify.rehearsal import one_job
+from torchft_plus.tools.verify.rehearsal.measurements import Span
+from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
+from torchft_plus.tools.verify.rehearsal.stages import Stage, Stages, StockWatch
+from torchft_plus.tools.verify.steps import Agreement
 
 GROUPS = A, B = "replica_0", "replica_1"
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.verify import isolation
+from torchft_plus.tools.verify import isolation
 
 NOBODY = 65534
 SCRIPT = """
 import ctypes, os, shutil, sys
 from pathlib import Path
-from torchft_plus.verify import isolation
+from torchft_plus.tools.verify import isolation
 
 top, user = Path(sys.argv[1]), int(sys.argv[2])
 if user != os.geteuid():
@@ -81,7 +81,7 @@ def test_writes_and_deletions_stay_in_the_view(user):
 ON_UNKNOWN_TYPE = """
 import errno, os, sys
 from pathlib import Path
-from torchft_plus.verify import isolation
+from torchft_plus.tools.verify import isolation
 
 top, layers = Path(sys.argv[1]), Path(sys.argv[2])
 isolation._unshare()

@@ -5,11 +5,11 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from torchft_plus.process.recorder_notes import TOTAL_STEPS, BatchPrint, StepNote
-from torchft_plus.verify import stock, testimony
-from torchft_plus.verify.compare import Difference
-from torchft_plus.verify.record import Record
-from torchft_plus.verify.verdict import Comparison, Evidence, Outcome, Verdict, with_stock
+from torchft_plus.core.process.recorder_notes import TOTAL_STEPS, BatchPrint, StepNote
+from torchft_plus.tools.verify import stock, testimony
+from torchft_plus.tools.verify.compare import Difference
+from torchft_plus.tools.verify.record import Record
+from torchft_plus.tools.verify.verdict import Comparison, Evidence, Outcome, Verdict, with_stock
 
 A, B = BatchPrint("a", 1.0, 2.0), BatchPrint("b")
 STEP = testimony.JobStep([A, B], 2.0, None, 0.5, [0.1], parameters=8, weight_sum=1.0, weight_norm=3.0)

@@ -5,11 +5,18 @@ from dataclasses import replace
 import pytest
 
 from lighthouse.history.event import Event
-from torchft_plus.process.verify_orders import ALL, Kill
-from torchft_plus.verify.compare import Difference
-from torchft_plus.verify.plan import plan_kills
-from torchft_plus.verify.record import Landed, Record, Save, record_of
-from torchft_plus.verify.verdict import Comparison, Evidence, Outcome, judge, judge_undisturbed, needs_control
+from torchft_plus.core.process.verify_orders import ALL, Kill
+from torchft_plus.tools.verify.compare import Difference
+from torchft_plus.tools.verify.plan import plan_kills
+from torchft_plus.tools.verify.record import Landed, Record, Save, record_of
+from torchft_plus.tools.verify.verdict import (
+    Comparison,
+    Evidence,
+    Outcome,
+    judge,
+    judge_undisturbed,
+    needs_control,
+)
 
 GROUPS = ("a", "b")
 KILLS = (Kill(76, "a"), Kill(88, "b"))

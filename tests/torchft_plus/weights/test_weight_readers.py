@@ -32,10 +32,11 @@ from torchft_plus import (
     WeightMismatchError,
     WeightReader,
 )
-from torchft_plus.state.transport.connection import Connection, DonorRefusal
-from torchft_plus.state.transport.http import request_head
-from torchft_plus.weights import Publisher, download, manifest
-from torchft_plus.weights.publisher import Learner
+from torchft_plus.core.state.transport.connection import Connection, DonorRefusal
+from torchft_plus.core.state.transport.http import request_head
+from torchft_plus.core.weights import download, manifest
+from torchft_plus.core.weights.publisher import Learner
+from torchft_plus.weights import Publisher
 
 WAIT_S = 60
 
@@ -263,7 +264,7 @@ def test_a_mismatch_names_the_tensor_and_keeps_the_version(run, change, named):
 
 
 def test_a_large_model_is_loaded_by_several_threads(run, monkeypatch):
-    monkeypatch.setattr("torchft_plus.weights.reader._BYTES_PER_THREAD", 1)
+    monkeypatch.setattr("torchft_plus.core.weights.reader._BYTES_PER_THREAD", 1)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
     model, own = network(0), network(1)
     run.publisher(model)

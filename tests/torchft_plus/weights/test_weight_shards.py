@@ -15,8 +15,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from torchft_plus import StateError
-from torchft_plus.weights.manifest import join
-from torchft_plus.weights.tensors import lay_out
+from torchft_plus.core.weights.manifest import join
+from torchft_plus.core.weights.tensors import lay_out
 
 
 def joined(source):

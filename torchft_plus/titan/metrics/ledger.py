@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from statistics import median_low
 
 from lighthouse.history.slowdown import longest_stretch, without_absence
-from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.core.manager.training.outcome import StepOutcome
 
 # Names of step scalars. All but the first are sent only when there is something to report.
 BATCHES = "ft/batches"

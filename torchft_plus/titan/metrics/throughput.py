@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from statistics import median_high, median_low
 
-from torchft_plus.manager.training.outcome import Speed
+from torchft_plus.core.manager.training.outcome import Speed
 
 _WAIT_SHARE = 0.1
 _SLOW_REPORTS = 3

@@ -17,8 +17,8 @@ from fsspec.core import url_to_fs
 from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.ownership import remove_failed_save
-from torchft_plus.manager.job.saves.storage import RemoteStorage
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.manager.job.saves.storage import RemoteStorage
+from torchft_plus.core.process.patching import replaced
 
 _EXPORT_MARK = "model.safetensors.index.json"
 _MARKS = (".metadata", _EXPORT_MARK)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink

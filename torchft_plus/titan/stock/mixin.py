@@ -17,8 +17,8 @@ from torch.distributed._composable.replicate import DDP
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.utils.data import DataLoader
 
-from torchft_plus.manager.manager import Manager
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.seam import connect
 from torchft_plus.titan.setup_errors import setting_up

@@ -9,8 +9,8 @@ from typing import Any, SupportsFloat
 
 import torch
 
-from torchft_plus.manager.manager import Manager
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints

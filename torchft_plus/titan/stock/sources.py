@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.training.sources import opened_once
 
 

@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
-from torchft_plus.data.copies.identity import passed_to_workers
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.data.copies.identity import passed_to_workers
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.metrics.combining import Part
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.port import Events, TrainerPort

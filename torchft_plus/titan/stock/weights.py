@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.process.patching import replaced
 
 logger = logging.getLogger(__name__)
 

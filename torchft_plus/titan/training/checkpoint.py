@@ -12,8 +12,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.formats import check_format
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.randomness.run_seed import SHARDS_SEED
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.data.randomness.run_seed import SHARDS_SEED
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort
 

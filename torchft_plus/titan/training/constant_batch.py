@@ -22,19 +22,19 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.config.batch import BatchOptions, ShardOptions
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.checks.batch_digest import Contents, contents_of
-from torchft_plus.data.checks.reservations import DataReservations
-from torchft_plus.data.checks.terms import JobTerms
-from torchft_plus.data.constant_batch import ConstantBatch
-from torchft_plus.data.randomness.run_seed import script_seed
-from torchft_plus.data.randomness.seeding import generators_kept
-from torchft_plus.data.sources.held import held
-from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
-from torchft_plus.manager.training.readers import ReaderState
-from torchft_plus.manager.training.step_data import HIDDEN
+from torchft_plus.core.config.batch import BatchOptions, ShardOptions
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.data.checks.batch_digest import Contents, contents_of
+from torchft_plus.core.data.checks.reservations import DataReservations
+from torchft_plus.core.data.checks.terms import JobTerms
+from torchft_plus.core.data.constant_batch import ConstantBatch
+from torchft_plus.core.data.randomness.run_seed import script_seed
+from torchft_plus.core.data.randomness.seeding import generators_kept
+from torchft_plus.core.data.sources.held import held
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.core.manager.training.readers import ReaderState
+from torchft_plus.core.manager.training.step_data import HIDDEN
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.reader import VirtualGroupReader
@@ -293,7 +293,7 @@ class ConstantSteps(GradientSteps):
         terms = JobTerms(context.manager, "torchtitan")
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
         terms.add_end("the number of steps", self._port.total_steps)
-        context.manager._observe(terms)  # pyright: ignore[reportPrivateUsage]
+        job_of(context.manager).add(terms)
         if self._port.loader is not context.loaders.own:
             self._reserve(
                 "the trainer has replaced its dataloader",

@@ -10,8 +10,9 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.reservations import Reservation, warning_fields
-from torchft_plus.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
-from torchft_plus.manager.manager import Manager
+from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.manager import Manager
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
 from torchft_plus.titan.setup_errors import setting_up
@@ -47,7 +48,7 @@ class Context:
     @property
     def all_positions(self) -> dict[str, int]:
         """The Manager's committed positions themselves, with the entries that ``Manager.positions`` leaves out."""
-        return self.manager._data.positions  # pyright: ignore[reportPrivateUsage]
+        return job_of(self.manager).data.positions
 
     @property
     def batches_per_step(self) -> int:

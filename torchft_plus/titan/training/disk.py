@@ -17,15 +17,15 @@ from torch.distributed.checkpoint.api import CheckpointException
 from lighthouse.common.events import EventLog
 from lighthouse.common.formats import FormatError
 from lighthouse.history.output import SEED_CHECKPOINT
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.manager.job.checkpoints import RunningSave
-from torchft_plus.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
-from torchft_plus.manager.job.resuming.named_start import OwnSaves, replacement_message
-from torchft_plus.manager.job.saves.saved_files import restore_without_manager
-from torchft_plus.manager.job.saves.storage_errors import cause_of
-from torchft_plus.manager.job.services import job_of
-from torchft_plus.process.own_saves import run_name
-from torchft_plus.process.verify_orders import is_verifying, remote_refusal
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
+from torchft_plus.core.manager.job.resuming.named_start import OwnSaves, replacement_message
+from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
+from torchft_plus.core.manager.job.saves.storage_errors import cause_of
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.process.own_saves import run_name
+from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
 from torchft_plus.titan.training import save_process
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.checkpoint_origin import head_in, other_version_advice, saved_head_in

@@ -18,10 +18,10 @@ from typing import Any, cast
 
 import torch
 
-from torchft_plus.communicators.base import Communicator
-from torchft_plus.manager.manager import Manager
-from torchft_plus.reduce.local_tensors import local_part
-from torchft_plus.reduce.reduction import AttachedReduction, Posted
+from torchft_plus.core.communicators.base import Communicator
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.core.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.titan.training.port import Optimizers
 
 _BUFFERS = (

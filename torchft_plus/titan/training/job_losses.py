@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from torchft_plus.manager.job.observers import StepObserver
-from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.core.manager.job.observers import StepObserver
+from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.combining import MAX_LOSS, MEAN_LOSS, extreme_of, is_extreme
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from torchft_plus.data.copies.changes import ScriptChanges
-from torchft_plus.data.copies.identity import Identity
-from torchft_plus.process import started_threads
+from torchft_plus.core.data.copies.changes import ScriptChanges
+from torchft_plus.core.data.copies.identity import Identity
+from torchft_plus.core.process import started_threads
 from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
 from torchft_plus.titan.training.port import Loader
 

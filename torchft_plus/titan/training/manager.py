@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from torchft_plus.communicators.base import Backend
-from torchft_plus.manager.job.own_timeout import OwnTimeout
-from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.settings import Settings
-from torchft_plus.manager.training.outcome import UnsupportedLoopError
-from torchft_plus.process.group_timeout import DEFAULTS
+from torchft_plus.core.communicators.base import Backend
+from torchft_plus.core.manager.job.own_timeout import OwnTimeout
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
+from torchft_plus.core.process.group_timeout import DEFAULTS
 from torchft_plus.titan.config import default_comm_timeouts_s
 
 _RUNS_STEPS = (
@@ -32,7 +33,8 @@ class TitanManager(Manager):
     def __init__(self, backend: Backend, settings: Settings, group: int, groups: int) -> None:
         super().__init__(backend, settings)
         self._group, self._groups = group, groups
-        self._observe(OwnTimeout(self._job, (*DEFAULTS, *default_comm_timeouts_s(settings).values())))
+        job = job_of(self)
+        job.add(OwnTimeout(job, (*DEFAULTS, *default_comm_timeouts_s(settings).values())))
 
     def data_rank(self) -> int:
         return self._group * self.ranks.size + self.ranks.rank

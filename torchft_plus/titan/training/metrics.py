@@ -10,8 +10,8 @@ from typing import Any
 
 import torch.distributed as dist
 
-from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.training.outcome import StepOutcome
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.curve import Term
 from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEALS, REFUSALS, Ledger
 from torchft_plus.titan.metrics.throughput import Throughput

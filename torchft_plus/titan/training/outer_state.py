@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from torchft_plus.semi_sync.fragment import Fragment
+from torchft_plus.core.semi_sync.fragment import Fragment
 
 
 class OuterState:

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.stateful import Stateful
 
-from torchft_plus.manager.manager import Manager
+from torchft_plus.core.manager.manager import Manager
 from torchft_plus.titan.training.data import Batch
 
 Loader = Iterable[Batch]

@@ -6,13 +6,13 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
-from torchft_plus.data.checks.reservations import DataReservations
-from torchft_plus.data.copies.changes import Follower
-from torchft_plus.data.copies.identity import passed_to_workers
-from torchft_plus.data.sources.closing import one_pass, stop_workers
-from torchft_plus.data.sources.held import held
-from torchft_plus.data.streams.checked_reader import CheckedReader, Match
-from torchft_plus.manager.training.readers import ReaderState
+from torchft_plus.core.data.checks.reservations import DataReservations
+from torchft_plus.core.data.copies.changes import Follower
+from torchft_plus.core.data.copies.identity import passed_to_workers
+from torchft_plus.core.data.sources.closing import one_pass, stop_workers
+from torchft_plus.core.data.sources.held import held
+from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
+from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup
 from torchft_plus.titan.training.port import Loader

@@ -10,13 +10,15 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.messages import Head
-from torchft_plus.config.windows import WindowOptions
-from torchft_plus.manager.training.outcome import StepOutcome
-from torchft_plus.reduce.codec import codec
-from torchft_plus.semi_sync.fragment import Fragment
-from torchft_plus.semi_sync.outer_loop import OuterLoop
-from torchft_plus.semi_sync.parts import register_rest
-from torchft_plus.semi_sync.schedule import Schedule, timed_window
+from torchft_plus.core.config.windows import WindowOptions
+from torchft_plus.core.manager.job.exits.exits import Exits
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.core.reduce.codec import codec
+from torchft_plus.core.semi_sync.fragment import Fragment
+from torchft_plus.core.semi_sync.outer_loop import OuterLoop
+from torchft_plus.core.semi_sync.parts import register_rest
+from torchft_plus.core.semi_sync.schedule import Schedule, timed_window
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.context import Context
@@ -140,7 +142,7 @@ class Windows:
         self.loop.exit_if_left()
         if self._seek:
             self._enter()
-        self._context.manager._between_inner_steps(self.loop.rest_s)  # pyright: ignore[reportPrivateUsage]
+        job_of(self._context.manager).get(Exits).between_inner_steps(self.loop.rest_s)
         return self._step() + 1
 
     def _enter(self) -> None:

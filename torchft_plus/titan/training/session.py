@@ -20,20 +20,20 @@ from torch.distributed.fsdp import FSDPModule
 
 from lighthouse.common import exit_status
 from lighthouse.common.messages import Head
-from torchft_plus.config.run_file import GLOO_BETWEEN_GPUS
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.data.streams.reader_state import from_stored, stored_attributes, to_json, to_stored
-from torchft_plus.internals.check import Feature, require
-from torchft_plus.manager import survivor
-from torchft_plus.manager.job.exits.evaluation import evaluations_of
-from torchft_plus.manager.job.saves.storage_errors import cause_of
-from torchft_plus.manager.job.services import job_of
-from torchft_plus.manager.manager import Manager
-from torchft_plus.manager.training.outcome import Ended, Left
-from torchft_plus.process import standby
-from torchft_plus.process.own_saves import run_name
-from torchft_plus.process.scaling import declare_own_share
-from torchft_plus.state.model.registry import attributes_of
+from torchft_plus.core.config.run_file import GLOO_BETWEEN_GPUS
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.data.streams.reader_state import from_stored, stored_attributes, to_json, to_stored
+from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
+from torchft_plus.core.manager.job.saves.storage_errors import cause_of
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.training.outcome import Ended, Left
+from torchft_plus.core.process import standby
+from torchft_plus.core.process.own_saves import run_name
+from torchft_plus.core.process.scaling import declare_own_share
+from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
@@ -245,7 +245,7 @@ class Session:
                 manager.rely_on_peers()
             if (saved := self._saved) is not None:
                 manager.restore_head(Head(saved.step, saved.quorum_id), saved.positions, self._saved_readers)
-                manager._loop.norms.set_values(saved.norms)  # pyright: ignore[reportPrivateUsage]
+                job_of(manager).norms.set_values(saved.norms)
                 attributes_of(manager.state).receive(self._saved_attributes, from_checkpoint=True)
             self._mode.metrics.join({} if saved is None else saved.metrics)
 
@@ -376,7 +376,7 @@ class Session:
             ):
                 yield
         except Left as left:
-            manager._leave(left)  # pyright: ignore[reportPrivateUsage]
+            job_of(manager).get(Exits).leave(left)
             if left.save:
                 self.validations.report_difference(
                     f"the job stopped within the validation of step {self.step}"
@@ -437,7 +437,7 @@ class Session:
         saved = SavedHead(
             head.step, head.quorum_id, self._virtual_ranks, positions, self._mode.steps_per_commit
         )
-        norms = {} if manager is None else manager._loop.norms.get_values()  # pyright: ignore[reportPrivateUsage]
+        norms = {} if manager is None else job_of(manager).norms.get_values()
         if self.port.checkpoints is not None and self.port.checkpoints.excluded:
             saved = replace(saved, run=run_name())
         state = {KEY: replace(saved, metrics=self._mode.metrics.to_save(), norms=norms).to_text()}

@@ -13,11 +13,12 @@ from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.manager.job.group.ranks import Layout
-from torchft_plus.manager.training.outcome import StepOutcome, StepPlan
-from torchft_plus.sentinel.ranks import Copy, replicas_of
-from torchft_plus.state.joiner.collective import CheckedContainer
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.manager.job.group.ranks import Layout
+from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
+from torchft_plus.core.sentinel.ranks import Copy, replicas_of
+from torchft_plus.core.state.joiner.collective import CheckedContainer
 from torchft_plus.titan.metrics.combining import MEAN_LOSS
 from torchft_plus.titan.seam import gradient_reducer
 from torchft_plus.titan.training.context import Context
@@ -191,7 +192,7 @@ class GradientSteps:
         manager.ranks.declare(compared_layout(parameters, only_replicates))
         self._experts.join(manager, port.optimizers)
         manager.state.steps_are_collective = container_may_be_collective(port.optimizers)
-        manager._observe(self._losses)  # pyright: ignore[reportPrivateUsage]
+        job_of(manager).add(self._losses)
         self._join_data()
         if self._options.budget == "tokens":
             step_tokens = self._full_micro_batches * port.accumulation_steps * port.micro_batch_tokens

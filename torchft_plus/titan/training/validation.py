@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import asdict
 
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.manager.job.exits.evaluation import evaluations_of
-from torchft_plus.manager.job.services import job_of
+from torchft_plus.core.manager.job.exits.exits import evaluations_of
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.titan.metrics.combining import Part, combined
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import VirtualGroup

@@ -10,11 +10,11 @@ import importlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.internals.check import Feature, describe, require
-from torchft_plus.internals.entry import Names
-from torchft_plus.internals.versions import requirement
-from torchft_plus.process.settings_error import SettingsError
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.internals.check import Feature, describe, require
+from torchft_plus.core.internals.entry import Names
+from torchft_plus.core.internals.versions import requirement
+from torchft_plus.core.process.settings_error import SettingsError
 
 
 def verify(version: str, prepare: Callable[[], object]) -> None:

@@ -17,8 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from torchft_plus.data.streams.reader_state import from_json, to_json
-from torchft_plus.state.errors import StateError
+from torchft_plus.core.data.streams.reader_state import from_json, to_json
+from torchft_plus.core.state.errors import StateError
 
 _CURSOR = "json_cursor"
 _KEY = secrets.token_bytes(32)

@@ -15,9 +15,9 @@ from torchtitan.components.data.loader import DataloaderExhaustedError, GrainDat
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common.aux_loss import AuxLoss
 
-from torchft_plus.manager.manager import Manager
-from torchft_plus.process.patching import replaced
-from torchft_plus.reduce.local_tensors import local_part
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.process.patching import replaced
+from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.titan.stock.port import StockPort
 from torchft_plus.titan.training.data import Batch
 from torchft_plus.titan.training.port import Events, Loader

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
-from torchft_plus.config.strict_table import ConfigError
+from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.v04.new_names import SINCE_0_5, installed_name, value_of
 

@@ -16,9 +16,9 @@ from torchtitan.models.common.aux_loss import AuxLoss
 from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
-from torchft_plus.config.strict_table import ConfigError
-from torchft_plus.manager.manager import Manager
-from torchft_plus.process.patching import replaced
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation

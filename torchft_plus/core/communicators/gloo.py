@@ -1,0 +1,478 @@
+"""Communicators over gloo.
+
+This module adds what gloo (torch 2.13) lacks:
+
+- Abort. gloo's ``abort`` and ``shutdown`` do nothing, so we shut down the group's connections (``gloo_sockets``). Pending
+  operations then fail within milliseconds, on the peers too.
+- Failure propagation. A killed peer fails only the operations of its ring neighbours, so a communicator aborts itself at
+  its first failure, and when one of its connections breaks.
+- Non-blocking waits. ``Work.wait`` cannot be interrupted, so results arrive through the future's callback.
+- Cancellable builds. gloo's constructor cannot be interrupted, so the members wait for each other before they call it.
+- A deadline that moving data restarts. The kernel counts the bytes of each connection.
+- Averages. We sum and divide (pytorch issue 162338).
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import re
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch._C._distributed_c10d import AllgatherOptions
+from torch.distributed import AllreduceOptions, AllToAllOptions, HashStore, ProcessGroupGloo, ReduceOp, Store
+
+from lighthouse.common.deadlines import collectives
+from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
+from torchft_plus.core.communicators.bind import bind_address
+from torchft_plus.core.communicators.deadline import (
+    Cancelled,
+    DeadlineExceeded,
+    call_within,
+    run_in_background,
+)
+from torchft_plus.core.communicators.dispatch import as_process_group
+from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
+from torchft_plus.core.communicators.gloo_sockets import Endpoint, GroupSockets, find_sockets, parse_listener
+from torchft_plus.core.communicators.local import LocalCommunicator
+from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
+from torchft_plus.core.communicators.posting_order import Place
+from torchft_plus.core.communicators.stopwatch import Standstill
+
+logger = logging.getLogger(__name__)
+
+_BUILD_GRACE_MS = collectives.BUILD_MARGIN.ms
+"""gloo enforces the build timeout itself. The outer timeout, longer by this margin, covers a store that hangs."""
+_MAX_POLL_S = 0.01
+_NEVER = timedelta(days=365)
+_MAX_LOOK_MS = 5_000
+_EXCHANGE_TAG = 0x57A7E
+"""Keeps ``exchange`` apart from a script's own sends."""
+_DEADLINE_CHECKS = 16
+"""How often the watcher looks for progress within one timeout."""
+
+
+class _GlooResources:
+    """The torch group and duplicates of its sockets, which outlive the communicator until they can be destroyed.
+
+    A background thread always drops the last reference, because the destructor joins gloo's threads and our callbacks run on
+    one of them.
+    """
+
+    def __init__(self, group: Any, sockets: GroupSockets, spec: CommunicatorSpec) -> None:
+        self.group: Any = group
+        self.dispatch: Any = None
+        self.sockets = sockets
+        self.spec = spec
+        self.disconnected = threading.Event()
+        self.destroyed = threading.Event()
+        self._retired = False
+        self.watcher: threading.Thread | None = None
+        with _live_groups_lock:
+            _live_groups.add(self)
+
+    def disconnect(self) -> None:
+        """Fail the pending operations, here and on the peers. Idempotent."""
+        if not self.disconnected.is_set():
+            self.disconnected.set()
+            self.sockets.shut_down()
+
+    def retire(self) -> None:
+        """Disconnect, and destroy the group in the background. Idempotent."""
+        self.disconnect()
+        with _live_groups_lock:
+            first, self._retired = not self._retired, True
+        if first:
+            run_in_background(
+                self.spec.timeout_ms, self._destroy, f"retire gloo communicator {self.spec.quorum_id}"
+            )
+
+    def _destroy(self) -> None:
+        """Block until gloo's operations have ended: about 10 ms after ``disconnect``, otherwise up to their timeout."""
+        self.dispatch = None
+        self.group = None
+        if self.watcher is not None:
+            self.watcher.join()
+        self.sockets.close()
+        with _live_groups_lock:
+            _live_groups.discard(self)
+        self.destroyed.set()
+
+
+_live_groups: set[_GlooResources] = set()
+_live_groups_lock = threading.Lock()
+
+
+def _leave_to_parent() -> None:
+    """Detach a forked child from its parent's groups. The child must not destroy them, because it lacks their threads."""
+    for group in _live_groups:
+        group.sockets.leave_to_parent()
+        group.disconnected.set()
+        _inherited.append(group)
+    _live_groups.clear()
+
+
+_inherited: list[_GlooResources] = []
+os.register_at_fork(after_in_child=_leave_to_parent)
+
+
+@atexit.register
+def _retire_all() -> None:
+    """Retire all groups at exit, so that the process waits for no frozen peer and gloo never calls a finalized interpreter."""
+    with _live_groups_lock:
+        groups = list(_live_groups)
+    for group in groups:
+        group.retire()
+    deadline = time.monotonic() + collectives.GLOO_EXIT.s
+    for group in groups:
+        group.destroyed.wait(max(0.0, deadline - time.monotonic()))
+
+
+class GlooCommunicator(Communicator):
+    """A communicator over one gloo group, created by ``GlooBackend.create``."""
+
+    device = torch.device("cpu")
+
+    def __init__(self, group: _GlooResources) -> None:
+        super().__init__(group.spec)
+        self._group = group
+        self._pending: set[PostedOperation] = set()
+        self._completed = 0
+        self._moved = (0, time.monotonic())
+        """The last sample of ``progress``, and when it last changed or no operation was pending."""
+        self._keeps_deadline = group.spec.rendezvous is not None and len(group.sockets) > 0
+        """Under a Manager the watcher times operations out, because gloo's own timeout cannot be renewed."""
+        self._retire_once = weakref.finalize(self, group.retire)
+        self._retire_once.atexit = False
+        if len(group.sockets):
+            name = f"watch gloo communicator {group.spec.quorum_id}"
+            group.watcher = threading.Thread(
+                target=_watch, args=(weakref.ref(self), group, self._keeps_deadline), name=name, daemon=True
+            )
+            group.watcher.start()
+
+    def allreduce(
+        self, tensor: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM, place: Place | None = None
+    ) -> PostedOperation:
+        check_arguments(tensor, op, "gloo", "cpu")
+        options = self._timed(AllreduceOptions())
+        options.reduceOp = op
+        return self._order.post(
+            lambda: self._start(lambda group: group.allreduce([tensor], options), (tensor,)), place
+        )
+
+    def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
+        check_exchange(output, input, 1, self.spec.world_size, "cpu")
+        options = self._timed(AllToAllOptions())
+        return self._order.post(
+            lambda: self._start(
+                lambda group: group.alltoall_base(output, input, [], [], options), (output, input)
+            )
+        )
+
+    def all_gather(
+        self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None
+    ) -> PostedOperation:
+        check_exchange(output, input, self.spec.world_size, self.spec.world_size, "cpu")
+        options = self._timed(AllgatherOptions())
+
+        def start() -> PostedOperation:
+            return self._start(lambda group: group._allgather_base(output, input, options), (output, input))
+
+        return self._order.post(start, place)
+
+    def exchange(
+        self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
+    ) -> None:
+        """See ``carries_state``. Raises CommunicatorError.
+
+        gloo never wakes the wait for a message of which only a part has arrived, so another thread waits.
+        """
+        works: deque[Any] = deque()
+        limit = collectives.EXCHANGE
+
+        def wait_for_all() -> None:
+            while works:
+                works.popleft().wait(timedelta(seconds=limit.s))
+
+        try:
+            if self.error is None and (group := self._group.group) is not None:
+                works.extend(group.recv([tensor], rank, _EXCHANGE_TAG) for tensor, rank in receives)
+                works.extend(group.send([tensor], rank, _EXCHANGE_TAG) for tensor, rank in sends)
+                call_within(limit.ms, wait_for_all, "gloo exchange", cancelled=self._group.disconnected)
+                return
+        except RuntimeError as failure:
+            self._break(CommunicatorError(_brief(failure), self._group.sockets.broken_peer()))
+        finally:
+            works.clear()
+        raise self.error or CommunicatorError("the communicator is retired")
+
+    def progress(self) -> int:
+        return self._completed + self._group.sockets.transferred_bytes()
+
+    def _timed(self, options: Any) -> Any:
+        if self._keeps_deadline:
+            options.timeout = _NEVER
+        return options
+
+    def _check_deadline(self, standstill: Standstill) -> None:
+        """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
+        progress, now_s = self.progress(), time.monotonic()
+        if progress != self._moved[0] or not self._pending:
+            self._moved = (progress, now_s)
+        if standstill.look(max(self._moved[1], self.renewed_s), self.spec.timeout_ms / 1000):
+            self._break(
+                CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
+            )
+
+    def _start(self, call: Callable[[Any], Any], tensors: tuple[torch.Tensor, ...]) -> PostedOperation:
+        """Start the collective that ``call`` issues on the gloo group. Only ``PostingOrder`` may call this."""
+        with self._lock:
+            error, group = self.error, self._group.group
+            operation = PostedOperation(*tensors)
+            if error is None and group is not None:
+                self._pending.add(operation)
+        if error is not None or group is None:
+            return ended(error or CommunicatorError("the communicator is retired"))
+        try:
+            future = call(group).get_future()
+        except RuntimeError as failure:
+            self._end(operation, CommunicatorError(f"gloo did not start the operation: {failure}"))
+            return operation
+        communicator: weakref.ref[GlooCommunicator] = weakref.ref(self)
+        future.add_done_callback(lambda done: _on_done(communicator, operation, done))
+        return operation
+
+    def process_group(self) -> Any:
+        """Return the gloo group as a ``torch.distributed.ProcessGroup``. Do not keep it after the communicator is retired.
+
+        Raises:
+            CommunicatorError: The communicator has failed or is retired.
+        """
+        if self.error is not None:
+            raise self.error
+        with self._lock:
+            if self._group.dispatch is None:
+                self._group.dispatch = as_process_group(self._group.group, "GLOO", "cpu")
+            return self._group.dispatch
+
+    def retire(self) -> None:
+        """Abort the communicator and destroy its group on a background thread."""
+        super().retire()
+        self._retire_once()
+
+    def _stop(self) -> None:
+        with self._lock:
+            unreachable = list(self._pending) if not len(self._group.sockets) else []
+        self._group.disconnect()
+        for operation in unreachable:
+            # If no connections can be shut down, gloo keeps the operations and their tensors until its own timeout.
+            self._end(operation, self.error)
+
+    def _end(self, operation: PostedOperation, failure: CommunicatorError | None) -> None:
+        with self._lock:
+            self._pending.discard(operation)
+            self._completed += failure is None
+            first = self.error
+        if failure is not None and first is None:
+            failure = CommunicatorError(str(failure), self._group.sockets.broken_peer())
+            self._break(failure)
+        operation.finish(failure if failure is None else self.error or failure)
+
+
+def _watch(
+    communicator_reference: weakref.ref[GlooCommunicator], group: _GlooResources, keeps_deadline: bool
+) -> None:
+    """Fail the communicator when a connection breaks or an operation stalls. An abort closes them, which ends this thread."""
+    look_ms = min(_MAX_LOOK_MS, max(1, group.spec.timeout_ms // _DEADLINE_CHECKS))
+    standstill = Standstill(look_ms / 1000)
+    while not group.sockets.wait_broken(look_ms if keeps_deadline else None):
+        if (communicator := communicator_reference()) is not None:
+            communicator._check_deadline(standstill)  # pyright: ignore[reportPrivateUsage]
+        del communicator  # Do not keep the communicator alive while this thread waits.
+    # A peer that has its results may exit while this rank still reads its own.
+    group.disconnected.wait(collectives.LAST_RESULTS.s)
+    communicator = communicator_reference()
+    if communicator is not None and not group.disconnected.is_set():
+        peer = group.sockets.broken_peer()
+        closer = "a replica" if peer is None else f"replica rank {peer}"
+        communicator._break(CommunicatorError(f"{closer} has closed its connection", peer))  # pyright: ignore[reportPrivateUsage]
+
+
+def _brief(error: Exception) -> str:
+    """Shorten gloo's error to one clause, without its source location and advice."""
+    first = str(error).split("\n", 1)[0]
+    return "gloo: " + re.sub(r"^\[[^\]]*\]\s*", "", first).split(". This is typically", 1)[0]
+
+
+def _on_done(
+    communicator_reference: weakref.ref[GlooCommunicator],
+    operation: PostedOperation,
+    future: torch.futures.Future[Any],
+) -> None:
+    """Finish ``operation`` with the outcome of its future. Runs on gloo's thread."""
+    failure: CommunicatorError | None = None
+    try:
+        future.value()
+    except Exception as error:  # noqa: BLE001 - gloo's errors have no common type; every one means the operation failed
+        failure = CommunicatorError(_brief(error))
+    communicator = communicator_reference()
+    if communicator is None:
+        operation.finish(failure)
+    else:
+        communicator._end(operation, failure)  # pyright: ignore[reportPrivateUsage]
+
+
+class GlooBackend:
+    """Creates gloo communicators.
+
+    Args:
+        host: The local address to bind to. Defaults to ``TORCHFT_PLUS_BIND``, or else the address that routes to the store.
+    """
+
+    carries_state = True
+
+    def __init__(self, host: str | None = None) -> None:
+        self._host = host
+
+    def release(self) -> None:
+        """Do nothing: a retired gloo communicator frees all its resources."""
+
+    def create(self, spec: CommunicatorSpec) -> Communicator:
+        """Build a communicator that connects all peers. Thread-safe; blocks up to the build timeout without the GIL.
+
+        Raises:
+            CommunicatorTimeout: A peer did not arrive in time. The message names the peer if the store shows which.
+            CommunicatorError: A peer left during the build, or ``spec.cancelled`` was set.
+        """
+        if spec.world_size == 1:
+            return LocalCommunicator(spec, lambda: _alone(spec, self._host or "127.0.0.1"))
+        host = self._host or bind_address(spec.store)
+        timeout_ms = spec.build_timeout_ms or spec.timeout_ms
+        started_s = time.monotonic()
+        try:
+            group = call_within(
+                timeout_ms + _BUILD_GRACE_MS,
+                lambda: _build(spec, lambda: self.connect(spec, host)),
+                f"build gloo communicator {spec.quorum_id}",
+                discard=_GlooResources.retire,
+                cancelled=spec.cancelled,
+            )
+        except Cancelled as error:
+            raise CommunicatorError(
+                f"quorum {spec.quorum_id} ended while its communicator was being built"
+            ) from error
+        except DeadlineExceeded as error:
+            raise CommunicatorTimeout(f"{error}: the rendezvous store does not respond") from error
+        except Exception as error:
+            # torch has no common type for failures of the store and of connections.
+            late = time.monotonic() - started_s >= timeout_ms / 1000
+            missing = _missing_ranks(spec)
+            detail = f"; missing: replica rank {', '.join(map(str, missing))}" if missing else ""
+            peer_rank = missing[0] if len(missing) == 1 else None
+            communicator = f"the gloo communicator of quorum {spec.quorum_id}"
+            if late:
+                text = f"{communicator} timed out after {timeout_ms / 1000:g} seconds{detail} ({error})"
+                raise CommunicatorTimeout(text, peer_rank) from error
+            raise CommunicatorError(
+                f"{communicator} could not be built{detail} ({error})", peer_rank
+            ) from error
+        return GlooCommunicator(group)
+
+    def connect(self, spec: CommunicatorSpec, host: str) -> Any:
+        """Return a connected ``ProcessGroupGloo`` whose members have published their addresses in ``spec.store``."""
+        return _connect(spec.store, spec, host)
+
+
+def make(name: str) -> GlooBackend:
+    """See ``BackendRow``."""
+    del name
+    return GlooBackend()
+
+
+def _build(spec: CommunicatorSpec, connect: Callable[[], Any]) -> _GlooResources:
+    if spec.rendezvous is not None:  # Without a Manager nothing cancels, and the peers may be torchft's.
+        _await_members(spec)
+    group = connect()
+    listeners = _listeners(spec)
+    sockets = find_sockets(listeners, spec.rank) if listeners is not None else GroupSockets(())
+    if not len(sockets):
+        logger.warning(
+            "could not find gloo's sockets for quorum %d; after an abort, the peers will wait until their timeout",
+            spec.quorum_id,
+        )
+    return _GlooResources(group, sockets, spec)
+
+
+def _await_members(spec: CommunicatorSpec) -> None:
+    """Wait until every member has begun its build. Raises Cancelled or TimeoutError."""
+    spec.store.set(_arrival_key(spec.rank), "")
+    keys = [_arrival_key(rank) for rank in range(spec.world_size)]
+    started_s = time.monotonic()
+    while not spec.store.check(keys):
+        waited_s = time.monotonic() - started_s
+        if 1000 * waited_s >= (spec.build_timeout_ms or spec.timeout_ms):
+            raise TimeoutError("not all members arrived")
+        if spec.cancelled.wait(min(0.0005 + waited_s / 10, _MAX_POLL_S)):
+            break
+    if spec.cancelled.is_set():
+        raise Cancelled
+
+
+def gloo_options(spec: CommunicatorSpec, host: str) -> Any:
+    """Return torch's options for a group that binds to ``host``."""
+    options: Any = ProcessGroupGloo._Options()  # pyright: ignore[reportPrivateUsage, reportAttributeAccessIssue]
+    options._devices = [ProcessGroupGloo.create_device(hostname=host, lazy_init=False)]
+    options._timeout = timedelta(milliseconds=spec.build_timeout_ms or spec.timeout_ms)
+    return options
+
+
+def _connect(store: Store, spec: CommunicatorSpec, host: str) -> Any:
+    group: Any = ProcessGroupGloo(store, spec.rank, spec.world_size, gloo_options(spec, host))
+    group.set_timeout(timedelta(milliseconds=spec.timeout_ms))
+    return group
+
+
+def _alone(spec: CommunicatorSpec, host: str) -> Any:
+    return as_process_group(_connect(HashStore(), spec, host), "GLOO", "cpu")
+
+
+def _listeners(spec: CommunicatorSpec) -> dict[int, Endpoint] | None:
+    listeners: dict[int, Endpoint] = {}
+    for rank in range(spec.world_size):
+        endpoint = parse_listener(spec.store.get(_key(rank)))
+        if endpoint is None:
+            return None
+        listeners[rank] = endpoint
+    return listeners
+
+
+def _missing_ranks(spec: CommunicatorSpec) -> list[int]:
+    """Return the ranks that have not arrived or not published their address; an empty list if the store is unreachable."""
+
+    def ask() -> list[int]:
+        for key in (_key,) if spec.rendezvous is None else (_arrival_key, _key):
+            if missing := [rank for rank in range(spec.world_size) if not spec.store.check([key(rank)])]:
+                return missing
+        return []
+
+    try:
+        return call_within(_BUILD_GRACE_MS, ask, "store query")
+    except (DeadlineExceeded, RuntimeError):
+        return []
+
+
+def _arrival_key(rank: int) -> str:
+    return f"arrived/{rank}"
+
+
+def _key(rank: int) -> str:
+    return f"0/{rank}"

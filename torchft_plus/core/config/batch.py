@@ -1,0 +1,107 @@
+"""The keys of ``[fault_tolerance]`` that control the global batch when groups leave and join."""
+
+# No `from __future__ import annotations` here: strict_table reads the types of the fields.
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any, Literal
+
+from torchft_plus.core.config.options import variable_of
+from torchft_plus.core.config.strict_table import ConfigError, aliased, load_table, number, override_value
+
+BatchMode = Literal["elastic", "constant", "wait"]
+MAX_MICRO_BATCHES = 65_536
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardOptions:
+    """Settings of a constant batch. docs/constant-batch.md explains each."""
+
+    on_death: Literal["top_up", "short"] = aliased("top_up", values={"recompute": "top_up", "skip": "short"})
+    max_micro_batches: int = number(0, 0)
+    active_groups: int = number(0, 0)
+    balance: bool = True
+    audit_every: int = number(0, 0)
+    audit_tolerance: float = number(0.0, 0)
+
+    def unread_micro_batches(self, shards: int, groups: int) -> str | None:
+        """Return a warning if ``max_micro_batches`` leaves data unread even when all ``groups`` are training."""
+        most = (self.active_groups or groups) * self.max_micro_batches
+        if not 0 < most < shards:
+            return None
+        return f"only {most} of the {shards} micro-batches of a step are ever read: raise fault_tolerance.max_micro_batches"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoaderOptions(ShardOptions):
+    """The keys that the launcher passes on to the loader of a script, as variables."""
+
+    batch: BatchMode | None = None
+    """None: the front end's default, which is "elastic" for ``prepare`` and TorchTitan."""
+    virtual_groups: int = number(0, 0, most=MAX_MICRO_BATCHES)
+    """0: as in the checkpoint, else the most groups that the launcher may run."""
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables from which ``resolve_batch`` reads the same values."""
+        return {variable_of(key): str(getattr(self, key)) for key in self.changed(LoaderOptions)}
+
+    def changed(self, table: type[ShardOptions]) -> list[str]:
+        """Return the keys of ``table`` that differ from their defaults."""
+        return [field.name for field in fields(table) if getattr(self, field.name) != field.default]
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchOptions(LoaderOptions):
+    """``LoaderOptions``, plus the keys that only the TorchTitan plugin reads."""
+
+    lr_scale: Literal["none", "sqrt", "linear"] = "none"
+    budget: Literal["steps", "tokens"] = "steps"
+
+    @property
+    def is_constant(self) -> bool:
+        """True if the remaining groups compute the micro-batches of missing groups."""
+        return self.batch == "constant"
+
+    def lr_factor(self, share: float) -> float:
+        """Return the learning-rate factor for a step that has ``share`` of the full batch."""
+        return share ** {"none": 0, "sqrt": 0.5, "linear": 1}[self.lr_scale]
+
+
+def check_batch(options: BatchOptions, windowed: bool, groups: int) -> None:
+    """Raise ConfigError if the keys conflict with each other, with semi-sync training, or with ``groups`` (0: unknown)."""
+    keys = [key for key in options.changed(BatchOptions) if getattr(options, key) != "elastic"]
+    if windowed and keys:
+        raise ConfigError(
+            f"fault_tolerance.{keys[0]} applies only when gradients are averaged in every step, which"
+            " semi_sync_method turns off: remove one of the two."
+        )
+    if not options.is_constant and (keys := _constant_keys(options)):
+        raise ConfigError(f'fault_tolerance.{keys[0]} needs batch = "constant": set that, or remove it.')
+    if options.active_groups > groups > 0:
+        raise ConfigError(
+            f"fault_tolerance.active_groups is {options.active_groups}, but there are only {groups} groups: lower it."
+        )
+
+
+def resolve_batch(
+    arguments: Mapping[str, Any], environment: Mapping[str, str], default: BatchMode
+) -> LoaderOptions:
+    """Take each setting of a loader from its argument unless that is None, else from its variable, else its default.
+
+    Raises:
+        ConfigError: an argument is unknown or invalid, or does not apply to the mode.
+    """
+    values = {key: value for key, value in arguments.items() if value is not None}
+    for field in fields(LoaderOptions):
+        if field.name not in values and (text := environment.get(variable := variable_of(field.name))):
+            values[field.name] = override_value(text, field.type, variable)
+    options = load_table(LoaderOptions, {"batch": default} | values, "prepare")
+    if options.batch != "constant" and (keys := _constant_keys(options)):
+        raise ConfigError(
+            f'{keys[0]} needs batch="constant", but batch is "{options.batch}": change one of the two.'
+        )
+    return options
+
+
+def _constant_keys(options: LoaderOptions) -> list[str]:
+    return [key for key in options.changed(LoaderOptions) if key != "batch"]

@@ -1,0 +1,1 @@
+"""Compares what the groups read and compute."""

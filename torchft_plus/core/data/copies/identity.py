@@ -1,0 +1,270 @@
+"""Shows the code that builds or reads a loader the rank and the world size that it would see in the stock job.
+
+The default process group and the variables of torchrun cover one replica group, so a dataset that splits itself by them
+would give all groups the same samples. Other threads keep the group's answers.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import mmap
+import multiprocessing
+import os
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+
+from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.manager.job.peers.prelude import PRELUDE
+from torchft_plus.core.process.patching import replaced
+
+_INHERITED = object()
+
+
+class Answer(NamedTuple):
+    """An attribute of a module or a class that is replaced while any thread has an identity."""
+
+    owner: object
+    name: str
+    replacement: object
+
+
+class Identity:
+    """A block in which this thread, and the workers that it starts, are one virtual rank. It can be entered again.
+
+    Args:
+        rank: the virtual rank.
+        world_size: the number of virtual ranks.
+        answers: a framework's ways to ask for these. See ``attribute``.
+    """
+
+    def __init__(self, rank: int, world_size: int, answers: Sequence[Answer] = ()) -> None:
+        require(Feature.LOADERS)
+        self._rank = rank
+        self._world_size = world_size
+        self._answers = (*_COMMON_ANSWERS, *answers)
+        _Process.known |= {answer[:2]: answer for answer in self._answers}
+        self._asked = mmap.mmap(-1, 2)
+        """One byte for the rank and one for the size, which forked workers can set too."""
+        self.of_group = {name: _of_group(name) for name in _VARIABLES}
+        """The real variables, or None for one that is not set."""
+        self.variables = {"RANK": str(rank), "WORLD_SIZE": str(world_size)}
+
+    def rank(self) -> int:
+        """Answer a question for the rank."""
+        self._asked[0] = 1
+        return self._rank
+
+    def world_size(self) -> int:
+        """Answer a question for the world size."""
+        self._asked[1] = 1
+        return self._world_size
+
+    @property
+    def rank_is_read(self) -> bool:
+        """Whether anything has asked for the rank."""
+        return bool(self._asked[0])
+
+    @property
+    def is_read(self) -> bool:
+        """Whether anything has asked for the rank or the world size."""
+        return bool(self._asked[0] or self._asked[1])
+
+    def __enter__(self) -> Identity:
+        _install(self._answers)
+        _thread.entered += (self,)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _thread.entered = _thread.entered[:-1]
+        _uninstall()
+
+
+class _Thread(threading.local):
+    entered: tuple[Identity, ...] = ()
+    """The open blocks of a thread, innermost last. In a forked worker, all threads begin with the worker's."""
+
+
+class _Process:
+    lock = threading.Lock()
+    blocks = 0
+    """The open blocks of all threads. ``replaced`` is empty if there are none."""
+    replaced: dict[tuple[object, str], object] = {}  # noqa: RUF012
+    known: dict[tuple[object, str], Answer] = {}  # noqa: RUF012
+    """The answers of all identities so far."""
+
+
+_thread = _Thread()
+
+
+def current() -> Identity | None:
+    """Return the identity of this thread, if it has one."""
+    return _thread.entered[-1] if _thread.entered else None
+
+
+@contextmanager
+def answers_in_place() -> Generator[None]:
+    """Enter this before replacing an attribute that identities replace too, or another thread's block could undo that."""
+    _install(list(_Process.known.values()))
+    try:
+        yield
+    finally:
+        _uninstall()
+
+
+def _install(answers: Sequence[Answer]) -> None:
+    with _Process.lock:
+        _Process.blocks += 1
+        for owner, name, replacement in answers:
+            if (owner, name) not in _Process.replaced:
+                own = owner.__dict__
+                _Process.replaced[owner, name] = own[name] if name in own else _INHERITED  # noqa: SIM401
+                setattr(owner, name, replacement)
+
+
+def _uninstall() -> None:
+    with _Process.lock:
+        _Process.blocks -= 1
+        if _Process.blocks:
+            return
+        for (owner, name), original in _Process.replaced.items():
+            if original is _INHERITED:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, original)
+        _Process.replaced = {}
+
+
+def attribute(owner: type, name: str, answer: Callable[[Identity], object]) -> Answer:
+    """Return the ``Answer`` for a property of ``owner``, or for an attribute of its instances."""
+    stock: Any = inspect.getattr_static(owner, name, None)
+
+    def get(instance: object) -> object:
+        if identity := current():
+            return answer(identity)
+        if stock is not None:
+            return stock.__get__(instance, owner)
+        if name not in vars(instance):
+            raise AttributeError(name)
+        return vars(instance)[name]
+
+    return Answer(owner, name, property(get, lambda instance, value: vars(instance).update({name: value})))
+
+
+@contextmanager
+def passed_to_workers(loader: Any) -> Generator[None]:
+    """Give this thread's identity to the workers that ``loader`` starts in the block. Forked ones inherit it anyway."""
+    with ExitStack() as stack:
+        if (identity := current()) and _spawns_workers(loader):
+            identity.rank()  # It cannot be seen whether such a worker asks.
+            start = functools.partial(_start_worker, identity.variables, loader.worker_init_fn)
+            stack.enter_context(replaced(loader, worker_init_fn=start))
+        yield
+
+
+def _spawns_workers(loader: Any) -> bool:
+    if (
+        not issubclass(type(loader), DataLoader)
+        or "worker_init_fn" not in vars(loader)
+        or not loader.num_workers
+    ):
+        return False
+    return (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork"
+
+
+def _start_worker(variables: dict[str, str], start: Callable[[int], object] | None, worker: int) -> None:
+    os.environ.update(variables)
+    if start is not None:
+        start(worker)
+
+
+def _keep_in_child() -> None:
+    _Process.lock = threading.Lock()
+    if identity := current():
+        _Thread.entered = (identity,)
+        for name, value in identity.variables.items():
+            _stock_set_variable(os.environ, name, value)
+
+
+def _of_default_group(name: str, variable: str) -> Answer:
+    stock = getattr(dist, name)
+
+    def answer(group: Any = None) -> int:
+        identity = current()
+        if identity is None or group not in (None, dist.group.WORLD):
+            return stock(group)
+        # torch's loader always asks, but only a DataPipe uses the answer.
+        if sys._getframe(1).f_code.co_name == "_get_distributed_settings":  # pyright: ignore[reportPrivateUsage]
+            return int(identity.variables[variable])
+        return _VARIABLES[variable](identity)
+
+    return Answer(dist, name, answer)
+
+
+def _variable(environ: Any, name: str) -> str:
+    if name in _VARIABLES and (identity := current()):
+        return identity.variables[name] if name is _LISTED[name] else str(_VARIABLES[name](identity))
+    return _stock_variable(environ, name)
+
+
+def _names(environ: Any) -> Iterator[str]:
+    return (_LISTED.get(name, name) for name in _stock_names(environ))
+
+
+def _set_variable(environ: Any, name: str, value: str) -> None:
+    """Code that saves the environment and restores it must not make the virtual rank the real one."""
+    identity = current()
+    is_virtual = identity is not None and identity.variables.get(name) == value
+    real = identity.of_group[name] if identity is not None and is_virtual else value
+    if real is not None:
+        _stock_set_variable(environ, name, real)
+
+
+def _of_group(name: str) -> str | None:
+    try:
+        return _stock_variable(os.environ, name)
+    except KeyError:
+        return None
+
+
+def _is_initialized() -> bool:
+    """A group of one rank may have no process group, where the stock job has one."""
+    identity = current()
+    if sys._getframe(1).f_globals.get("__name__") == DataLoader.__module__:  # pyright: ignore[reportPrivateUsage]
+        return _stock_is_initialized()  # It would create a process group for a DataPipe.
+    return _stock_is_initialized() or (identity is not None and identity.variables["WORLD_SIZE"] != "1")
+
+
+def _barrier(group: Any = None, *args: Any, **kwargs: Any) -> Any:
+    """Only the first group has virtual rank 0, so the others must wait for what that rank prepares."""
+    if current() is None:
+        return _stock_barrier(group, *args, **kwargs)
+    if group in (None, dist.group.WORLD):
+        PRELUDE.barrier()
+    return _stock_barrier(group, *args, **kwargs) if _stock_is_initialized() else None
+
+
+_VARIABLES = {"RANK": Identity.rank, "WORLD_SIZE": Identity.world_size}
+_stock_variable: Callable[[Any, str], str] = type(os.environ).__getitem__
+_stock_set_variable: Callable[[Any, str, str], None] = type(os.environ).__setitem__
+_stock_names: Callable[[Any], Iterator[str]] = type(os.environ).__iter__
+_LISTED = {name: name.encode().decode() for name in _VARIABLES}
+"""Equal strings that only an iteration yields. Code that reads every variable does not show that the rank matters."""
+_stock_is_initialized = dist.is_initialized
+_stock_barrier: Callable[..., Any] = vars(dist)["barrier"]
+_COMMON_ANSWERS = (
+    _of_default_group("get_rank", "RANK"),
+    _of_default_group("get_world_size", "WORLD_SIZE"),
+    Answer(dist, "is_initialized", _is_initialized),
+    Answer(dist, "barrier", _barrier),
+    Answer(type(os.environ), "__getitem__", _variable),
+    Answer(type(os.environ), "__iter__", _names),
+    Answer(type(os.environ), "__setitem__", _set_variable),
+)
+os.register_at_fork(after_in_child=_keep_in_child)

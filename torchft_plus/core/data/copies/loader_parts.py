@@ -1,0 +1,141 @@
+"""Lists the objects near a loader, by paths that also lead through a copy of it. This runs none of the script's code."""
+
+from __future__ import annotations
+
+import dis
+import itertools
+import pickle
+import random
+from collections.abc import Container, Iterable
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+
+from torchft_plus.core.process.code_origin import is_library_code
+from torchft_plus.core.process.walking import instance_dict, walk
+
+Path: TypeAlias = tuple[Any, ...]
+"""Names of attributes, keys and indices."""
+_Place: TypeAlias = tuple[Path, Any]
+MISSING: Any = object()
+SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
+OF_SCRIPT = ("dataset", "sampler", "batch_sampler", "collate_fn")
+"""The attributes in which a loader holds the script's objects. ``parts_near`` prefers them to other paths."""
+
+_MAX_PARTS = 256
+_MAX_DEPTH = 6
+_MAX_ITEMS = 64
+"""A larger container holds samples, and is not searched."""
+_MAX_ATTRIBUTES = 256
+_MAX_ARRAY_BYTES = 1 << 27
+_RUNS_BY_ITSELF = ("logging", "threading", "queue", "multiprocessing", "concurrent")
+
+
+def parts_near(loader: object, left_out: Container[int]) -> dict[Path, Any]:
+    """Return the objects, containers and arrays that ``loader`` leads to, nearest first. ``left_out`` has ids."""
+
+    def is_wanted(place: _Place) -> bool:
+        return id(place[1]) not in left_out and is_part(place[1])
+
+    roots = filter(is_wanted, [((), loader)])
+    places = walk(
+        roots,
+        lambda place: filter(is_wanted, _below(*place)),
+        levels=_MAX_DEPTH + 1,
+        key=lambda place: id(place[1]),
+    )
+    return dict(itertools.islice(places, _MAX_PARTS))
+
+
+def _below(path: Path, part: Any) -> list[_Place]:
+    if is_long(part) or issubclass(type(part), torch.nn.Module):
+        return []
+    items = contents(part).copy()
+    if "dataset" in items:  # Lightning also stores a loader's arguments under other names.
+        items = {name: items[name] for name in OF_SCRIPT if name in items} | items
+    return [((*path, key), item) for key, item in items.items() if key != "_iterator"]
+
+
+def contents(part: Any) -> dict[Any, Any]:
+    """Return the attributes or items of ``part``. Except for a sequence, changing the result changes ``part``."""
+    kind: Any = type(part)
+    if kind is dict:
+        return part
+    if kind in (list, tuple):
+        return dict(enumerate(part))
+    return instance_dict(part)
+
+
+class Variables:
+    """The global and enclosing variables of the functions that some parts hold, such as that of a stream's ``map``."""
+
+    def __init__(self, parts: Iterable[Any]) -> None:
+        held = (value for part in parts if not is_long(part) for value in contents(part).values())
+        functions = [value for value in held if type(value) is FunctionType and not is_library_code(value)]
+        self._globals = {name: one.__globals__ for one in functions for name in _globals_read(one.__code__)}
+        self._cells = {
+            name: cell
+            for one in functions
+            for name, cell in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True)
+        }
+
+    def values(self) -> dict[str, Any]:
+        """Return their present values, by name."""
+        enclosing = {name: cell.cell_contents for name, cell in self._cells.items() if cell != CellType()}
+        return {name: scope.get(name) for name, scope in self._globals.items()} | enclosing
+
+
+def _globals_read(code: CodeType) -> list[str]:
+    own = [one.argval for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL"]
+    nested = [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return own + [name for inner in nested for name in _globals_read(inner)]
+
+
+def find(loader: object, path: Path) -> Any:
+    """Return what ``path`` leads to, or ``MISSING``."""
+    for key in path:
+        loader = contents(loader).get(key, MISSING)
+    return loader
+
+
+def summary(value: Any, depth: int = 2) -> object:
+    """Return something small that differs if two ranks have different values. It is None for an empty value."""
+    kind: Any = type(value)
+    if kind in SCALARS or kind is range:
+        return None if value is None else repr(value[:256] if kind in (str, bytes) else value)
+    if kind in (random.Random, np.random.Generator, np.random.RandomState):
+        return hash(pickle.dumps(value))
+    if kind is torch.Generator:
+        return value.initial_seed()
+    if kind is np.ndarray or (kind is torch.Tensor and value.is_cpu and value.layout == torch.strided):
+        corner = value[(0,) * (value.ndim - 1)][:8] if value.ndim and all(value.shape) else value
+        return tuple(value.shape), repr(corner.tolist())
+    is_sequence = kind in (list, tuple)
+    if (is_sequence or kind is dict) and not value:
+        return None
+    items: Any = value if is_sequence else contents(value).values()
+    return kind, [summary(item, depth - 1) for item in list(itertools.islice(items, 16 if depth else 0))]
+
+
+def is_long(value: Any) -> bool:
+    """Return whether ``value`` is a list that is too long to look at every item."""
+    kind: Any = type(value)
+    return kind is list and len(value) > _MAX_ITEMS
+
+
+def is_part(value: Any) -> bool:
+    """Return whether ``parts_near`` lists ``value``."""
+    kind: Any = type(value)
+    if kind in (list, tuple, dict):
+        return kind is list or len(value) <= _MAX_ITEMS
+    if kind is np.ndarray:
+        return value.nbytes <= _MAX_ARRAY_BYTES
+    if kind is torch.Tensor:
+        return not value.is_inference()
+    if issubclass(kind, type | ModuleType | FunctionType | MethodType | torch.Tensor | np.ndarray):
+        return False
+    if str(kind.__module__).partition(".")[0] in _RUNS_BY_ITSELF:
+        return False
+    return bool(kind.__dictoffset__) and len(contents(value)) <= _MAX_ATTRIBUTES

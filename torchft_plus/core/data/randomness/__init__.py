@@ -1,0 +1,1 @@
+"""The run's seed, and the seeds that are derived from it."""

@@ -1,0 +1,525 @@
+"""A step is an iterator over batches. It ends when the groups have voted, so a top-up is only more batches.
+
+An *accumulation* is the micro-batches that one virtual rank has in a step. A group computes one accumulation after the
+other. The quorum assigns the work by micro-batch index, which ``StepSetup.splits`` explains.
+
+While a returning group proves itself, its witness keeps one of that group's micro-batches for one more step, or a whole
+accumulation if those are not split. With ``ConstantBatch``, the returning group gets no other work in that step, so that
+the script's own sums never include a repeated micro-batch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import math
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, NoReturn, Protocol
+
+import torch
+
+from torchft_plus.core.data.checks.batch_digest import contents_of
+from torchft_plus.core.data.checks.fingerprint import MAX_NORMS, fingerprint, gradient_result
+from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.core.manager.core.border import MAX_WEIGHT
+from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT, script_scalars
+from torchft_plus.core.manager.core.proof import REPEATS
+from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.training.exact_step import LEAST_WEIGHT
+from torchft_plus.core.manager.training.outcome import StepOutcome, UnsupportedLoopError
+from torchft_plus.core.manager.training.shard_step import StepCalls
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.reduce.accumulation_sums import AccumulationSums
+from torchft_plus.core.reduce.local_tensors import local_part
+from torchft_plus.core.state.model.registry import attributes_of
+
+
+class Role(Enum):
+    """Why an accumulation is computed."""
+
+    COUNTS = auto()
+    """Its gradients are part of the step."""
+    FILLS = auto()
+    """It is for an audit, or for a group without work, so that the loop's variables exist. Its gradients are dropped."""
+    PROVES = auto()
+    """It repeats another group's accumulation in every detail, to be compared with that. Its gradients are dropped too."""
+
+
+class BatchSample(Protocol):
+    """Records the first batch after a save, or compares it in a job that resumes from there."""
+
+    wants_repeat: bool
+    """The compared accumulation must be dropped, and computed again."""
+
+    @property
+    def expected_group(self) -> int | None:
+        """The virtual group whose first batch is compared in the running step, if any."""
+        ...
+
+    def watches(self, shard: int) -> bool:
+        """Return whether ``computed`` must follow the first batch of this virtual group, if that begins the step."""
+        ...
+
+    def computed(self, shard: int, gradients: Sequence[torch.Tensor], loss: float, ends_turn: bool) -> None:
+        """Take the result of a batch that is watched."""
+        ...
+
+
+@dataclass(slots=True)
+class StepSetup:
+    """What the steps of one loader have in common."""
+
+    manager: Manager
+    calls: StepCalls
+    sums: AccumulationSums
+    seed: int
+    virtual_rank: Callable[[int], int]
+    """Returns the virtual rank that this rank plays for a virtual group."""
+    open: Callable[[int], None]
+    """Prepares a virtual group for reading in the running step."""
+    read: Callable[[int], list[Any]]
+    """Returns this rank's batches of a virtual group in the running step. The list is empty if the virtual group has ended."""
+    filler: Callable[[], list[Any]]
+    """Returns copies of one batch, which is the same in all groups."""
+    splits: int = 1
+    """How many micro-batch indices each virtual group has, and so how many groups can work on one accumulation.
+
+    Index n belongs to virtual group ``n // splits``, and has the *offset* ``n % splits``. It stands for the micro-batches
+    ``accumulation[offset::splits]``. With 1, an index stands for a whole accumulation.
+    """
+    is_stream: bool = False
+    """Reading a batch again may take long."""
+    is_repeatable: Callable[[], bool] = lambda: True
+    """Returns False if two healthy processes may read different batches at one position, as with an unseeded shuffle."""
+    weighed: bool | None = None
+    """Whether the script calls ``Step.weigh``. None until a batch has had a backward."""
+    sample: BatchSample | None = None
+    """Set in a job with a named autosave."""
+    leave: Callable[[], NoReturn] | None = None
+    """Set when the group has left. A last step then yields one batch for ``sample``, and calls this."""
+
+    def by_virtual_group(self, assigned: Sequence[int]) -> dict[int, set[int]]:
+        """Return the offsets of the ``assigned`` micro-batch indices, by virtual group."""
+        offsets: dict[int, set[int]] = {}
+        for index in assigned:
+            offsets.setdefault(index // self.splits, set()).add(index % self.splits)
+        return offsets
+
+
+class Step:
+    """The batches that this group computes for one optimizer step. There is always at least one.
+
+    Each virtual rank has ``accumulate`` micro-batches in a step, or fewer at the end of an epoch. The iteration yields those
+    of one virtual rank after the other, including those of a group that fails meanwhile. When it ends, ``.grad`` holds the
+    average over all virtual ranks of the job. It can be continued by a second ``for``, or by ``next``.
+
+    Attributes:
+        number: the number of steps that the run has committed before this one.
+        epoch: the epoch, from 0.
+        outcome: how the step ended. None until the iteration has ended.
+        sums: the results of ``add`` once the iteration has ended. They are NaN if the step was not applied.
+    """
+
+    def __init__(self, turns: StepSetup, shards: Sequence[int], epoch: int, first_batch: int) -> None:
+        self._setup = setup = turns  # The arguments keep their released names.
+        self._forwards = attributes_of(setup.manager.state).forwards
+        self.number, self.epoch = setup.manager.current_step(), epoch
+        self._first_batch = first_batch
+        """How many batches of each virtual rank the epoch had before this step."""
+        self._accumulation: list[Any] = []
+        """The batches of the running accumulation."""
+        self._index = self._virtual_rank = 0
+        """The place of the running batch in ``_accumulation``, and the rank of the stock job whose accumulation that is."""
+        self._played: Sequence[int] = ()
+        """The places in ``_accumulation`` of the batches that this group computes."""
+        self._virtual_group = 0
+        self._role = Role.FILLS
+        self._read_batches: dict[int, list[Any]] = {}
+        """By virtual group, the accumulations that were computed only in part. A top-up may need the rest."""
+        self._losses: list[float | torch.Tensor] | None = None
+        """The losses of the running accumulation, if it is compared with another group's."""
+        self.outcome: StepOutcome | None = None
+        self.sums: dict[str, float] = {}
+        self._added: dict[str, list[float | torch.Tensor]] = {}
+        self._weight = self._before_batch = self._before_accumulation = 0.0
+        """This rank's weight so far: with the running batch, without it, and without its accumulation."""
+        self._is_last = self._is_weighed = self._is_played = False
+        self._batches = self._run(shards)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def weigh(self, tokens: float | torch.Tensor) -> None:
+        """Say that this batch's loss is a mean over ``tokens`` tokens. Call it for every batch, before the backward.
+
+        The step's gradient is then that of the mean over all tokens of the job. Do not divide the loss by ``accumulate``.
+
+        Args:
+            tokens: a number from 0 up. Ranks that compute one gradient together, as under FSDP2, must pass the same one.
+
+        Raises:
+            UnsupportedLoopError: no batch is running, or its backward has run.
+        """
+        self._weigh(float(tokens), whole_accumulation=False)
+
+    def _weigh(self, tokens: float, whole_accumulation: bool) -> None:
+        """With ``whole_accumulation``, the losses of all its micro-batches add up to a mean over ``tokens``."""
+        sums = self._setup.sums
+        if not 0 <= tokens <= MAX_WEIGHT:
+            raise ValueError(f"tokens is {tokens}: it must be a finite number from 0 to {MAX_WEIGHT}")
+        if not sums.in_batch or sums.has_backward:
+            raise UnsupportedLoopError("call step.weigh() inside `for batch in step`, before the backward")
+        if self._role is not Role.FILLS:
+            self._is_weighed = True
+            done = tokens * (self._played.index(self._index) + 1) / len(self._accumulation)
+            self._set_weight(
+                tokens,
+                self._before_accumulation + done if whole_accumulation else self._before_batch + tokens,
+            )
+
+    def add(self, **values: float | torch.Tensor) -> None:
+        """Add numbers to ``sums``, which totals them over all batches of all virtual ranks.
+
+        The console and the report show the sum of ``loss`` divided by that of ``batches``, or else the mean of ``loss``.
+
+        Raises:
+            UnsupportedLoopError: no batch is running.
+        """
+        if not self._setup.sums.in_batch:
+            raise UnsupportedLoopError("call step.add() inside `for batch in step`")
+        if "loss" in values:
+            self._note_loss(values["loss"])
+        for name, value in values.items():
+            added = self._added.setdefault(name, [])
+            if self._role is Role.COUNTS:
+                added.append(_kept(value))
+
+    def _show_loss(self, weighted: float | torch.Tensor, weight: float) -> None:
+        """Include a loss, which is already multiplied by its ``weight``, in the mean that the console shows."""
+        self.add(**{LOSS_SUM: weighted, LOSS_WEIGHT: weight})
+
+    def _note_loss(self, loss: float | torch.Tensor) -> None:
+        if self._losses is not None:
+            self._losses.append(_kept(loss))
+
+    def _run(self, planned: Sequence[int]) -> Iterator[Any]:
+        setup, order = self._setup, self._setup.calls.proof
+        setup.sums.step_begins()
+        if setup.leave is not None:
+            yield from self._play_one_batch(planned[0] // setup.splits)
+            setup.leave()
+        if setup.calls.audit_is_due:
+            yield from self._audit()
+        assigned = planned
+        if order is not None and order.repeats:
+            yield from self._prove(order)
+        elif order is not None and order.shard in planned:
+            yield from self._witness(order)
+            assigned = [index for index in planned if index != order.shard]
+        elif (
+            setup.sample
+            and (group := setup.sample.expected_group) is not None
+            and group * setup.splits in planned
+        ):
+            yield from self._play_expected(setup.sample, group, setup.by_virtual_group(planned)[group])
+            assigned = [index for index in planned if index // setup.splits != group]
+        yield from self._compute(assigned, has_work=bool(planned))
+        while (outcome := self._finish()).top_up:
+            yield from self._compute(outcome.top_up, has_work=True)
+        self.outcome, self._read_batches = outcome, {}
+        unknown = script_scalars(dict.fromkeys(self._added, math.nan))
+        self.sums = unknown | (outcome.scalars if outcome.applied else {})
+
+    def _compute(self, assigned: Sequence[int], has_work: bool) -> Iterator[Any]:
+        """Yield the micro-batches of the ``assigned`` indices."""
+        setup = self._setup
+        work = setup.by_virtual_group(assigned)
+        for virtual_group in work:
+            if virtual_group not in self._read_batches:
+                setup.open(virtual_group)
+        with setup.calls.computing():
+            accumulations = self._accumulations(work)
+            for done, (virtual_group, offsets) in enumerate(accumulations, 1):
+                yield from self._play(
+                    Role.COUNTS,
+                    virtual_group,
+                    self._take(virtual_group),
+                    offsets,
+                    is_last=done == len(accumulations),
+                )
+                self._count_accumulation(virtual_group)
+            if work:
+                self._await_device()
+        if not self._accumulation:
+            yield from self._fill()
+        if has_work and self._role is not Role.COUNTS:
+            # Its virtual groups had no batch left, which must be committed.
+            setup.sums.clear()
+            self._role, self._is_last = Role.COUNTS, False
+            self._set_weight(0.0, 0.0)
+
+    def _accumulations(self, work: Mapping[int, Collection[int]]) -> list[tuple[int, Collection[int]]]:
+        """Return the accumulations of a round, each as a virtual group and the offsets to compute."""
+        return list(work.items())
+
+    def _fill(self) -> Iterator[Any]:
+        yield from self._play(Role.FILLS, 0, self._setup.filler(), None)
+
+    def _audit(self) -> Iterator[Any]:
+        calls, sums = self._setup.calls, self._setup.sums
+        yield from self._play(Role.FILLS, 0, self._setup.filler(), None)
+        with generators_kept():
+            self._seed_batch()
+            calls.audited(fingerprint(sums.gradients()))
+        sums.accumulation_dropped()
+
+    # --- the proof of a resumed job ---
+
+    def _play_one_batch(self, virtual_group: int) -> Iterator[Any]:
+        """Yield the first batch of an accumulation, whose other batches a framework may count."""
+        self._setup.open(virtual_group)
+        batches = self._take(virtual_group)
+        if self._setup.sample is None or not self._setup.sample.watches(virtual_group):
+            return
+        with contextlib.closing(self._play(Role.PROVES, virtual_group, batches, None)) as accumulation:
+            yield next(accumulation)
+            next(accumulation, None)
+
+    def _play_expected(
+        self, sample: BatchSample, virtual_group: int, offsets: Collection[int]
+    ) -> Iterator[Any]:
+        """Compute an accumulation before all others, as often as ``sample`` wants. Only the last time counts."""
+        setup = self._setup
+        self._read_anew(virtual_group)
+        with setup.calls.computing():
+            while True:
+                yield from self._play(Role.COUNTS, virtual_group, self._copy_of(virtual_group), offsets)
+                if not sample.wants_repeat:
+                    break
+                self._role = Role.PROVES
+                self._weight = 0.0
+                self._added.clear()
+            self._count_accumulation(virtual_group)
+            self._await_device()
+
+    @contextlib.contextmanager
+    def _sampling(self) -> Generator[None]:
+        """Give ``StepSetup.sample`` the result of the batch that the block yields, if it wants that."""
+        setup = self._setup
+        if setup.sample is None or not setup.sample.watches(self._virtual_group):
+            yield
+            return
+        compared = self._losses
+        losses = self._losses = [] if compared is None else compared
+        yield
+        self._losses = compared
+        setup.sample.computed(
+            self._virtual_group, setup.sums.gradients(), sum(map(_as_float, losses)), len(self._played) == 1
+        )
+
+    # --- the proof of a returning group (rule M29) ---
+
+    def _witness(self, order: pb.ProofOrder) -> Iterator[Any]:
+        """Compute the micro-batch of ``order`` before this group's others, while its gradient can still be told from theirs."""
+        setup, results = self._setup, list[pb.TurnResult]()
+        virtual_group, offset = divmod(order.shard, setup.splits)
+        setup.open(virtual_group)
+        with setup.calls.computing():
+            yield from self._compare(Role.COUNTS, virtual_group, self._take(virtual_group), offset, results)
+            self._count_accumulation(virtual_group)
+            self._await_device()
+        setup.calls.compared(results, ())
+
+    def _prove(self, order: pb.ProofOrder) -> Iterator[Any]:
+        """Compute another group's micro-batch, to be proven or as a second witness. After a difference, read it again too."""
+        setup, results = self._setup, list[pb.TurnResult]()
+        virtual_group, offset = divmod(order.shard, setup.splits)
+        is_thorough = order.repeats != REPEATS
+        reads = 1 if not is_thorough else REPEATS if setup.is_stream else order.repeats
+        with setup.manager.phase("repeating a batch") if is_thorough else contextlib.nullcontext():
+            for repeat in range(order.repeats):
+                if repeat < reads:
+                    self._read_anew(virtual_group)
+                yield from self._compare(
+                    Role.PROVES, virtual_group, self._copy_of(virtual_group), offset, results
+                )
+                setup.sums.accumulation_dropped()
+                self._weight = 0.0
+        setup.calls.compared(results, setup.sums.names[:MAX_NORMS])
+
+    def _compare(
+        self, role: Role, virtual_group: int, batches: list[Any], offset: int, results: list[pb.TurnResult]
+    ) -> Iterator[Any]:
+        """Yield the micro-batches of one offset, and append their result to ``results``."""
+        sums, own = self._setup.sums, batches[offset :: self._setup.splits]
+        data, self._losses = _digest(own), []  # The script may change a batch.
+        yield from self._play(role, virtual_group, batches, (offset,))
+        gradients = sums.gradients() if own else []
+        result = gradient_result(gradients, sums.unit, sums.reduced_buffers(), self._setup.manager.ranks.rank)
+        result.batches, result.data, result.loss = len(own), data, sum(map(_as_float, self._losses))
+        result.data_varies = not self._setup.is_repeatable()
+        result.drifts = bool(self._forwards.drifting)
+        results.append(result)
+        self._losses = None
+
+    def _read_anew(self, virtual_group: int) -> None:
+        self._setup.open(virtual_group)
+        self._read_batches[virtual_group] = self._setup.read(virtual_group)
+
+    def _copy_of(self, virtual_group: int) -> list[Any]:
+        batches = self._read_batches[virtual_group]
+        try:
+            return copy.deepcopy(batches)
+        except Exception:  # noqa: BLE001 - A batch may be any object of the script's.
+            self._read_anew(virtual_group)
+            return batches
+
+    # --- an accumulation ---
+
+    def _take(self, virtual_group: int) -> list[Any]:
+        """Return the batches of an opened virtual group's accumulation."""
+        if virtual_group not in self._read_batches:
+            self._read_batches[virtual_group] = self._setup.read(virtual_group)
+        return (
+            self._read_batches[virtual_group]
+            if self._setup.splits > 1
+            else self._read_batches.pop(virtual_group)
+        )
+
+    def _play(
+        self,
+        role: Role,
+        virtual_group: int,
+        batches: list[Any],
+        offsets: Collection[int] | None,
+        is_last: bool = False,
+    ) -> Generator[Any]:
+        """Yield the micro-batches of ``offsets``, or all for None. Only with ``is_last`` does the backward send gradients."""
+        setup, sums = self._setup, self._setup.sums
+        own = [index for index in range(len(batches)) if offsets is None or index % setup.splits in offsets]
+        self._is_played = bool(own)
+        if not own:
+            return
+        # Only the gradient of a first batch can be told from the others.
+        may_sample = setup.sample is not None and self._role is not Role.COUNTS and role is not Role.FILLS
+        if self._accumulation and self._role is not Role.COUNTS:
+            sums.clear()
+        self._accumulation, self._played, self._role, self._virtual_group = batches, own, role, virtual_group
+        self._virtual_rank, self._before_accumulation = setup.virtual_rank(virtual_group), self._weight
+        sums.accumulation_begins(counts=role is Role.COUNTS)
+        if setup.calls.policy.shards:  # An elastic job has no stock job to follow.
+            ranks = setup.manager.ranks
+            self._forwards.accumulation_begins(
+                virtual_group * ranks.size + ranks.rank, role is Role.COUNTS, len(own) == len(batches)
+            )
+        with generators_kept():
+            for done, self._index in enumerate(own, 1):
+                self._seed_batch()
+                self._before_batch, self._is_weighed = self._weight, False
+                self._is_last = is_last and done == len(own)
+                if role is Role.FILLS:
+                    setup.calls.micro_batch_begins(0.0, last=False)
+                elif setup.weighed:
+                    self._set_weight(sums.unit, self._weight)
+                else:
+                    self._set_weight(1.0, self._before_accumulation + done / len(batches))
+                sums.batch_begins()
+                with self._sampling() if may_sample and not self._index else contextlib.nullcontext():
+                    yield batches[self._index]
+                    self._check_batch()
+        self._forwards.accumulation_ended()
+
+    def _count_accumulation(self, virtual_group: int) -> None:
+        """Keep the result of the accumulation that was just played, unless it had no batch."""
+        if not self._is_played:
+            return
+        sums = self._setup.sums
+        sums.accumulation_ended(virtual_group)
+        if exact := self._setup.calls.exact:
+            exact.add_accumulation(
+                virtual_group * self._setup.splits + self._index % self._setup.splits,
+                sums.unit,
+                self._weight or LEAST_WEIGHT,
+            )
+            # Every accumulation counts from 0, so that no rounding depends on the accumulations before it.
+            exact.numbers, self._weight = self._added, 0.0
+
+    def _seed_batch(self, *purpose: str) -> None:
+        batch = self._first_batch + self._index
+        seed_all(seed_of(self._setup.seed, self._virtual_rank, self.epoch, batch, *purpose))
+
+    def _await_device(self) -> None:
+        """Wait for the GPU if its time is measured, or has to be waited for anyway to read the results of ``add``."""
+        if not torch.cuda.is_initialized():
+            return
+        unread = {
+            (name, place): value.reshape(())
+            for name, added in self._added.items()
+            for place, value in enumerate(added)
+            if type(value) is torch.Tensor and value.is_cuda and value.numel() == 1
+        }
+        if unread or self._setup.calls.balances:
+            numbers = self._setup.sums.await_gpu(list(unread.values()))
+            for (name, place), number in zip(unread, numbers, strict=True):
+                self._added[name][place] = number
+
+    def _set_weight(self, unit: float, weight: float) -> None:
+        self._weight = weight
+        if unit or not weight:  # A batch without tokens adds zeros, whatever the unit.
+            self._setup.sums.set_unit(unit or LEAST_WEIGHT)
+        counted = (weight or LEAST_WEIGHT) if self._role is Role.COUNTS else 0.0
+        self._setup.calls.micro_batch_begins(counted, self._is_last)
+
+    def _check_batch(self) -> None:
+        setup = self._setup
+        setup.sums.batch_ended()
+        if setup.calls.has_own_reductions:
+            raise UnsupportedLoopError(
+                "manager.allreduce() cannot be used with loader.steps(), because the groups compute different numbers "
+                "of batches: sum numbers with step.add()"
+            )
+        if self._role is Role.FILLS or not setup.sums.has_backward:
+            return
+        if setup.calls.weight not in (0.0, self._weight or LEAST_WEIGHT):
+            raise UnsupportedLoopError(
+                "with loader.steps(), call step.weigh() in place of manager.set_weight()"
+            )
+        if setup.weighed not in (None, self._is_weighed):
+            raise UnsupportedLoopError(
+                "step.weigh() was called for some batches only: call it for every batch"
+            )
+        setup.weighed = self._is_weighed
+
+    def _finish(self) -> StepOutcome:
+        setup = self._setup
+        setup.sums.vote_begins()
+        # Readers seed the global generators, so they open on this thread.
+        setup.calls.opened(setup.calls.coming)
+        totals = self._totals()
+        if "loss" in totals and "batches" not in totals:
+            totals[LOSS_WEIGHT] = len(self._added["loss"])
+        return setup.manager.finish_step(totals)
+
+    def _totals(self) -> dict[str, float]:
+        return {name: sum(map(float, some)) for name, some in self._added.items()}
+
+
+def _kept(value: float | torch.Tensor) -> float | torch.Tensor:
+    """A tensor is read only when the step ends, so that the host does not wait here."""
+    return value.detach().clone() if isinstance(value, torch.Tensor) else float(value)
+
+
+def _as_float(loss: float | torch.Tensor) -> float:
+    return float(local_part(loss).sum()) if isinstance(loss, torch.Tensor) else loss
+
+
+def _digest(batches: list[Any]) -> int:
+    try:
+        return seed_of(*contents_of(batches))
+    except (RuntimeError, TypeError, ValueError):  # For example, a sparse tensor.
+        return 0

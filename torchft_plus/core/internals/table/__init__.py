@@ -1,0 +1,7 @@
+"""The table. ``tests/test_internals.py`` compares it with the source, and ``tests/internals_page.py`` writes its page."""
+
+from torchft_plus.core.internals.table.guesses import GUESSES
+from torchft_plus.core.internals.table.names import INTERFACES, PRIVATE_NAMES
+from torchft_plus.core.internals.table.patches import LASTING_PATCHES, SCOPED_PATCHES
+
+TABLE = (*LASTING_PATCHES, *SCOPED_PATCHES, *GUESSES, *PRIVATE_NAMES, *INTERFACES)

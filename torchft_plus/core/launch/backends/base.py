@@ -1,0 +1,213 @@
+"""The backend interface. A backend starts agents and reports lost hosts. It never starts a rank."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
+from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.spool import Spool
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.paths import escape
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.launch.cluster.fleet import Loss
+from torchft_plus.core.launch.errands import errand
+
+
+@dataclass(frozen=True, slots=True)
+class AgentCommand:
+    """Everything that is needed to start an agent."""
+
+    run: RunFile
+    folder: Path
+    address: str
+    """The address of this launcher."""
+    address_in_file: str
+    """A "file:PATH" address that follows the current launcher, for hosts that share the run folder."""
+    environment: Mapping[str, str]
+
+    def words(self, host: str, *, shared_folder: bool) -> list[str]:
+        """Return the agent's command line. ``host`` must have the run file at the same path."""
+        autosave = self.run.fault_tolerance.autosave
+        if without_password(autosave) != autosave:  # Every user can see a command line.
+            autosave = ""
+        return [
+            *(
+                self.run.launch.cluster.host_python or sys.executable,
+                "-m",
+                "torchft_plus",
+                "agent",
+                str(self.run.path.absolute()),
+            ),
+            *("--host", host, "--folder", escape(str(self.folder))),
+            *("--launcher", self.address_in_file if shared_folder else self.address),
+            *([f"--expanded-autosave={autosave}"] if autosave else []),
+            *self.run.trainer_arguments,
+        ]
+
+    def host_environment(self) -> dict[str, str]:
+        """Return the environment for an agent. ``TORCHFT_PLUS_BIND`` is dropped if it is the launcher's own address."""
+        environment = dict(self.environment)
+        if (bind := environment.get(BIND_VARIABLE)) and not is_interface(bind):
+            with contextlib.suppress(
+                ValueError
+            ):  # An unknown name may be an interface that only the hosts have.
+                numeric(bind)
+                del environment[BIND_VARIABLE]
+        return environment
+
+    def log_of(self, host: str) -> Path:
+        """Return the log file of the command that starts the agent."""
+        return agent_log(self.folder, host)
+
+
+def agent_log(folder: Path, host: str) -> Path:
+    """Return ``AgentCommand.log_of`` for the run folder ``folder``."""
+    return folder / "logs" / f"agent-{host}.log"
+
+
+class Backend:
+    """The base backend, for agents that are started externally with ``torchft-plus agent``.
+
+    Args:
+        hosts: The names of the hosts.
+        reserve: The names of further hosts, which become part of the run when it needs them or their agents connect.
+    """
+
+    neighbour = "192.0.2.1"
+    """The launcher advertises its address on the route to this host. This value selects the default route."""
+
+    def __init__(self, hosts: Sequence[str], reserve: Sequence[str] = ()) -> None:
+        self.hosts = tuple(hosts)
+        """The run's hosts. Only the launcher's main thread replaces this."""
+        self.reserve = list(reserve)
+        self.can_grow = bool(reserve)
+
+    def acquire(self, count: int) -> None:
+        """Add ``count`` hosts to ``hosts``, now or during a later ``poll``. It replaces earlier requests, and never blocks."""
+        for host in self.reserve[:count]:
+            self.admit(host)
+
+    def admit(self, host: str) -> None:
+        """Add ``host`` to ``hosts`` if it is in the reserve. Called when an agent connects."""
+        if host in self.reserve:
+            self.reserve.remove(host)
+            self.hosts = (*self.hosts, host)
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        """Give back up to ``most`` of these hosts without blocking, and return those that were removed from ``hosts``."""
+        return []
+
+    def start_agent(self, host: str, command: AgentCommand) -> bool:
+        """Start an agent on ``host`` without blocking, unless one is already starting. Return whether one was started."""
+        return False
+
+    def poll(self) -> list[Loss]:
+        """Return the agents that have exited, or may have, since the last call. Never blocks."""
+        return []
+
+    def replace(self, host: str) -> None:
+        """Replace ``host`` if the backend can. Called when the restart policy moves a group off it, or it stays silent."""
+
+    def close(self, keep_agents: bool) -> None:
+        """Release the hosts, or with ``keep_agents`` leave their agents running for the next launcher."""
+
+
+class CommandBackend(Backend, ABC):
+    """Starts each agent by a local command, such as ``srun``, which runs for as long as the agent does."""
+
+    def __init__(self, hosts: Sequence[str]) -> None:
+        super().__init__(hosts)
+        self._spool = Spool("agent commands")
+        self._running: dict[str, tuple[Future[subprocess.Popen[bytes]], Path]] = {}
+        self._ended: dict[str, Future[Loss]] = {}
+        """The commands whose logs are being read. No other agent starts there, which the loss could be taken for."""
+
+    @abstractmethod
+    def command(self, host: str, agent: AgentCommand) -> tuple[list[str], Mapping[str, str], bytes]:
+        """Return the command, its environment and its standard input."""
+
+    @abstractmethod
+    def proves_death(self, status: int) -> bool:
+        """Return whether this exit status of the command proves that the agent itself has exited."""
+
+    def logs(self, log: Path) -> list[Path]:
+        """Return the files whose last lines explain an exit of the command that writes to ``log``."""
+        return [log]
+
+    def start_agent(self, host: str, command: AgentCommand) -> bool:
+        if host in self._running or host in self._ended:
+            return False
+        self._running[host] = errand(self._spool, partial(self._start, host, command)), command.log_of(host)
+        return True
+
+    def _start(self, host: str, command: AgentCommand) -> subprocess.Popen[bytes]:
+        words, environment, stdin = self.command(host, command)
+        return start_detached(words, environment, stdin, command.log_of(host))
+
+    def poll(self) -> list[Loss]:
+        for host, (started, log) in list(self._running.items()):
+            if started.done() and started.result().poll() is not None:
+                del self._running[host]
+                self._ended[host] = errand(self._spool, partial(self._loss, host, started.result(), log))
+        return [self._ended.pop(host).result() for host, loss in list(self._ended.items()) if loss.done()]
+
+    def _loss(self, host: str, process: subprocess.Popen[bytes], log: Path) -> Loss:
+        program = os.path.basename(str(process.args[0]))  # pyright: ignore[reportIndexIssue]
+        reason = f"{program} exited with status {process.returncode}{''.join(map(last_line, self.logs(log)))}"
+        return Loss(host, reason, self.proves_death(process.returncode))
+
+    def close(self, keep_agents: bool) -> None:
+        self._spool.flush(deadlines.RELEASE_HOSTS.s)
+        started = [] if keep_agents else [future for future, _ in self._running.values()]
+        processes = [future.result() for future in started if future.done() and not future.exception()]
+        self._running.clear()
+        for process in processes:
+            process.terminate()
+        for process in processes:
+            try:
+                process.wait(deadlines.CLEAN_UP.s)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait(deadlines.CLEAN_UP.s)
+
+
+def start_detached(
+    words: list[str], environment: Mapping[str, str], stdin: bytes, log: Path
+) -> subprocess.Popen[bytes]:
+    """Start an agent, or the command that starts it, and append its output to ``log``. Raises OSError."""
+    log.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.ExitStack() as files:
+        output = subprocess.DEVNULL
+        with contextlib.suppress(OSError):  # Start the agent even if the disk is full.
+            output = files.enter_context(log.open("ab"))
+        # A separate session lets the command, the agent and its ranks outlive the launcher.
+        process = subprocess.Popen(
+            words,
+            env=dict(environment),
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+    assert process.stdin is not None
+    with contextlib.suppress(OSError), process.stdin:
+        process.stdin.write(stdin)
+    return process
+
+
+def last_line(log: Path) -> str:
+    """Return the last line of ``log`` as " (LINE)", or an empty string."""
+    with contextlib.suppress(OSError, IndexError), log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - 300))
+        return f" ({file.read().decode(errors='replace').strip().splitlines()[-1]})"
+    return ""

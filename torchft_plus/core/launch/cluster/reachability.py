@@ -1,0 +1,96 @@
+"""Decides when an unreachable host counts as lost. Pure.
+
+A silent agent says nothing about its ranks, which keep training without agent or launcher. A host is therefore declared lost
+only once the run has continued without its group. A launcher that is cut off from all its hosts stops nothing. A host whose
+connection is still open may only be paused, and gets the time that the watchdog would give its group.
+
+A silent host without ranks is lost at once. Before the first step, one with ranks is lost at once if its connection has
+ended, and otherwise after 30 minutes. The same holds while the others train without its group, except that a connected host
+gets ``launch.evicted_timeout_s``, and is kept if it may be writing the output. If no other group trains, the limit is
+``outage_limit_ms``. Only a certain loss is reported to the Lighthouse as an exit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.history.progress import RunProgress
+from torchft_plus.core.launch.cluster.incarnations import Incarnation
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """How long a host may be silent, in seconds."""
+
+    at_start_s: float
+    """The limit for a host that has never connected and runs nothing."""
+    paused_s: float
+    """The limit for a host that is still connected, while the run continues without its group."""
+    at_most_s: float
+    """After this time its ranks have stopped by themselves, unless they still reach the Lighthouse (rule M8)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Silence:
+    """An unreachable host."""
+
+    for_s: float
+    """The time since its last report."""
+    has_ended: bool
+    """Whether its connection has ended, or the backend believes that its agent has."""
+
+
+def lost_hosts(
+    silences: Mapping[str, Silence],
+    incarnations: Collection[Incarnation],
+    needed: Collection[Incarnation],
+    heard_of: Collection[str],
+    progress: RunProgress,
+    patience: Patience,
+) -> dict[str, str]:
+    """Return the silent hosts that count as lost, each with the reason.
+
+    Args:
+        silences: all unreachable hosts.
+        incarnations: the current incarnation of each group.
+        needed: those on which the job's output may depend.
+        heard_of: the hosts that have been up, or whose agent could not be started.
+        progress: the run's progress.
+        patience: the time limits.
+    """
+    running = {
+        host: incarnation
+        for incarnation in incarnations
+        for host in incarnation.hosts
+        if not incarnation.is_gone
+    }
+    cut_off = {running[host].replica_id for host in silences if host in running}
+    others = [
+        progress.replicas[name].pulse for name in progress.members.intersection(progress.training) - cut_off
+    ]
+    newest_step = max((pulse.held_step or 0 for pulse in others if not pulse.is_stuck), default=-1)
+    lost: dict[str, str] = {}
+    for host, silence in silences.items():
+        incarnation = running.get(host)
+        if incarnation is None:
+            if host in heard_of:
+                lost[host] = "its agent is unreachable"
+            elif silence.for_s > patience.at_start_s:
+                lost[host] = f"its agent did not connect within launch.host_start_s = {patience.at_start_s:g}"
+            continue
+        is_out = incarnation.replica_id not in progress.members
+        others_train = newest_step >= (progress.replicas[incarnation.replica_id].pulse.held_step or 0)
+        is_given_up = silence.has_ended or (silence.for_s > patience.paused_s and incarnation not in needed)
+        if incarnation.ending == "SIGKILL" or (
+            silence.has_ended and (incarnation.ending or not progress.step)
+        ):
+            lost[host] = "its agent is unreachable"
+        elif not progress.step and silence.for_s > deadlines.LOADING_HOST.s:
+            lost[host] = f"its agent has been silent for {deadlines.LOADING_HOST.s:g} s"
+        elif is_out and ((others_train and is_given_up) or silence.for_s > patience.at_most_s):
+            lost[host] = f"its agent is unreachable, and {incarnation.replica_id} is out of the quorum"
+        elif silence.for_s > patience.at_most_s and not others_train:
+            lost[host] = "its agent has been unreachable for outage_limit_ms"
+    return lost

@@ -1,0 +1,358 @@
+"""The hosts of a cluster. A backend starts their agents, which then connect to the launcher."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+from lighthouse.common.addresses import IN_FILE, is_name, join_address, parse_address, publish, route_to
+from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.security import Security
+from lighthouse.history.clocks import ClockOffset
+from lighthouse.history.event import Event, line_of, parse_event, source_of
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.launch.backends.base import AgentCommand, Backend
+from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
+from torchft_plus.core.launch.cluster.fleet import Arrival, Runs, Updates
+from torchft_plus.core.launch.errands import Lookout
+from torchft_plus.core.launch.events.event_follower import EventFollower
+from torchft_plus.core.launch.host.main import REPLACED, REPORT_EVERY_S
+from torchft_plus.core.launch.host.ports import PortPicker
+from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.core.process import succession
+
+ADDRESS_FILE = "launcher.address"
+_OWNER_FILE = "launcher.id"
+"""Distinguishes launchers that share an address, for example behind a Kubernetes Service."""
+_OWNER_POLL_S = 1.0
+OWN_LOGS = ("launcher", "lighthouse")
+_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S = 1.0, 60.0
+
+
+class Superseded(RuntimeError):
+    """Another launcher has taken the run over."""
+
+
+@dataclass(slots=True)
+class _Receipt:
+    """How many of an agent's lines are on the disk. The agent keeps the others, in case this launcher dies."""
+
+    lines: int = 0
+
+    def advance(self, lines: int) -> None:
+        self.lines = lines
+
+
+@dataclass(slots=True)
+class _Agent:
+    """The launcher's view of one host's agent."""
+
+    heard_s: float
+    start_at_s: float
+    """When the backend should start the agent, unless it has connected by then."""
+    is_added: bool = False
+    """Whether this launcher has added the host, so that no earlier one has had an agent there."""
+    delay_s: float = _FIRST_BACKOFF_S
+    stream: Stream | None = None
+    hello: pb.HostHello | None = None
+    replaced_sessions: set[str] = field(default_factory=set[str])
+    certain: bool = True
+    """Whether all earlier agents of this host since the last ``Arrival`` are known to be dead."""
+    has_arrived: bool = False
+    """Whether the session of ``hello`` has had an ``Arrival``."""
+    lines_taken: int = 0
+    receipt: _Receipt = field(default_factory=_Receipt)
+    answered_s: float = 0.0
+    clock: ClockOffset = field(default_factory=ClockOffset)
+
+
+class RemoteFleet:
+    """A ``Fleet`` of remote hosts. Their events are copied into the launcher's ``events`` folder, converted to its clock.
+
+    Args:
+        run: the checked run file.
+        folder: the run folder.
+        environment: the launcher's environment.
+        security: the credentials that agents must present.
+        backend: starts the agents.
+        follower: receives the events of the launcher and its Lighthouse, and writes the copies.
+        earlier_hosts: the hosts that an earlier launcher of this run used.
+
+    Raises:
+        ConfigError: ``launch.bind`` cannot be listened on, or there are too few hosts.
+    """
+
+    def __init__(
+        self,
+        run: RunFile,
+        folder: Path,
+        environment: Mapping[str, str],
+        security: Security,
+        backend: Backend,
+        follower: EventFollower,
+        earlier_hosts: Sequence[str] = (),
+    ) -> None:
+        self.hosts = tuple(dict.fromkeys([*earlier_hosts, *backend.hosts]))
+        self.can_grow = backend.can_grow
+        wanted = run.launch.host_count + len(run.worker_layout.host_names)
+        if len(self.hosts) < wanted and not (earlier_hosts and self.can_grow):
+            raise ConfigError(
+                f"there are {len(self.hosts)} hosts, but the workers' hosts + launch.replicas x hosts_per_replica +"
+                f" spare_hosts is {wanted}: request more hosts, or lower these keys."
+            )
+        self._backend, self._folder = backend, folder
+        self._silence_s = max(4 * REPORT_EVERY_S, run.fault_tolerance.timeouts.heartbeat_timeout_ms / 1000)
+        self._server = AgentServer(_bind(run, folder), security)
+        self.own_host = _own_host(run, backend)
+        self._address = join_address(self.own_host, self._server.port)
+        self._command = AgentCommand(
+            run, folder, self._address, f"{IN_FILE}{folder / ADDRESS_FILE}", environment
+        )
+        self._follower = follower
+        self._agents: dict[str, _Agent] = {}
+        self._host_of: dict[Stream, str] = {}
+        self._state = pb.LauncherState()
+        if run.launch.cluster.backend == "kubernetes":
+            self._state.run_folder = str(folder)
+        self._known = backend.hosts
+        self._adopts = bool(earlier_hosts)
+        self._agents_overlap = run.launch.cluster.backend == "kubernetes"
+        """A Job starts the next pod while an evicted one still uses its grace period to save."""
+        self._id = uuid.uuid4().hex
+        self._successors = Lookout("run owner", self._read_successor, _OWNER_POLL_S)
+        self._leave_by_s: float | None = None
+
+    @property
+    def descriptors(self) -> list[int]:
+        return [self._server.descriptor]
+
+    def open(self, now_s: float) -> None:
+        publish(self._folder / ADDRESS_FILE, self._address)
+        publish(self._folder / _OWNER_FILE, self._id)
+        # The agents of an earlier launcher reconnect by themselves.
+        start_at_s = now_s + self._adopts * 2 * self._silence_s
+        self._agents = {host: _Agent(now_s, start_at_s) for host in self.hosts}
+
+    def address_of(self, host: str) -> str:
+        hello = self._agents[host].hello
+        return "" if hello is None else hello.address
+
+    def slot_of(self, host: str) -> int:
+        return 0
+
+    def send(self, host: str, order: pb.HostOrder) -> None:
+        if (agent := self._agents.get(host)) is not None and agent.stream is not None:
+            agent.stream.send(order)
+
+    def poll(self, now_s: float, lighthouse: str, calm: bool, runs: Runs) -> Updates:
+        """Raises Superseded."""
+        updates = Updates(self._follower.read())
+        if not lighthouse:  # No agent is answered yet, so none is to blame for this time.
+            for agent in self._agents.values():
+                agent.heard_s = now_s
+            return updates
+        self._state.lighthouse, self._state.calm = lighthouse, calm
+        if self._leave_by_s is None and (address := self._successors.poll(now_s)) is not None:
+            raise Superseded(f"The launcher at {address} has taken this run over.")
+        received = self._server.take()
+        for host in (report.hello.host for _, report in received if report and report.HasField("hello")):
+            self._backend.admit(host)
+        self._add_hosts(now_s, updates)
+        for stream, report in received:
+            self._take(stream, report, now_s, updates, runs)
+        if self._leave_by_s is None:
+            self._keep_agents(now_s, updates)
+            self._add_hosts(now_s, updates)
+        updates.events.sort(key=lambda event: event.time)
+        return updates
+
+    def silences(self, now_s: float) -> Mapping[str, float]:
+        return {
+            host: now_s - agent.heard_s
+            for host, agent in self._agents.items()
+            if self.has_disconnected(host) or now_s - agent.heard_s > self._silence_s
+        }
+
+    def has_disconnected(self, host: str) -> bool:
+        agent = self._agents[host]
+        return agent.stream is None and agent.hello is not None
+
+    def drop_if_silent(self, host: str, now_s: float) -> None:
+        agent = self._agents.get(host)
+        if agent is not None and agent.stream is not None and now_s - agent.heard_s > self._silence_s:
+            agent.stream.end()
+
+    def replace(self, host: str) -> None:
+        self._backend.replace(host)
+
+    def acquire(self, count: int) -> None:
+        self._backend.acquire(count)
+
+    def release(self, spares: Sequence[str], most: int) -> list[str]:
+        released = self._backend.release(spares, most)
+        self.hosts = tuple(host for host in self.hosts if host not in released)
+        for host in released:
+            if (stream := self._agents.pop(host).stream) is not None:
+                del self._host_of[stream]
+                stream.end()
+        return released
+
+    def close(self, now_s: float, keep_ranks: bool = False) -> bool:
+        if self._leave_by_s is None:
+            self._leave_by_s = now_s + (0 if keep_ranks else deadlines.CLEAN_UP.s)
+            if not keep_ranks:
+                for host in self._agents:
+                    self.send(host, pb.HostOrder(leave="the run is over"))
+        silent = self.silences(now_s)
+        is_leaving = any(
+            agent.stream is not None and host not in silent for host, agent in self._agents.items()
+        )
+        if is_leaving and now_s < self._leave_by_s:
+            return False
+        for stream in self._host_of:  # gRPC prints a traceback for each stream that it has to cancel.
+            stream.end()
+        self._server.close()
+        self._backend.close(keep_ranks)
+        return True
+
+    def _add_hosts(self, now_s: float, updates: Updates) -> None:
+        if self._known is not self._backend.hosts:
+            for host in self._backend.hosts:
+                if host not in self._agents:
+                    self.hosts, self._agents[host] = (*self.hosts, host), _Agent(now_s, now_s, is_added=True)
+                    updates.added.append(host)
+        self._known = self._backend.hosts
+
+    def _read_successor(self) -> str | None:
+        """Return the address of another launcher that has taken the run over."""
+        with contextlib.suppress(OSError):
+            owner = (self._folder / _OWNER_FILE).read_text().strip()
+            address = (self._folder / ADDRESS_FILE).read_text().strip()
+            if (address, owner) != (self._address, self._id):
+                return address
+        return None
+
+    def _keep_agents(self, now_s: float, updates: Updates) -> None:
+        silent = self.silences(now_s)
+        for loss in self._backend.poll():
+            agent = self._agents.get(loss.host)
+            if agent is not None and (agent.stream is None or loss.host in silent):
+                updates.hosts.append(loss)
+        for host, agent in self._agents.items():
+            if agent.stream is not None and host not in silent:
+                agent.start_at_s = max(agent.start_at_s, now_s + _FIRST_BACKOFF_S)
+            elif now_s >= agent.start_at_s and host in self._backend.hosts:
+                if self._backend.start_agent(host, self._command):
+                    agent.delay_s = min(2 * agent.delay_s, _LONGEST_BACKOFF_S)
+                agent.start_at_s = now_s + agent.delay_s
+
+    def _take(
+        self, stream: Stream, report: pb.HostReport | None, now_s: float, updates: Updates, runs: Runs
+    ) -> None:
+        if report is not None and report.HasField("hello"):
+            self._greet(stream, report.hello, now_s)
+        if (host := self._host_of.get(stream)) is None:
+            return
+        agent = self._agents[host]
+        if report is None:
+            del self._host_of[stream]
+            agent.stream = None
+            return
+        agent.heard_s = now_s
+        agent.clock.add(report.sent_s, time.time())
+        updates.events += self._take_lines(agent, report, lambda name: runs(host, name))
+        updates.incarnations += [(host, state) for state in report.incarnations]
+        updates.checks += [(host, result) for result in report.checks]
+        if report.all_incarnations and agent.hello is not None:
+            names = frozenset(state.incarnation for state in report.incarnations)
+            updates.hosts.append(Arrival(host, names, agent.hello.pid, agent.certain, agent.has_arrived))
+            agent.has_arrived = True
+            agent.certain, agent.delay_s = True, _FIRST_BACKOFF_S
+        if report.HasField("hello") or now_s - agent.answered_s >= REPORT_EVERY_S / 2:
+            agent.answered_s, self._state.lines_taken = now_s, agent.receipt.lines
+            stream.send(pb.HostOrder(state=self._state))
+
+    def _greet(self, stream: Stream, hello: pb.HostHello, now_s: float) -> None:
+        agent = self._agents.get(hello.host)
+        if agent is None and hello.host in self._backend.reserve:
+            stream.end()  # It is being released. An agent that is ordered to exit is never restarted.
+            return
+        if agent is not None and self._must_wait(hello, agent, now_s):
+            stream.end()
+            return
+        if agent is None or hello.session in agent.replaced_sessions or self._leave_by_s is not None:
+            why = "the run is over" if self._leave_by_s is not None else REPLACED
+            why = f"the launcher knows no host {hello.host[:100]!r}" if agent is None else why
+            stream.send(pb.HostOrder(leave=why))
+            stream.end()
+            return
+        if agent.stream is not None:
+            del self._host_of[agent.stream]
+            agent.stream.end()
+        if agent.hello is None:
+            agent.certain = agent.is_added or not self._adopts
+        elif agent.hello.session != hello.session:
+            agent.replaced_sessions.add(agent.hello.session)
+            agent.has_arrived = False
+            agent.certain &= agent.hello.machine == hello.machine
+            agent.lines_taken, agent.receipt, agent.clock = 0, _Receipt(), ClockOffset()
+        agent.stream, agent.hello, self._host_of[stream] = stream, hello, hello.host
+
+    def _must_wait(self, hello: pb.HostHello, agent: _Agent, now_s: float) -> bool:
+        """Return whether a new agent must connect again later, because replacing ``agent`` would end its ranks."""
+        if not self._agents_overlap or agent.stream is None or agent.hello is None:
+            return False
+        is_new = hello.session not in (agent.hello.session, *agent.replaced_sessions)
+        return is_new and now_s - agent.heard_s <= self._silence_s
+
+    def _take_lines(self, agent: _Agent, report: pb.HostReport, counts: Callable[[str], bool]) -> list[Event]:
+        events: list[Event] = []
+        if report.HasField("hello"):
+            return events
+        # After an adoption, lines that the previous launcher received are not resent, so the first gap is not a loss.
+        if (dropped := report.first_line - agent.lines_taken) > 0 and (agent.lines_taken or not self._adopts):
+            events.append(
+                Event("agent", 0, time.time(), "dropped", fields={"lines": dropped, "unseen": dropped})
+            )
+        for line in report.lines[max(0, agent.lines_taken - report.first_line) :]:
+            event = parse_event(*source_of(line.log), line.line)
+            if (
+                event is not None
+                and is_name(line.log)
+                and line.log not in OWN_LOGS
+                and (counts(event.replica_id) or event.kind in succession.OUTLASTING)
+            ):
+                events.append(event := replace(event, time=event.time + agent.clock.offset_s))
+                self._follower.write(line.log, line_of(event))
+        agent.lines_taken = max(agent.lines_taken, report.first_line + len(report.lines))
+        if agent.receipt.lines < agent.lines_taken:
+            self._follower.after_writes(partial(agent.receipt.advance, agent.lines_taken))
+        return events
+
+
+def _bind(run: RunFile, folder: Path) -> str:
+    """Return the address to listen on. Reuse an earlier launcher's port if it is free, for agents without a shared folder."""
+    host, port = parse_address(run.launch.cluster.bind)
+    with contextlib.suppress(OSError, ValueError):
+        earlier = parse_address((folder / ADDRESS_FILE).read_text().strip())[1]
+        port = port or (earlier if PortPicker.is_free(earlier) else 0)
+    return join_address(host, port or PortPicker().pick())
+
+
+def _own_host(run: RunFile, backend: Backend) -> str:
+    cluster = run.launch.cluster
+    host = cluster.address or parse_address(cluster.bind)[0]
+    if host not in ("0.0.0.0", "::"):
+        return host
+    try:
+        return route_to(backend.neighbour, 9)
+    except OSError as error:
+        raise ConfigError(
+            f"there is no route to {backend.neighbour} ({error}): set launch.address to the address at which the hosts"
+            " reach this machine."
+        ) from error

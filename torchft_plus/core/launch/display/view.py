@@ -1,0 +1,355 @@
+"""The launcher's display: a status line for the run, and a message for each notable event."""
+
+from __future__ import annotations
+
+import io
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+from lighthouse.common.deadlines.service import LOGS_AT_EXIT
+from lighthouse.common.spool import Spool
+from lighthouse.common.state_ways import COMMUNICATOR, describe_way
+from lighthouse.core.ids import quorum_number
+from lighthouse.history.event import Event
+from lighthouse.history.model_reservations import Announcer, known_so_far, labels_of
+from lighthouse.history.programs import Programs
+from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress, RunProgress
+from lighthouse.history.run import RunHistory
+from lighthouse.history.slowdown import Slowdown
+from lighthouse.history.stack_text import REQUESTED, stacks_message
+from lighthouse.history.step_unit import StepUnit
+from lighthouse.history.stragglers import slow_message
+from lighthouse.history.units import duration, percent, transfer
+from torchft_plus.core.launch.display.echo import Echo
+from torchft_plus.core.launch.display.launcher_page import LauncherPage
+from torchft_plus.core.launch.display.refusals import Refusals
+from torchft_plus.core.launch.display.titan import Figures, LogPlace
+
+_REFRESH_EVERY_S = 0.5
+_PLAIN_LINE_EVERY_S = 5.0
+_MOST_NAMES = 4
+_MODEL_STYLE = "bold red"
+_SINGLE_STEPS = StepUnit()
+
+_STARTS = {
+    "standby": "is taken over by its standby",
+    "rank": "continues with one new rank",
+    "successor": "continues on its new hosts",
+}
+_STYLES = {
+    Activity.LOST: "red",
+    Activity.FROZEN: "magenta",
+    Activity.RESTARTING: "red",
+    Activity.LEFT: "dim",
+}
+
+
+def message_of(event: Event, unit: StepUnit = _SINGLE_STEPS, is_new: bool = False) -> str | None:
+    """Return the message for an event, or None if the event is not worth showing.
+
+    Args:
+        event: an event from any log.
+        unit: what a commit stands for.
+        is_new: whether the event's group has yet to take its first step in this run.
+    """
+    event = unit.reworded(event)
+    who = event.replica_id
+    match event.kind:
+        case "chaos":
+            at = f" at {unit.name(event.integer('step'))}" if event.integer("step") else ""
+            return f"injected: {event.text('action')} {event.text('target')}{at}"
+        case "exit":
+            return _exit_message(event)
+        case "killing":
+            return f"{event.subject} is killed: {event.text('reason')}"
+        case "took_over":
+            return f"{who} takes over the job's output from {event.text('previous')}"
+        case "spawn" if event.integer("life", 1) > 1:
+            how = _STARTS.get(event.text("start"), "is restarted")
+            return f"{event.subject} {how} (incarnation {event.integer('life')})"
+        case "standby" if event.text("state") != "started":
+            return f"the standby of {event.subject} is {event.text('state')}{_because(event)}"
+        case "zygote" if event.text("state") != "ready":
+            return f"the zygote is {event.text('state')}{_because(event)}; until there is one, ranks start more slowly"
+        case "worker":
+            return _worker_message(event)
+        case "host":
+            return f"host {event.text('host')} is {event.text('state')}{_because(event)}"
+        case "host_check":
+            outcome = "passed" if event.fields.get("passed") else "failed"
+            return f"host {event.text('host')} has {outcome} its check{_because(event)}"
+        case "migration":
+            return event.text("text")
+        case "answer" if event.text("order") not in ("stacks", "drain"):
+            return f"{'not scaling, because ' if event.fields.get('refused') else ''}{event.text('text')}"
+        case "stacks" if event.text("cause") != REQUESTED:
+            return stacks_message(event)
+        case "slow":
+            return slow_message(event)
+        case "run" if event.fields.get("adopted"):
+            return "this launcher takes over the groups of an earlier one"
+        case "ordered":
+            return f"{who} was asked by an operator to {'leave its hosts' if event.text('order') == 'drain' else 'stop'}"
+        case "formed":
+            members = _member_names(event.fields.get("members"))
+            return f"quorum {quorum_number(event.integer('quorum_id'))}: {members}{_because(event)}"
+        case "fetched":
+            size = transfer(event.number("size_bytes"), event.number("seconds"))
+            if event.text("way") == COMMUNICATOR:
+                size += f", {describe_way(COMMUNICATOR, event.text('why'))}"
+            return f"{who}.{event.group_rank} fetched the state of {unit.name(event.integer('step'))}: {size}"
+        case "in_sync":
+            return f"{who} is in sync{'' if is_new else ' again'} at {unit.name(event.integer('step'))}"
+        case "refused":
+            return f"{who} did not commit {unit.name(event.integer('step'))}: {event.text('reason')}"
+        case "announce" if who == "lighthouse":
+            return event.text("text")
+        case "away":
+            return f"{who} is {event.text('activity')}: the other groups continue without it if they can"
+        case "nonfinite":
+            step, times = event.integer("step"), event.integer("in_a_row")
+            return f"{who}: gradients of {unit.name(step)} are not finite, so its batch is dropped ({times} in a row)"
+        case "warning" | "not_saved" | "spike":
+            return f"{who}: {event.text('text')}"
+        case "fatal":
+            return f"{who}.{event.group_rank} failed: {event.text('reason')}"
+        case _:
+            return None
+
+
+def _plan_message(event: Event) -> str:
+    steps, batches, size = (event.integer(name) for name in ("steps", "batches", "batch_size"))
+    batch = f"{batches * size} samples ({batches} x {size})" if size else f"{batches} batches"
+    return f"training for {f'{steps} steps' if steps else 'an open number of steps'} with a global batch of {batch}"
+
+
+def _because(event: Event) -> str:
+    return f" ({event.text('reason')})" if event.text("reason") else ""
+
+
+def _exit_message(event: Event) -> str | None:
+    replica_id, name = event.text("replica_id"), event.text("signal")
+    if not event.fields.get("first"):
+        return None
+    how, last_line = name or f"exit status {event.integer('status')}", event.text("last_line")
+    return f"{replica_id}.{event.integer('rank')} died ({how})" + (f": {last_line}" if last_line else "")
+
+
+def _worker_message(event: Event) -> str | None:
+    name, state, last_line = f"worker {event.text('name')}", event.text("state"), event.text("last_line")
+    if failure := event.text("failure"):
+        return f"{name} {failure}{' and is given up' * (state == 'given_up')}{f': {last_line}' * bool(last_line)}"
+    if state == "starting" and event.integer("life") > 1:
+        return f"{name} is restarted (incarnation {event.integer('life')})"
+    return f"{name} has finished" if state == "finished" else None
+
+
+def _member_names(members: object) -> str:
+    names: list[str] = []
+    if isinstance(members, list):
+        for member in cast(list[object], members):
+            name = cast(dict[str, Any], member).get("replica_id") if isinstance(member, dict) else member
+            names.append(str(name).partition("/")[0])
+    return f"{len(names)} groups" if len(names) > 2 * _MOST_NAMES else ", ".join(names) or "no members"
+
+
+def _some(names: list[str]) -> str:
+    more = len(names) - _MOST_NAMES
+    return ", ".join(names[:_MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def _notes(history: RunHistory) -> list[str]:
+    progress, left_s = history.progress, history.eta_s(time.time())
+    notes = [f"{progress.skips} skipped"] if progress.skips else []
+    notes += [f"{name} is slow ({percent(share)} of a step)" for name, share in history.charts.slow().items()]
+    return notes + ([] if not left_s else [f"{duration(left_s)} left"])
+
+
+class _IgnoresErrors(io.FileIO):
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data) or len(data)
+        except OSError:
+            return len(data)
+
+
+def standard_console() -> Console:
+    """Return a console on standard output that ignores write errors, so a closed terminal or full disk ends no run."""
+    raw = io.BufferedWriter(_IgnoresErrors(1, "w", closefd=False))
+    return Console(file=io.TextIOWrapper(raw, errors="replace"))
+
+
+class View:
+    """Displays a run: messages, and below them a status that is redrawn on a terminal and printed periodically elsewhere.
+
+    A thread does the printing, because the console may block. Leaving the ``with`` block waits for it.
+
+    Args:
+        console: where to display it.
+        steps: the number of training steps in the run, if known.
+        steps_per_commit: training steps per committed step, which is more than 1 in semi-synchronous training.
+    """
+
+    def __init__(self, console: Console, steps: int | None, steps_per_commit: int = 1) -> None:
+        self._unit = StepUnit(steps_per_commit)
+        self.page: LauncherPage | None = None
+        self._echo: Echo | None = None
+        self._log_place: LogPlace | None = None
+        self._figures = Figures()
+        self._refusals = Refusals()
+        self._new_groups: set[str] = set()
+        """The groups that have been started, and have not yet done their part in a step."""
+        self._console = console
+        self._printer = Spool("view")
+        self._dropped = 0
+        """The messages for which the printer had no room since the last one that it took."""
+        self._steps = steps
+        self._plan = ""
+        """The last message about a trainer's steps and batch. Each group reports the same."""
+        self._began = time.time()
+        self._shown_at = 0.0
+        self._announcer = Announcer()
+        self._announced_at = 0.0
+        self._skipped_step = 0
+        self._slowdown, self._programs = Slowdown(), Programs()
+        self._done_step: int | None = None
+        """The step at which a script has finished, until a later step is committed."""
+        self._live = (
+            Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
+        )
+
+    def __enter__(self) -> View:
+        if self._live is not None:
+            self._live.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._echo is not None:
+            self._echo.close()
+        self._printer.flush(LOGS_AT_EXIT.s)
+        if self._live is not None:
+            self._live.stop()
+        if self.page is not None:
+            self.page.close()
+
+    def echo(self, folder: Path, is_local: bool) -> None:
+        """Also show the script's own output, from the logs in this run folder."""
+        self._echo = Echo(folder, is_local, self.say)
+
+    def name_titan_log(self, folder: Path, is_local: bool) -> None:
+        """Also say where in this run folder TorchTitan's log is, once the groups have their hosts."""
+        self._log_place = LogPlace(folder, is_local)
+
+    def has_shown_refusal(self, reason: str) -> bool:
+        """Return whether a message has said that a trainer rejects its configuration for this reason."""
+        return reason in self._refusals
+
+    def say(self, text: str) -> None:
+        """Print a message with the time since the start."""
+        self._print(time.time(), text)
+
+    def show_event(self, event: Event) -> None:
+        """Print an event's message, if it has one."""
+        if self._echo is not None:
+            self._echo.feed(event)
+        self._unit = self._unit.after(event)
+        if self._log_place is not None and (place := self._log_place.add(event)):
+            self._print(event.time, place)
+        if event.kind == "spawn" and event.integer("life") == 1:
+            self._new_groups.add(event.subject)
+        elif event.kind == "commit" and event.did_its_part:
+            self._new_groups.discard(event.replica_id)
+        text = message_of(event, self._unit, is_new=event.replica_id in self._new_groups)
+        if self._refusals.is_repeated_by(event):
+            text = None
+        self._refusals.add(event)
+        text = self._figures.add(event, self._unit) or text
+        text = self._slowdown.add(event) or self._programs.add(event) or text
+        if event.kind == "batches_skipped":
+            if (step := event.integer("step")) > self._skipped_step + 1 or not self._skipped_step:
+                text = f"from step {step} on, the batches of absent groups are skipped"
+            self._skipped_step = max(self._skipped_step, step)
+        elif event.kind == "schedule":
+            self._steps = event.integer("steps") or self._steps
+            text = _plan_message(event) if _plan_message(event) != self._plan else None
+            self._plan = text or self._plan
+        elif event.kind == "end" and event.fields.get("done"):
+            self._done_step = event.integer("step")
+        elif event.kind == "commit" and event.integer("step") > (self._done_step or 0):
+            self._done_step = None
+        # Finished groups leave one by one, and the shrinking quorums would read like failures.
+        if text is not None and (self._done_step is None or event.kind != "formed"):
+            self._print(event.time, text)
+
+    def refresh(self, history: RunHistory) -> None:
+        """Announce new reservations about the model and update the status, unless that was done very recently."""
+        now, progress = time.monotonic(), history.progress
+        if self.page is not None:
+            self.page.refresh(history, now)
+        if now - self._announced_at >= _REFRESH_EVERY_S:
+            self._announced_at = now
+            for message in self._announcer.news(history.record):
+                self._print(time.time(), message, _MODEL_STYLE)
+        if now - self._shown_at < (_REFRESH_EVERY_S if self._live is not None else _PLAIN_LINE_EVERY_S):
+            return
+        self._shown_at = now
+        if self._live is not None:
+            status = Text("\n").join(self._status(history))
+            if codes := labels_of(one.as_json() for one in known_so_far(history.record)):
+                status.append(f"\nreservations about the model: {_some(codes)}", _MODEL_STYLE)
+            self._printer.submit(partial(self._live.update, status, refresh=True), len(status))
+        elif progress.step and not all(group.done for group in progress.included.values()):
+            self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
+
+    def _status(self, history: RunHistory) -> list[Text]:
+        """Return one line for the run, one for TorchTitan's figures, and one for each state in which groups differ."""
+        progress = history.progress
+        training = [group for group in progress.replicas.values() if not self._difference(group, progress)]
+        steps = self._steps
+        if history.steps_wanted and (self._unit.is_sync or not steps):
+            steps = self._unit.steps(history.steps_wanted)
+        # Only the record's step goes back.
+        step = history.record.step if history.record.total_losses else progress.step
+        parts = [f"step {self._unit.steps(step)}" + (f"/{steps}" if steps else "")]
+        if losses := [group.loss for group in training if group.loss is not None]:
+            parts.append(f"loss {sum(losses) / len(losses):.4f}")
+        parts.append(f"{len(training)} of {len(progress.included)} groups training")
+        others: dict[tuple[Activity, str], list[str]] = {}
+        for replica in progress.included.values():
+            if state := self._difference(replica, progress):
+                others.setdefault((replica.state, state), []).append(replica.replica_id)
+        figures = self._figures.line(history, time.time())
+        return [
+            Text(", ".join(parts + _notes(history))),
+            *([Text(figures)] if figures else []),
+            *(
+                Text(f"{_some(names)}: {state}", style=_STYLES.get(activity, "yellow"))
+                for (activity, state), names in others.items()
+            ),
+        ]
+
+    def _difference(self, replica: ReplicaProgress, progress: RunProgress) -> str:
+        """Describe a group's state, or return an empty string if it is training with the others."""
+        if replica.pulse.is_stuck and replica.state in (*CONNECTED, Activity.LOST):
+            return "stuck"
+        if replica.state is Activity.TRAINING:
+            return "waiting for other groups" if replica.pulse.waits else ""
+        if replica.state is Activity.LEFT:
+            return f"{'finished' if replica.done else 'left'} at step {self._unit.steps(replica.step)}"
+        return replica.state.value
+
+    def _print(self, moment: float, text: str, style: str = "") -> None:
+        gap = (
+            f"--- {self._dropped} messages were dropped, because the output was blocked\n"
+            if self._dropped
+            else ""
+        )
+        line = Text(f"{gap}{max(0.0, moment - self._began):7.2f} s  {text}", style)
+        is_queued = self._printer.submit(partial(self._console.print, line, soft_wrap=True), len(line))
+        self._dropped = 0 if is_queued else self._dropped + 1

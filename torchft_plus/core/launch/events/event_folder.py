@@ -1,0 +1,162 @@
+"""Reads a run's history from the event logs in its folder. It writes nothing, so the run may still be in progress."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import json
+import os
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, cast
+
+from lighthouse.common.event_schema import FORMAT
+from lighthouse.common.formats import FormatError, check_format
+from lighthouse.compat.run_folder import complete
+from lighthouse.history.event import Event, parse_event, source_of
+from lighthouse.history.run import RunHistory
+from lighthouse.history.summary import SUMMARY_FORMAT
+from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.launch.events.line_buffer import LineBuffer
+
+_BLOCK_BYTES = 1 << 16
+_NOT_ROUTINE = re.compile(
+    rb'"kind": "(?!(?:commit|digest|checked|loss|metrics|phase|audit|top_up|shards_moved|batches_skipped)")'
+)
+_Lines = Callable[[Path], Iterator[bytes]]
+
+
+def read_history(folder: Path, with_hosts: bool = False, skim: bool = False) -> RunHistory:
+    """Build the history from all event logs in ``folder``.
+
+    Args:
+        folder: a run folder, or the folder of ``TORCHFT_PLUS_EVENTS`` of a run without a launcher.
+        with_hosts: include what hosts that share the folder wrote after their launcher died. A launcher that adopts the
+            run does not need this, because the agents send it those lines.
+        skim: leave out the events that every step logs, except at the end of each file. This is a hundred times faster.
+
+    Raises:
+        ConfigError: a later release wrote the folder, in a format that this one cannot read.
+    """
+    try:
+        return _fold(folder, with_hosts, _skimmed if skim else _lines)
+    except FormatError as error:
+        raise ConfigError(f"{error}.") from error
+
+
+def events_so_far(folder: Path) -> Iterator[Event]:
+    """Return the events that the logs of a run folder hold now, in order of time. They are read later, as they are needed."""
+    paths = sorted((folder / "events").glob("*.jsonl"))
+    sizes: dict[Path, os.stat_result] = {}
+    for part in (part for path in paths for part in _parts(path)):
+        with contextlib.suppress(OSError):
+            sizes[part] = part.stat()
+
+    def lines(part: Path) -> Iterator[bytes]:
+        if part in sizes:
+            for block in _blocks(part, sizes[part]):
+                yield from block.splitlines()
+
+    return heapq.merge(
+        *(_read(path, lines, is_checked=False) for path in paths), key=lambda event: event.time
+    )
+
+
+def _fold(folder: Path, with_hosts: bool, lines: _Lines) -> RunHistory:
+    events = folder / "events" if (folder / "events").is_dir() else folder
+    logs: defaultdict[str, list[Path]] = defaultdict(list)
+    for path in [
+        *events.glob("*.jsonl"),
+        *(sorted(folder.glob("hosts/*/events/*.jsonl")) if with_hosts else ()),
+    ]:
+        logs[path.name].append(path)
+    history = RunHistory()
+    sources = (_of_one_name(events / name, paths, lines) for name, paths in sorted(logs.items()))
+    merged = heapq.merge(*sources, key=lambda event: event.time)
+    for event in complete(merged, _read_summary(events), _read(events / "launcher.jsonl", lines)):
+        if history.over is None:
+            history.add(event)
+    return history
+
+
+def _read_summary(events: Path) -> dict[str, Any]:
+    """Return the summary.json of the run whose logs are in ``events``, or nothing if it is missing or damaged."""
+    if not (events / "launcher.jsonl").exists():
+        return {}
+    path = events.absolute().parent / "summary.json"
+    try:
+        value: object = json.loads(path.read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return {}
+    summary = cast(dict[str, Any], value) if isinstance(value, dict) else {}
+    check_format(str(path), summary.get("format"), SUMMARY_FORMAT)
+    return summary
+
+
+def _of_one_name(copy: Path, paths: list[Path], lines: _Lines) -> Iterator[Event]:
+    """Yield the events of the launcher's copy, which uses the launcher's clock, and then any newer ones on the hosts."""
+    last = None
+    for last in _read(copy, lines):
+        yield last
+    tails = (_after(last, path) for path in paths if path != copy)
+    yield from heapq.merge(*tails, key=lambda event: event.time)
+
+
+def _after(last: Event | None, path: Path) -> Iterator[Event]:
+    return (event for event in _read(path, _lines) if last is None or event.time > last.time)
+
+
+def _parts(path: Path) -> tuple[Path, Path]:
+    return path.with_name(f"{path.name}.1"), path
+
+
+def _read(path: Path, lines: _Lines, is_checked: bool = True) -> Iterator[Event]:
+    source = source_of(path.stem)
+    for part in _parts(path):
+        for event in filter(None, (parse_event(*source, line) for line in lines(part))):
+            if is_checked and event.format != FORMAT:
+                check_format(f"the event log {part}", event.format, FORMAT)
+            yield event
+
+
+def _lines(path: Path) -> Iterator[bytes]:
+    for block in _blocks(path):
+        yield from block.splitlines()
+
+
+def _skimmed(path: Path) -> Iterator[bytes]:
+    """Yield the lines that are not routine, and all lines of the last two blocks."""
+    last: list[bytes] = []
+    for newest in _blocks(path):
+        last.append(newest)
+        block = last.pop(0) if len(last) > 2 else b""
+        for start in dict.fromkeys(
+            block.rfind(b"\n", 0, match.start()) + 1 for match in _NOT_ROUTINE.finditer(block)
+        ):
+            yield block[start : block.index(b"\n", start)]
+    yield from b"".join(last).splitlines()
+
+
+def _blocks(path: Path, then: os.stat_result | None = None) -> Iterator[bytes]:
+    """Yield a file in blocks of whole lines.
+
+    It is reopened for each block, since a run may have more logs than a process has descriptors.
+    With ``then``, yield what the file held at that ``stat``, even if it has grown or been rotated since.
+    """
+    offset = 0
+    buffer = LineBuffer()
+    with contextlib.suppress(OSError):
+        while True:
+            is_rotated = then is not None and not (path.exists() and os.path.samestat(path.stat(), then))
+            with (_parts(path)[0] if is_rotated else path).open("rb") as file:
+                if then is not None and not os.path.samestat(os.fstat(file.fileno()), then):
+                    return
+                file.seek(offset)
+                block = file.read(_BLOCK_BYTES if then is None else min(_BLOCK_BYTES, then.st_size - offset))
+            if not block:
+                return
+            offset += len(block)
+            if whole := buffer.add(block):
+                yield whole

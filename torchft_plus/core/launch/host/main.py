@@ -1,0 +1,295 @@
+"""``torchft-plus agent``: the agent of one cluster host, as a separate process.
+
+It connects to the launcher, and keeps its ranks running while the launcher is unreachable. If the agent dies, so do its ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import logging
+import os
+import select
+import signal
+import socket
+import time
+import uuid
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from lighthouse.common.addresses import (
+    BIND_VARIABLE,
+    IN_FILE,
+    is_wildcard,
+    join_address,
+    numeric,
+    parse_address,
+    publish,
+)
+from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.queued_logging import vital_thread
+from lighthouse.common.security import Security
+from lighthouse.common.spool import Spool
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.clock import LoopClock
+from torchft_plus.core.launch.events.event_follower import EventFollower
+from torchft_plus.core.launch.host.agent import HostAgent
+from torchft_plus.core.launch.host.notices import NoticeWatch
+from torchft_plus.core.launch.host.uplink import Uplink
+from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.core.process import version
+
+logger = logging.getLogger(__name__)
+
+REPORT_EVERY_S = 0.25
+SILENCE_S = deadlines.SILENT_LAUNCHER.s
+"""After this much silence from the launcher, the agent reconnects, since the launcher may have moved."""
+KEPT_LINES = 200_000
+"""Number of events that are buffered for an unreachable launcher. Older ones are dropped and counted."""
+_BYTES_IN_A_REPORT = 1 << 20
+_POLL_MS, _COMPLAIN_EVERY_S = 10, 30.0
+LEFT, ORPHANED, REFUSED, DUPLICATE = 0, 1, 2, 3
+"""The agent's exit statuses."""
+REPLACED = "another agent has replaced it"
+"""The launcher's reason for dismissing an agent whose host has a newer one."""
+
+
+def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Mapping[str, str]) -> int:
+    """Run the agent of ``host`` until the launcher ends the run, or is unreachable for ``outage_limit_ms``.
+
+    Args:
+        run: the checked run file.
+        folder: the run folder, which need not be shared. This host writes to ``hosts/HOST`` in it.
+        host: the name under which the launcher expects this host.
+        launcher: the launcher's address, in any form that ``candidates`` accepts.
+        environment: the environment, with the run's token and certificates.
+
+    Returns:
+        ``LEFT``, ``ORPHANED``, ``REFUSED`` (wrong token), or ``DUPLICATE`` if this host already has an agent for this run.
+        On Kubernetes an orphaned agent returns ``LEFT``, because its Job would replace a failed pod for ever.
+    """
+    with socket.socket(socket.AF_UNIX) as lock:
+        try:  # The kernel frees an abstract name with its process, which no lock file on a shared disk can promise.
+            lock.bind(b"\0torchft-plus-" + hashlib.sha256(f"{folder}/{host}".encode()).hexdigest().encode())
+        except OSError:
+            logger.warning("%s already has an agent for this run", host)
+            return DUPLICATE
+        if host in run.worker_layout.host_names:  # It never starts a rank.
+            run = replace(run, launch=replace(run.launch, zygote=False))
+        signal.signal(signal.SIGHUP, lambda *_: None)  # Outlive the connection that started the agent.
+        environment = {**environment, version.FINGERPRINTS_VARIABLE: str(folder.absolute() / "events")}
+        return _Service(run, folder / "hosts" / host, host, launcher, environment).run()
+
+
+def proves_end(status: int) -> bool:
+    """True if an agent that ends with this status, negative for a signal, leaves no rank on its host.
+
+    Other statuses can also be those of a shell, an import or a run file that failed before the lock was tried, and an
+    earlier agent may still hold that.
+    """
+    return status <= LEFT or status == 128 + signal.SIGTERM
+
+
+def longest_shutdown_s(run: RunFile) -> float:
+    """Return how long an agent may take to exit after SIGTERM."""
+    return leave_grace_s(run) + deadlines.KILLED_RANK.s
+
+
+def leave_grace_s(run: RunFile) -> float:
+    """Return how long ranks get after SIGTERM to finish their step and save. A scheduler may end them earlier."""
+    return run.launch.stop_grace_s + run.fault_tolerance.busy_timeout_ms / 1000
+
+
+def _machine() -> str:
+    """Return an id that is equal for two agents only if they compete for the same lock."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip() + os.readlink("/proc/self/ns/net")
+
+
+class _Service:
+    def __init__(
+        self, run: RunFile, folder: Path, host: str, launcher: str, environment: Mapping[str, str]
+    ) -> None:
+        (folder / "events").mkdir(mode=0o750, parents=True, exist_ok=True)
+        self._run, self._launcher = run, launcher
+        bind = run.launch.env.get(BIND_VARIABLE, environment.get(BIND_VARIABLE))
+        self._own_address = numeric(bind) if bind else ""
+        self._security: Security = run.security.resolve(environment)
+        self._hello = pb.HostHello(host=host, session=uuid.uuid4().hex, machine=_machine(), pid=os.getpid())
+        self._follower = EventFollower(folder / "events", environment)
+        self._events = self._follower.open_log("agent", f"agent {host}")
+        self._agent = HostAgent(run, folder, self._follower.environment, self._events, folder.parents[1])
+        self._address_file = folder / "lighthouse.address"
+        self._publisher = Spool("address writer")
+        self._lighthouse = ""
+        """The address in that file."""
+        self._silence_s = SILENCE_S
+        self._notices = NoticeWatch(run, [host], folder / "logs", environment, self._events)
+        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._uplink: Uplink | None = None
+        self._attempts = itertools.count()
+        self._lines: deque[pb.EventLine] = deque(maxlen=KEPT_LINES)
+        self._read_lines = 0
+        self._sent_lines: int | None = None
+        """The number of the next line to send on this stream. None until the launcher has reported which lines it has."""
+        self._greeted = self._was_heard = False
+        self._clock = LoopClock()
+        self._heard_s = self._dialled_s = self._reported_s = self._clock.now_s()
+        self._quiet_until_s = 0.0
+        self._status: int | None = None
+        self._end_by_s = float("inf")
+
+    def run(self) -> int:
+        signal.signal(signal.SIGTERM, self._on_sigterm)
+        signal.signal(signal.SIGUSR1, self._on_sigterm)
+        signal.signal(signal.SIGUSR2, self._notices.on_signal)
+        try:
+            self._agent.open(self._clock.now_s())
+            with vital_thread():
+                while self._status is None:
+                    self._wait()
+                    self._turn(self._clock.now_s())
+            return self._status
+        finally:
+            deadline_s = self._clock.now_s() + deadlines.KILLED_RANK.s
+            while not (self._notices.close() & self._agent.close()) and self._clock.now_s() < deadline_s:
+                self._wait()
+            if self._uplink is not None:
+                self._uplink.close()
+            self._events.close()
+            self._follower.close()
+
+    def _on_sigterm(self, *_: object) -> None:
+        """Drain the host: give its ranks the grace period to exit gracefully, and start no new ones."""
+        if self._end_by_s < float("inf"):  # A wrapper has forwarded the signal too.
+            return
+        self._end_by_s = self._clock.now_s() + leave_grace_s(self._run)
+        for state in self._agent.poll(self._clock.now_s(), everything=True):
+            self._agent.execute(
+                pb.HostOrder(signal=pb.SignalIncarnation(incarnation=state.incarnation, signal="SIGTERM"))
+            )
+
+    def _wait(self) -> None:
+        poller = select.poll()
+        for descriptor in (self._wake, *self._agent.descriptors):
+            poller.register(descriptor, select.POLLIN)
+        poller.poll(_POLL_MS)
+        self._clock.tick()
+        with contextlib.suppress(BlockingIOError):
+            os.eventfd_read(self._wake)
+
+    def _turn(self, now_s: float) -> None:
+        self._keep_uplink(now_s)
+        self._notices.poll(now_s)
+        is_new = self._take_orders(now_s)
+        incarnations = self._agent.poll(now_s, everything=is_new)
+        # The logs are read after the exits, so that a rank's last events are known when its exit is judged.
+        for log, line in self._follower.read_lines():
+            self._lines.append(pb.EventLine(log=log, line=line[:_BYTES_IN_A_REPORT]))
+            self._read_lines += 1
+        self._report(incarnations, is_new, now_s)
+        # A result that is lost with the stream does no harm: the launcher repeats its order.
+        if (checks := self._agent.checker.poll(now_s)) and self._uplink and self._sent_lines is not None:
+            report = pb.HostReport(first_line=self._sent_lines, sent_s=time.time())
+            report.checks.extend(result for _, result in checks)
+            self._uplink.send(report)
+        if now_s - self._heard_s > self._run.fault_tolerance.outage_limit_ms / 1000:
+            logger.error(
+                "no launcher has answered at %s for outage_limit_ms: stopping the ranks", self._launcher
+            )
+            self._status = LEFT if self._run.launch.cluster.backend == "kubernetes" else ORPHANED
+        if self._end_by_s < float("inf") and (now_s > self._end_by_s or not self._agent.descriptors):
+            self._status = self._status or 128 + signal.SIGTERM
+
+    def _keep_uplink(self, now_s: float) -> None:
+        uplink = self._uplink
+        if uplink is not None and uplink.orders.empty():
+            is_silent = now_s - max(self._heard_s, self._dialled_s) > self._silence_s
+            if uplink.refused and not self._was_heard:
+                logger.error("the launcher at %s cannot be used: %s", self._launcher, uplink.error)
+                self._status = REFUSED
+            elif uplink.error or is_silent:
+                if self._sent_lines is not None or (not self._was_heard and now_s >= self._quiet_until_s):
+                    self._quiet_until_s = now_s + _COMPLAIN_EVERY_S
+                    logger.info("no launcher at %s: %s", self._launcher, uplink.error or "it is silent")
+                if is_silent:
+                    self._silence_s = min(2 * self._silence_s, 4 * SILENCE_S)
+                uplink.close()
+                self._uplink, self._sent_lines, self._greeted = None, None, False
+        # The first ranks wait for the zygote, whose imports each of them would otherwise repeat.
+        is_ready = self._was_heard or not self._agent.importing
+        if self._uplink is None and is_ready and now_s - self._dialled_s >= REPORT_EVERY_S:
+            self._uplink = Uplink(self._launcher, next(self._attempts), self._security, self._wake)
+            self._dialled_s = now_s
+        if self._uplink is not None and self._uplink.route is not None and not self._greeted:
+            self._hello.address = self._own_address or self._uplink.route[1]
+            self._uplink.send(pb.HostReport(hello=self._hello, sent_s=time.time()))
+            self._greeted = True
+
+    def _take_orders(self, now_s: float) -> bool:
+        """Carry out the pending orders. Return True if the launcher has just answered on a new stream."""
+        was_open = self._sent_lines is not None
+        while self._uplink is not None and not self._uplink.orders.empty():
+            order, self._heard_s, self._was_heard = self._uplink.orders.get(), now_s, True
+            self._silence_s = SILENCE_S
+            if order.HasField("state"):
+                self._take_state(order.state)
+            elif order.HasField("leave"):
+                logger.info("the agent exits: %s", order.leave)
+                self._status = DUPLICATE if order.leave == REPLACED else LEFT
+            elif order.inject.action == "kill_host":
+                os.kill(os.getpid(), signal.SIGKILL)
+                os._exit(128 + signal.SIGKILL)  # PID 1, as in a container, cannot kill itself.
+            elif not (
+                order.WhichOneof("body") in ("start", "start_worker") and self._end_by_s < float("inf")
+            ):
+                self._agent.execute(order)
+        return self._sent_lines is not None and not was_open
+
+    def _take_state(self, state: pb.LauncherState) -> None:
+        assert self._uplink is not None and self._uplink.route is not None
+        self._agent.calm, address = state.calm, state.lighthouse
+        if state.run_folder:
+            self._agent.shelter.share(Path(state.run_folder))
+        while self._lines and self._read_lines - len(self._lines) < state.lines_taken:
+            self._lines.popleft()
+        if self._sent_lines is None:
+            self._sent_lines = state.lines_taken
+        if not is_wildcard(address) and (self._run.fault_tolerance.lighthouse or address.startswith(IN_FILE)):
+            self._agent.lighthouse_address = address
+            return
+        # The launcher's own Lighthouse moves with it, and ranks reread this file whenever they connect.
+        if is_wildcard(address):
+            address = join_address(self._uplink.route[0], parse_address(address)[1])
+        if address != self._lighthouse and self._publisher.is_idle:
+            self._publisher.submit(partial(self._publish, address))
+
+    def _publish(self, address: str) -> None:
+        try:
+            publish(self._address_file, address)
+            self._agent.lighthouse_address, self._lighthouse = f"{IN_FILE}{self._address_file}", address
+        except OSError:
+            self._agent.lighthouse_address = address
+
+    def _report(self, incarnations: list[pb.IncarnationState], all_incarnations: bool, now_s: float) -> None:
+        if self._uplink is None or self._sent_lines is None:
+            return
+        count = min(len(self._lines), self._read_lines - self._sent_lines)
+        if not (count or incarnations or all_incarnations or now_s - self._reported_s >= REPORT_EVERY_S):
+            return
+        report, size_bytes = pb.HostReport(first_line=self._read_lines - count), 0
+        for line in reversed(list(itertools.islice(reversed(self._lines), count))):
+            if size_bytes > _BYTES_IN_A_REPORT:
+                report.sent_s = time.time()
+                self._uplink.send(report)
+                report, size_bytes = pb.HostReport(first_line=report.first_line + len(report.lines)), 0
+            report.lines.append(line)
+            size_bytes += len(line.line)
+        report.MergeFrom(
+            pb.HostReport(incarnations=incarnations, all_incarnations=all_incarnations, sent_s=time.time())
+        )
+        self._uplink.send(report)
+        self._sent_lines, self._reported_s = self._read_lines, now_s

@@ -1,0 +1,38 @@
+"""What a host starts for each version of the run's program. Each has its own zygote, which holds that version's imports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.launch.host.rank_environment import common_environment, preload_of, rank_command
+from torchft_plus.core.launch.host.warm_starts import WarmStarts
+from torchft_plus.core.launch.host.zygote import python_arguments, script_arguments
+from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+
+
+class Program:
+    """The command of a rank, and the zygote that can fork it. See ``ZygoteKeeper`` for ``log`` and ``on_change``."""
+
+    def __init__(
+        self,
+        run: RunFile,
+        environment: Mapping[str, str],
+        log: Path,
+        on_change: Callable[[int, str, str], None],
+    ) -> None:
+        self.run, self.command = run, rank_command(run)
+        self.zygote: ZygoteKeeper | WarmStarts | None = None
+        common, arguments = common_environment(environment, run), python_arguments(self.command)
+        if run.launch.patch_trainers:
+            arguments = arguments or script_arguments(self.command, common.get("PATH"))
+        if run.launch.zygote and arguments:
+            make = partial(ZygoteKeeper, arguments, preload_of(run), common, log, on_change)
+            # A version's stored program always names its modules, even if they are the default.
+            has_default = preload_of(run) == preload_of(
+                replace(run, launch=replace(run.launch, preload=None))
+            )
+            self.zygote = WarmStarts(make) if run.launch.patch_trainers and has_default else make()

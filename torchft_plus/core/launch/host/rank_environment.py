@@ -1,0 +1,172 @@
+"""Command and environment of one training rank. Pure."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchft_plus.core.communicators import backends
+from torchft_plus.core.config import TITAN, RunFile
+from torchft_plus.core.config.chaos import SIGNALS
+from torchft_plus.core.config.options import FAULT_STEP_VARIABLE, STOP_GRACE_VARIABLE
+from torchft_plus.core.device.environment import ON_ONE_MACHINE, RCCL_DEFAULTS, TORCH_DEFAULTS, slice_devices
+from torchft_plus.core.process import fault_orders, recorder_notes, succession, version
+from torchft_plus.core.process.launch_id import launch_of
+from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
+
+_STARTUP_FOLDER = Path(__file__).absolute().parents[3] / "scripting" / "autopatch" / "startup"
+_OF_AGENT = {
+    # Rank 0 serves the group's store. With "True", every rank would wait for torchrun's agent to do so.
+    "TORCHELASTIC_USE_AGENT_STORE": "False",
+    # These count restarts of the whole job. A restarted group continues the running one, so its script must choose
+    # the same seeds and checkpoint as the others.
+    "TORCHELASTIC_RESTART_COUNT": "0",
+    "TORCHELASTIC_MAX_RESTARTS": "0",
+    # As under a torchrun without a log folder, ``@record`` then writes to the rank's log.
+    "TORCHELASTIC_ERROR_FILE": "",
+}
+"""What torchrun says about itself. Inherited values would describe a torchrun that has started the launcher."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """The values that are chosen at each start of a group."""
+
+    replica_index: int
+    slot: int
+    """Which slice of this machine's GPUs the group gets."""
+    incarnation: str
+    master_port: int
+    lighthouse_address: str
+    events_folder: Path
+    master_host: str = "127.0.0.1"
+    is_canary: bool | None = None
+    """None if the run cannot be updated."""
+    replaces: str = ""
+    """For a successor, the running incarnation of its group."""
+    fault_step: int = 0
+    """The step after which the group's program has crashed or hung, or 0."""
+
+
+def with_own_python(command: Sequence[str]) -> list[str]:
+    """Return ``command``, with this process's interpreter in place of the program "python"."""
+    program, *arguments = command
+    return [sys.executable if program == "python" else program, *arguments]
+
+
+def rank_command(run: RunFile) -> list[str]:
+    """Return ``launch.command``, or ``python -m MODULE`` with its arguments."""
+    if run.launch.command:
+        return with_own_python(run.launch.command)
+    return [
+        sys.executable,
+        "-m",
+        run.launch.module,
+        "--job.config_file",
+        str(run.path),
+        *run.trainer_arguments,
+    ]
+
+
+def preload_of(run: RunFile) -> tuple[str, ...]:
+    """Return the modules that the zygote imports."""
+    if run.launch.preload is not None:
+        return run.launch.preload
+    return (f"{TITAN}.preload" if run.launch.runs_titan else "torchft_plus.scripting.preload",)
+
+
+def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
+    """Return the variables that all ranks share. ``launch.env`` overrides the launcher's environment."""
+    defaults = {
+        # One thread, as torchrun sets it: many ranks on one host must not each take all cores.
+        "OMP_NUM_THREADS": "1",
+        # torchrun's other defaults.
+        "ROLE_NAME": "default",
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+        # torch's store looks up its peers' names: a resolver that drops a query would stall a recovery for 5 s.
+        "RES_OPTIONS": "timeout:1 attempts:2",
+    }
+    if run.uses_gpus:
+        defaults |= TORCH_DEFAULTS | RCCL_DEFAULTS
+        if run.launch.is_local and run.launch.most_replicas > 1:
+            defaults |= ON_ONE_MACHINE
+    if any(entry.action not in SIGNALS for entry in run.chaos):
+        defaults[fault_orders.VARIABLE] = "1"
+    sizes = {
+        "WORLD_SIZE": str(run.launch.ranks_per_replica),
+        "LOCAL_WORLD_SIZE": str(run.launch.ranks_per_host),
+        "ROLE_WORLD_SIZE": str(run.launch.ranks_per_replica),
+        # torchrun's "group" is one host.
+        "GROUP_WORLD_SIZE": str(run.launch.ranks_per_replica // run.launch.ranks_per_host),
+        "NUM_REPLICA_GROUPS": str(run.launch.most_replicas),
+        STARTING_GROUPS_VARIABLE: str(run.launch.replicas) if run.launch.is_scalable else "",
+    }
+    is_patched = run.launch.patch_trainers or recorder_notes.VARIABLE in run.launch.env
+    chosen = run.fault_tolerance.process_group
+    return {
+        **defaults,
+        **base,
+        **_OF_AGENT,
+        **run.launch.env,
+        "PYTHONUNBUFFERED": "1",
+        "TORCHFT_PLUS_LAUNCHED": "1",
+        STOP_GRACE_VARIABLE: str(round(1000 * run.launch.stop_grace_s)),
+        **sizes,
+        **(patching_path({**base, **run.launch.env}) if is_patched else {}),
+        **run.fault_tolerance.variables(),
+        **run.fault_tolerance.batching.variables(),
+        # "gloo" is also the default, which must not keep a script on GPUs from NCCL.
+        **({backends.VARIABLE: chosen} if chosen != "gloo" else {}),
+    }
+
+
+def patching_path(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that makes a Python patch the frameworks that it imports."""
+    entries = (str(_STARTUP_FOLDER), environment.get("PYTHONPATH"))
+    return {"PYTHONPATH": os.pathsep.join(filter(None, entries))}
+
+
+def host_environment(base: Mapping[str, str], run: RunFile, slot: int) -> dict[str, str]:
+    """Return ``common_environment``, in which only one slice of the machine's GPUs is visible."""
+    environment = common_environment(base, run)
+    if gpus := run.launch.ranks_per_host * run.launch.gpus_per_rank:
+        environment |= slice_devices(environment, slot * gpus, gpus)
+    return environment
+
+
+def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: int) -> dict[str, str]:
+    """Return a rank's environment: the variables that torchrun would set, and ours.
+
+    Args:
+        base: the launcher's environment.
+        run: the run file. ``launch.env`` overrides ``base``, and the variables that identify the rank override both.
+        place: where this incarnation of the group runs.
+        rank: group rank.
+    """
+    return host_environment(base, run, place.slot) | {
+        "RANK": str(rank),
+        "LOCAL_RANK": str(rank % run.launch.ranks_per_host),
+        "ROLE_RANK": str(rank),
+        "GROUP_RANK": str(rank // run.launch.ranks_per_host),
+        "TORCHELASTIC_RUN_ID": run.launch.env.get("TORCHELASTIC_RUN_ID", launch_of(place.incarnation)),
+        "REPLICA_ID": run.all_replica_ids[place.replica_index],
+        "TORCHFT_PLUS_EVENTS": str(place.events_folder),
+        **incarnation_variables(place),
+        **({succession.VARIABLE: place.replaces} if place.replaces else {}),
+        **({FAULT_STEP_VARIABLE: str(place.fault_step)} if place.fault_step else {}),
+    }
+
+
+def incarnation_variables(place: Place) -> dict[str, str]:
+    """Return the variables that may differ between a group's incarnations."""
+    return {
+        "MASTER_ADDR": place.master_host,
+        "MASTER_PORT": str(place.master_port),
+        "TORCHFT_LIGHTHOUSE": place.lighthouse_address,
+        "TORCHFT_PLUS_INCARNATION": place.incarnation,
+        **({} if place.is_canary is None else {version.CANARY_VARIABLE: "1" * place.is_canary}),
+    }

@@ -1,0 +1,101 @@
+"""Starts the ranks of an unchanged command from a zygote that has imported what the first ranks have.
+
+Ten seconds after a rank's first step, a second zygote imports the installed modules that this rank has imported, in the
+same order. It stops before the first module that initializes a GPU driver, starts a thread, fails, or reads a variable that
+the launcher or the script sets later. ``logs/waiting.log`` names that module. Until that zygote is ready, starts are
+reported as cold.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
+from torchft_plus.core.process import imported
+
+_ATTEMPTS = 2
+
+
+@dataclass(frozen=True, slots=True)
+class _Rank:
+    """A forked rank that has yet to report its imports."""
+
+    link: socket.socket
+    zygote: ZygoteKeeper
+
+
+class WarmStarts:
+    """Has the methods of a ``ZygoteKeeper``, and two zygotes.
+
+    The first holds only torch and this package. Once one of its ranks has trained, a second one repeats that rank's imports.
+    If a rank of the second one ends before it has trained, that zygote is dropped, in case the early imports were the cause.
+
+    Args:
+        make: returns a keeper, whose zygote also has the given ``imported.Imports``, if any.
+    """
+
+    def __init__(self, make: Callable[[bytes | None], ZygoteKeeper]) -> None:
+        self._make, self._first = make, make(None)
+        self._second: ZygoteKeeper | None = None
+        self._second_due_s = 0.0
+        """When the second zygote may start. A very short run is spared its imports."""
+        self._attempts_left = _ATTEMPTS
+        self._dropped: list[ZygoteKeeper] = []
+        self._ranks: list[_Rank] = []
+
+    @property
+    def importing(self) -> bool:
+        """See ``ZygoteKeeper``. No rank waits for the second zygote."""
+        return self._first.importing
+
+    @property
+    def is_warm(self) -> bool:
+        """Whether a rank that is forked now finds its framework imported."""
+        return self._second is not None and self._second.is_warm
+
+    def poll(self, now_s: float, *, may_start: bool) -> None:
+        """See ``ZygoteKeeper``."""
+        self._ranks = [rank for rank in self._ranks if not self._has_answered(rank, now_s)]
+        self._dropped = [keeper for keeper in self._dropped if not keeper.close()]
+        self._first.poll(now_s, may_start=may_start)
+        if self._second is not None:
+            self._second.poll(now_s, may_start=may_start and now_s >= self._second_due_s)
+
+    def fork(self, environment: Mapping[str, str], stdin: int, output: int) -> int | None:
+        """See ``ZygoteKeeper``."""
+        keeper = self._second if self._second is not None and self._second.is_warm else self._first
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            pid = keeper.fork(environment, stdin, output, theirs.fileno())
+        if pid is None:
+            ours.close()
+        else:
+            ours.setblocking(False)
+            self._ranks.append(_Rank(ours, keeper))
+        return pid
+
+    def close(self) -> bool:
+        """See ``ZygoteKeeper``."""
+        for rank in self._ranks:
+            rank.link.close()
+        self._ranks = []
+        keepers = [self._first, *self._dropped, *([self._second] if self._second else [])]
+        return False not in [keeper.close() for keeper in keepers]
+
+    def _has_answered(self, rank: _Rank, now_s: float) -> bool:
+        """Read the rank's report or its end, and return whether there was one."""
+        try:
+            report = rank.link.recv(imported.MOST_BYTES)
+        except BlockingIOError:
+            return False
+        rank.link.close()
+        if not report and rank.zygote is self._second:
+            self._dropped.append(rank.zygote)
+            self._second = None
+        elif 0 < len(report) < imported.MOST_BYTES and self._second is None and self._attempts_left:
+            self._attempts_left -= 1
+            self._second, self._second_due_s = self._make(report), now_s + deadlines.FIRST_STEPS.s
+        return True

@@ -1,0 +1,989 @@
+"""The restart policy: which replica groups to start, kill, move and abandon, and when the run is over.
+
+This is a pure core: events and the time go in, effects come out, and ``supervisor`` carries them out. A failure escalates
+through these levels as their budgets run out, and each escalation is logged with its reason (docs/operations.md):
+
+    rank    is replaced alone if the run file says so; otherwise, or if that fails, the other ranks are killed
+    group   is restarted, or its standby is promoted: at once the first time, then with a delay that doubles
+    host    is lost or excluded, and its group moves to a spare; without one, a group that makes no progress is given up
+    run     ends if too few groups are left, if all repeat a fault at the same step, or after too many failures in total
+
+A crash or a hang may be due to a passing outage, so for some minutes it neither ends the run nor has its group given up.
+
+Injected faults do not count against the budgets. Once training is over, nothing is restarted, because a restarted group
+might find no peer to fetch the state from. The scripts then have ``launch.finish_timeout_s`` to end.
+
+The policy knows all groups up to ``launch.max_replicas``. Those that are not part of the run are idle, and have no hosts.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from lighthouse.common import exit_status
+from lighthouse.common.deadlines import launcher as deadlines
+from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, doubled
+from torchft_plus.core.launch.policy.faults import (
+    START_ADVICE,
+    Fault,
+    StartFault,
+    StepFault,
+    attempts,
+    outage_delay_ms,
+    outage_ms,
+)
+from torchft_plus.core.launch.policy.groups import (
+    ACTIVE,
+    ENDED,
+    WAITS,
+    Phase,
+    SupervisedGroup,
+)
+from torchft_plus.core.launch.policy.incarnation import Arrival, Departure, SupervisedIncarnation, Work
+from torchft_plus.core.launch.policy.interface import (
+    BlockHosts,
+    Busy,
+    Drained,
+    DrainWanted,
+    Emit,
+    End,
+    Finishing,
+    Forget,
+    GroupGone,
+    HostAdded,
+    HostLost,
+    HostReleased,
+    HostUp,
+    Hung,
+    Kill,
+    KillStandby,
+    LastHolder,
+    Limits,
+    Notice,
+    PolicyEffect,
+    PolicyEvent,
+    PredecessorGone,
+    Prepare,
+    Progressed,
+    Promote,
+    RankExited,
+    Renew,
+    ReplaceRank,
+    Retire,
+    Say,
+    Scale,
+    Slow,
+    StandbyExited,
+    Start,
+    StartStandby,
+    StopRequested,
+    SuccessorExited,
+    Terminate,
+    TookOver,
+    Unwound,
+)
+from torchft_plus.core.launch.policy.migrations import Migrations
+from torchft_plus.core.launch.policy.placement import HostDemand, Placement
+from torchft_plus.core.launch.policy.scaling import choose, count_of, keeps_training, names_of
+from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
+
+ENDS_THE_RUN = {
+    exit_status.REPLICAS_DIFFER: "replicas differ",
+    exit_status.NOT_FINITE: "no group's gradients are finite",
+    exit_status.OUT_OF_DATA: "out of data",
+}
+"""Exit statuses of a trainer after which no restart of any group can help."""
+GROUP_WIDE = (
+    exit_status.REFUSED,
+    exit_status.TRY_AGAIN,
+    exit_status.FAILED_AUDIT,
+    exit_status.NOT_REPRODUCIBLE,
+    *ENDS_THE_RUN,
+)
+"""Exit statuses that concern the whole group, so that replacing one rank would not help."""
+KILL_DEADLINE_MS = deadlines.KILLED_RANK.ms
+"""How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
+DECISION_LOG_LINES = 200
+
+
+class RestartPolicy:
+    """Decides what happens to the groups of one run. ``tick`` starts them as soon as their hosts are up.
+
+    Args:
+        replica_ids: the groups.
+        ranks_per_replica: number of ranks per group.
+        hosts: the hosts of each group in turn, and then the spares.
+        limits: the run file's restart settings.
+        running: the hosts of each group that an earlier launcher started. These groups are adopted.
+        idle: the groups that are not part of the run until it is scaled up.
+    """
+
+    _now_ms: int
+
+    def __init__(
+        self,
+        replica_ids: Sequence[str],
+        ranks_per_replica: int,
+        hosts: Sequence[str],
+        limits: Limits,
+        running: Mapping[str, Sequence[str]] | None = None,
+        idle: Collection[str] = (),
+    ) -> None:
+        self._options = limits.restarts
+        self._placement = Placement(replica_ids, hosts, limits, running or {}, idle)
+        self.groups = self._placement.groups
+        for name in running or ():
+            self.groups[name].phase, self.groups[name].until_ms = Phase.RUNNING, None
+        self._budget = Budget(self._options.max_run_failures, self._placement.window_ms)
+        self._ranks = ranks_per_replica
+        self._limits = limits
+        self._ending = False
+        """Whether the run is ending, so that no group is started any more."""
+        self._ended = False
+        self.needed_groups = 0
+        """The number of groups without which the script's loader takes no step, or 0 if it has named none."""
+        self.is_scaled = False
+        """Whether groups have been added or removed since the run began."""
+        self._status = 0
+        self._stop_reason = ""
+        self._effects: list[PolicyEffect] = []
+        self._decision_log: deque[str] = deque(maxlen=DECISION_LOG_LINES)
+        self._migrations = Migrations(self._placement, limits, lambda effect: self._effects.append(effect))
+
+    def handle(self, event: PolicyEvent, now_ms: int) -> list[PolicyEffect]:
+        """Handle an event, and return the effects in order."""
+        self._now_ms = now_ms
+        match event:
+            case RankExited():
+                self._rank_exited(self.groups[event.replica_id], event)
+            case GroupGone(replica_id, injected):
+                self._group_gone(self.groups[replica_id], injected)
+            case Progressed(replica_id):
+                self._progressed(self.groups[replica_id])
+            case Finishing():
+                self._finishing(self.groups[event.replica_id], event)
+            case Busy(replica_id, begins):
+                allowed_ms = self._limits.busy_timeout_ms if begins else self._limits.stop_grace_ms
+                self.groups[replica_id].incarnation.busy_until_ms = now_ms + allowed_ms
+            case LastHolder(replica_id):
+                self._left_with_state(self.groups[replica_id])
+            case Hung():
+                self._hung(self.groups[event.replica_id], event)
+            case StandbyExited(replica_id):
+                self._standby_exited(self.groups[replica_id])
+            case Unwound(replica_id):
+                self._unwound(self.groups[replica_id])
+            case Drained(replica_id):
+                self.groups[replica_id].incarnation.depart(Departure.DRAINED)
+            case DrainWanted():
+                self._migrations.drain(event, now_ms)
+            case Notice():
+                if group := self._migrations.notice(event, now_ms):
+                    self._kill_standby(group)
+            case TookOver(replica_id):
+                self._take_over(self.groups[replica_id], Arrival.TOOK_OVER)
+            case SuccessorExited(replica_id, reason):
+                self._migrations.fail(self.groups[replica_id], reason, now_ms)
+            case PredecessorGone(replica_id):
+                self._migrations.release(self.groups[replica_id], now_ms)
+                self._place_waiting()
+            case HostUp(host):
+                self._placement.hosts[host].state = HostState.UP
+                self._place_waiting()
+            case HostLost(host, injected):
+                self._host_lost(self._placement.hosts[host], injected)
+            case HostAdded(host):
+                self._placement.add(host)
+            case HostReleased(host):
+                self._placement.remove(host)
+            case Scale():
+                self._scale(event)
+            case Slow():
+                self._slow(self.groups[event.replica_id], event)
+            case Prepare(replica_id, starts):
+                self._prepare(self.groups[replica_id], starts)
+            case Renew(replica_id):
+                self._migrations.renew(self.groups[replica_id], now_ms)
+            case Retire(replica_id):
+                self._ask_to_leave(self.groups[replica_id], keeps_standby=True)
+            case StopRequested(reason):
+                self._stop(reason)
+        return self._take_effects()
+
+    def tick(self, now_ms: int) -> list[PolicyEffect]:
+        """Handle expired deadlines, and return the effects in order."""
+        self._now_ms = now_ms
+        for group in self.groups.values():
+            if (deadline_ms := group.deadline_ms()) is not None and now_ms >= deadline_ms:
+                self._expire(group)
+        return self._take_effects()
+
+    def deadline_ms(self) -> int | None:
+        """Return when ``tick`` next has work to do, or None if only an event can change anything."""
+        deadlines_ms = (
+            self._migrations.deadline_ms,
+            *(group.deadline_ms() for group in self.groups.values()),
+        )
+        return min((deadline for deadline in deadlines_ms if deadline is not None), default=None)
+
+    def is_calm(self) -> bool:
+        """Return True if no group is recovering, so that starting a standby or zygote would slow none down."""
+        return not self._ending and all(
+            group.phase in ENDED or group.trains for group in self.groups.values()
+        )
+
+    def may_renew(self, replica_id: str, now_ms: int) -> bool:
+        """Return whether ``Renew`` would start a successor now."""
+        return self._migrations.may_start(self.groups[replica_id], now_ms)
+
+    @property
+    def wanted(self) -> list[str]:
+        """The groups that are meant to run."""
+        return [name for name, group in self.groups.items() if group.is_wanted]
+
+    @property
+    def awaited_hosts(self) -> list[str]:
+        """The hosts without which a group cannot start."""
+        waiting = (group for group in self.groups.values() if group.phase is Phase.WAITING_FOR_HOST)
+        return [host.name for group in waiting for host in group.hosts if host.state is not HostState.UP]
+
+    def host_demand(self, now_ms: int, replace_lost: bool = False) -> HostDemand:
+        """Return what the backend should add or may take back. A run that was never scaled keeps its hosts.
+
+        With ``replace_lost``, the lost hosts that groups are waiting for count as missing.
+        """
+        if not self.is_scaled or self._ending:
+            return HostDemand(0, ())
+        return self._placement.demand(now_ms, replace_lost)
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the run is ending, so that no group is started any more."""
+        return self._ending
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a stop is under way, so that another ``StopRequested`` would kill the groups."""
+        return bool(self._stop_reason)
+
+    def save(self, offset_ms: int) -> Snapshot:
+        """Return all decisions so far as JSON values. ``offset_ms`` is the wall clock minus the policy's clock."""
+        groups = {
+            name: save_fields(group, offset_ms)
+            | {
+                "phase": group.phase.name,
+                "incarnation": group.incarnation.save(offset_ms),
+                "ended_ranks": list(group.incarnation.ended_ranks.items()),
+            }
+            for name, group in self.groups.items()
+        }
+        return {
+            "placement": self._placement.save(offset_ms),
+            "groups": groups,
+            "budget": self._budget.save(offset_ms),
+            "end": [self._ending, self._status, self._stop_reason],
+            "scaled": self.is_scaled,
+        }
+
+    def restore(self, saved: Snapshot, offset_ms: int, now_ms: int) -> None:
+        """Continue from what an earlier launcher's policy saved. Call it before the first event."""
+        self._placement.restore(saved["placement"], offset_ms)
+        self._budget.restore(saved["budget"], offset_ms)
+        self._ending, self._status, self._stop_reason = saved["end"]
+        self.is_scaled = saved.get("scaled", False)
+        for name, group in self.groups.items():
+            fields = saved["groups"][name]
+            restore_fields(group, fields, offset_ms)
+            group.phase = Phase[fields["phase"]]
+            ended_ranks = dict(fields["ended_ranks"])
+            group.incarnation = SupervisedIncarnation.restored(fields["incarnation"], ended_ranks, offset_ms)
+            group.has_standby = False  # Standbys are not adopted.
+            # The agents need time to reconnect before any wait for them may expire.
+            if group.phase is Phase.WAITING_FOR_HOST:
+                group.until_ms = now_ms + round(1000 * self._options.host_wait_s)
+            elif group.until_ms is not None and group.phase is not Phase.WAITING:
+                group.until_ms = max(group.until_ms, now_ms + KILL_DEADLINE_MS)
+        self._migrations.resume()
+
+    def decision_log(self) -> list[str]:
+        """Return the most recent decisions, one line each."""
+        return list(self._decision_log)
+
+    def validate(self) -> None:
+        """Raise AssertionError if the state breaks an invariant."""
+        for group in self.groups.values():
+            incarnation = group.incarnation
+            is_awaited = (
+                incarnation.ended_ranks or incarnation.unwinding or incarnation.finishing or self._ending
+            )
+            is_left_alone = group.phase is Phase.RUNNING and not is_awaited
+            assert (group.until_ms is None) == (is_left_alone or group.phase in ENDED), (
+                "every wait has a deadline"
+            )
+            assert not (self._ending and group.phase in WAITS), "nothing starts while the run ends"
+            assert group.failures <= self._options.max_restarts + 1, "a hopeless group is given up"
+            assert not (group.has_standby and group.phase in ENDED), "no standby outlasts its group"
+        hosts = [host for group in self.groups.values() for host in (*group.hosts, *group.successor_hosts)]
+        assert len(set(hosts)) == len(hosts), "no two groups share a host"
+
+    def _rank_exited(self, group: SupervisedGroup, event: RankExited) -> None:
+        if group.phase not in ACTIVE:
+            return
+        self._count_fault(group, event.fault, event.injected, event.status == exit_status.REFUSED)
+        if event.status == 0:
+            self._rank_ended(group, event)
+            return
+        group.suspect = group.hosts[event.rank * len(group.hosts) // self._ranks]
+        if group.phase is Phase.RUNNING and not event.injected:
+            self._charge(group)
+            group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
+            all_refused = all(other.refused for other in self.groups.values() if other.phase not in ENDED)
+            if event.status == exit_status.REFUSED and group.incarnation.completed:
+                self._status = self._status or event.status
+            elif event.status == exit_status.REFUSED and group.is_new:
+                group.failures = self._options.max_restarts + 1
+            elif event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
+                self._status = event.status
+        group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
+        if event.status == exit_status.NOT_REPRODUCIBLE:
+            group.incarnation.depart(Departure.NOT_REPRODUCIBLE)
+        if self._may_replace_rank(group, event):
+            self._effects.append(ReplaceRank(group.replica_id, event.rank))
+            group.incarnation = SupervisedIncarnation(Arrival.UNWINDING)
+            self._enter(group, Phase.RUNNING, self._limits.stop_grace_ms)
+            return
+        self._kill(group)
+        if event.status in ENDS_THE_RUN and not self._status:
+            self._status = event.status
+            if not self._ending:
+                self._stop(f"The run ends: {ENDS_THE_RUN[event.status]}.")
+        if self._may_promote(group) and not self._limits.standby_needs_memory and self._is_harmless(group):
+            # A large process takes seconds to exit, and a standby need not wait for that.
+            self._begin_incarnation(group)
+
+    def _hung(self, group: SupervisedGroup, event: Hung) -> None:
+        if group.phase not in ACTIVE:
+            return
+        self._count_fault(group, event.fault, event.injected)
+        group.suspect = group.hosts[min(event.rank, self._ranks - 1) * len(group.hosts) // self._ranks]
+        if group.phase is Phase.RUNNING and not event.injected:
+            self._charge(group)
+        self._effects.append(
+            Emit("killing", {"replica_id": group.replica_id, "cause": "hung", "reason": event.reason})
+        )
+        self._kill(group)
+
+    def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
+        if group.incarnation.departs(Departure.LAST_HOLDER) and group.phase is Phase.STOPPING:
+            for other in self.groups.values():
+                if not other.incarnation.departs(Departure.LAST_HOLDER):
+                    self._hurry(other)
+        if group.phase is Phase.KILLED:
+            self._restart_or_give_up(group)
+        elif group.phase in ACTIVE and all(group.incarnation.ended_ranks.values()):
+            self._finish(group)
+        elif group.phase in ACTIVE:
+            if not (group.incarnation.progressed or injected or group.phase is Phase.STOPPING):
+                self._charge(group)
+            self._restart_or_give_up(group)
+
+    def _progressed(self, group: SupervisedGroup) -> None:
+        if group.phase is Phase.RUNNING and not group.incarnation.unwinding:
+            group.incarnation.contributed()
+            group.has_trained = True
+            group.forget_faults()
+            group.end_outage()
+            group.failures, group.moved, group.refused, group.is_new = 0, False, False, False
+            if self._ending:
+                self._grant_grace(group)  # The group may have more data than the one that finished first.
+            else:
+                self._start_standby(group)
+                self._release_removed(group)
+        elif group.phase is Phase.STOPPING and not group.incarnation.departs(Departure.LAST_HOLDER):
+            group.incarnation.steps_since_stop += self.is_stopping
+            if group.incarnation.steps_since_stop > 2:
+                self._hurry(group)
+
+    def _charge(self, group: SupervisedGroup) -> None:
+        group.failures += 1
+        if group.outage_restarts > self._options.max_restarts:
+            return  # The further attempts during an outage use up no budget.
+        for budget in (group.budget, group.suspect.budget, self._budget):
+            budget.charge(self._now_ms)
+
+    def _stop(self, reason: str) -> None:
+        self._effects.append(Say(reason))
+        for group in self.groups.values():
+            if self._stop_reason and group.phase is Phase.STOPPING:
+                self._kill(group)
+            elif group.trains and not (self._status or group.incarnation.finishing):
+                self._ask_to_leave(group, keeps_standby=True)  # It may have to finish a long step and save.
+            elif self._status or group.phase is not Phase.STOPPING:
+                self._ask_to_end(group)
+        self._ending, self._stop_reason = True, reason
+
+    def _left_with_state(self, group: SupervisedGroup) -> None:
+        group.incarnation.depart(Departure.LAST_HOLDER)
+        if group.phase is Phase.STOPPING:
+            self._enter(group, Phase.STOPPING, max(self._limits.stop_grace_ms, self._limits.busy_timeout_ms))
+
+    def _hurry(self, group: SupervisedGroup) -> None:
+        """Leave a stopping group only the short limit, because waiting for it would save no state."""
+        if self._ending and group.phase is Phase.STOPPING and group.until_ms is not None:
+            group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
+
+    def _expire(self, group: SupervisedGroup) -> None:
+        if group.phase is Phase.WAITING:
+            self._place(group)
+        elif group.phase is Phase.WAITING_FOR_HOST:
+            self._place(group)
+            if group.phase is Phase.WAITING_FOR_HOST:
+                self._give_up(group, f"found no host within {self._options.host_wait_s:g} s")
+        elif group.phase is Phase.STOPPING:
+            self._kill(group)
+        elif group.phase is Phase.KILLED:
+            self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)
+            self._effects.append(BlockHosts(group.replica_id))
+        elif group.incarnation.unwinding:
+            text = f"did not all unwind within {self._limits.stop_grace_ms / 1000:g} s"
+            self._effects.append(
+                Say(f"The surviving ranks of {group.replica_id} {text}: restarting the whole group.")
+            )
+            self._kill(group)
+        elif group.incarnation.ended_ranks or group.incarnation.finishing:
+            self._end_overdue(group)
+        else:
+            self._ask_to_end(group)
+
+    def _begin_incarnation(self, group: SupervisedGroup) -> None:
+        if self._may_promote(group):
+            group.has_standby, group.standby_failures = False, 0
+            self._effects.append(Promote(group.replica_id))
+        else:
+            self._effects.append(Start(group.replica_id, group.host_names))
+        group.incarnation = SupervisedIncarnation()
+        self._enter(group, Phase.RUNNING)
+
+    # --- scaling, and slow groups ---------------------------------------------------------------------------
+
+    def _scale(self, order: Scale) -> None:
+        added, removed = choose(self.groups.values(), order.replicas, order.out_of_sync)
+        # A drained or abandoned group that returns does not change the groups that the run is meant to have.
+        changes = bool(removed) or not all(group.is_wanted for group in added)
+        if refusal := self._refusal(order, added, changes):
+            self._effects.append(Emit("answer", {"id": order.id, "refused": True, "text": refusal}))
+            return
+        for group in added:
+            self._add(group)
+        for group in removed:
+            group.incarnation.depart(Departure.REMOVED)
+        text = f"the run already has {count_of(order.replicas, 'group')}"
+        if added or removed:
+            text = f"scaling to {count_of(order.replicas, 'group')}: {names_of(added or removed)} will "
+            text += (
+                "join as soon as possible" if added else "leave once the groups that stay have taken a step"
+            )
+            self._announce("by an operator")
+        if order.warning:
+            text += f". Warning: {order.warning}"
+        is_safe = any(
+            other.is_wanted and keeps_training(other, order.out_of_sync) for other in self.groups.values()
+        )
+        for group in removed:
+            self._remove(group, is_needless=is_safe and group.replica_id in order.out_of_sync)
+        self._effects.append(Emit("answer", {"id": order.id, "refused": False, "text": text}))
+
+    def _refusal(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
+        count, least = order.replicas, max(order.least, self._limits.min_replicas)
+        if self._ending:
+            return "the run is ending"
+        if count > len(self.groups):
+            return (
+                f"the run can have at most {count_of(len(self.groups), 'group')}: launch.max_replicas sets this limit"
+                " when the run starts"
+            )
+        if count < least:
+            return f"the run needs at least {count_of(least, 'group')} (min_replica_size): stop it instead"
+        if changes and order.obstacle:
+            return order.obstacle
+        if (
+            added
+            and not self._limits.can_get_hosts
+            and (lacking := self._placement.shortage(added, self._now_ms))
+        ):
+            return f"{count_of(count, 'group')} would need {count_of(lacking, 'more working host')} than the run has"
+        return ""
+
+    def _announce(self, reason: str) -> None:
+        self.is_scaled = True
+        self._effects.append(Emit("scale", {"groups": self.wanted, "reason": reason}))
+
+    def _add(self, group: SupervisedGroup) -> None:
+        """Make a group part of the run. One that is still leaving is restarted when it has left."""
+        group.incarnation.stay(Departure.REMOVED)
+        if group.phase in ENDED:
+            self._placement.revive(group)
+            group.forget_faults()
+            group.end_outage()
+            group.incarnation = SupervisedIncarnation()
+            group.failures, group.moved, group.moved_for_speed, group.is_new = 0, False, False, True
+            self._enter(group, Phase.WAITING, 0)
+
+    def _remove(self, group: SupervisedGroup, is_needless: bool) -> None:
+        """Remove a group at once if it cannot be the last one that can train. Otherwise ``_release_removed`` does."""
+        if group.phase in WAITS:
+            self._make_idle(group)
+        elif group.phase is Phase.RUNNING and (is_needless or not group.trains):
+            self._ask_to_leave(group)
+
+    def _release_removed(self, group: SupervisedGroup) -> None:
+        """Ask the removed groups to leave, if ``group`` stays. Its new step proves that it has not hung before the order."""
+        if self.is_scaled and group.is_wanted and not group.incarnation.departs(Departure.DRAINED):
+            for other in self.groups.values():
+                if other.awaits_removal:
+                    self._ask_to_leave(other)
+
+    def _keep_removed(self, failed: SupervisedGroup) -> None:
+        """Take back the removal of the groups that still train, if no group that was to stay is left."""
+        kept = [group for group in self.groups.values() if group.awaits_removal]
+        if kept and not (self._ending or any(group.is_live for group in self.groups.values())):
+            for group in kept:
+                self._add(group)
+            self._announce(f"because {failed.replica_id} did not return")
+
+    def _ask_to_leave(self, group: SupervisedGroup, keeps_standby: bool = False) -> None:
+        """Stop a group that may have to finish a step or a window, serve its state to a joiner, or save it."""
+        limits = self._limits
+        for_ms = max(limits.stop_grace_ms, limits.busy_timeout_ms * group.incarnation.progressed)
+        if not keeps_standby:
+            self._kill_standby(group)
+        self._enter(group, Phase.STOPPING, for_ms)
+        self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
+
+    def _make_idle(self, group: SupervisedGroup) -> None:
+        self._enter(group, Phase.IDLE)
+        self._effects += [Forget(group.replica_id), *self._placement.vacate(group, self._now_ms)]
+        group.incarnation, group.failures, group.slow_note = SupervisedIncarnation(), 0, ""
+        self._place_waiting()
+
+    def _slow(self, group: SupervisedGroup, event: Slow) -> None:
+        if self._ending or not group.trains or group.incarnation.departs(Departure.DRAINED):
+            return
+        action, why_not = self._remedy(group, event)
+        if action == "reported" and group.slow_note == f"{action} {why_not}":
+            return
+        group.slow_note = f"{action} {why_not}"
+        fields = {"replica_id": group.replica_id, "factor": round(event.factor, 2)}
+        self._effects.append(Emit("slow", fields | {"action": action, "reason": why_not}))
+        if action == "reported":
+            return
+        group.incarnation.depart(Departure.SLOW)
+        group.incarnation.stay(Departure.REMOVED)
+        if action == "evicted":
+            group.incarnation.depart(Departure.REMOVED)
+            self._announce(f"because {group.replica_id} was slow")
+        self._ask_to_leave(group)
+
+    def _remedy(self, group: SupervisedGroup, event: Slow) -> tuple[str, str]:
+        """Return what to do about a slow group, and the reason if it is only reported."""
+        wish = self._options.on_slow
+        if wish == "report":
+            return "reported", 'launch.on_slow is "report"'
+        training = sum(keeps_training(other, event.out_of_sync) for other in self.groups.values())
+        if training <= max(event.least, self._limits.min_replicas):
+            return "reported", "too few groups would be left"
+        if not group.moved_for_speed and self._placement.has_room(self._now_ms):
+            return "replaced", ""
+        why = "it has been moved before" if group.moved_for_speed else "no spare is free"
+        if wish == "replace":
+            return "reported", why
+        if not event.is_dispensable:
+            return "reported", f"{why}, and the others would not be faster without it"
+        return ("reported", event.obstacle) if event.obstacle else ("evicted", "")
+
+    # --- one rank -------------------------------------------------------------------------------------------
+
+    def _may_replace_rank(self, group: SupervisedGroup, event: RankExited) -> bool:
+        """Return whether to replace only this rank. The others can unwind only if the incarnation has already trained."""
+        is_one = self._options.restart == "rank" and event.alone and event.status not in GROUP_WIDE
+        return is_one and group.trains and not group.incarnation.ended_ranks and self._is_harmless(group)
+
+    def _unwound(self, group: SupervisedGroup) -> None:
+        group.incarnation.unwound()
+        if group.phase is Phase.RUNNING and not group.incarnation.ended_ranks:
+            group.until_ms = None
+
+    # --- hosts ----------------------------------------------------------------------------------------------
+
+    def _place(self, group: SupervisedGroup) -> None:
+        """Start an incarnation if all of the group's hosts are up, or can be replaced."""
+        self._effects += self._placement.replace_lost(group, self._now_ms)
+        self._placement.assign(group, self._now_ms)
+        is_held = group.has_notice or self._migrations.is_saving
+        if group.hosts and not is_held and all(host.state is HostState.UP for host in group.hosts):
+            self._begin_incarnation(group)
+        elif group.phase is Phase.WAITING:
+            self._enter(group, Phase.WAITING_FOR_HOST, round(1000 * self._options.host_wait_s))
+            if lost := ", ".join(host.name for host in group.hosts if host.state is HostState.LOST):
+                self._effects.append(Say(f"{group.replica_id} waits for {lost}, since no spare is free."))
+
+    def _drain(self, group: SupervisedGroup) -> None:
+        self._kill_standby(group)
+        if moves := self._placement.drain(group, self._now_ms):
+            self._effects += moves
+            self._enter(group, Phase.WAITING, 0)
+        else:
+            self._enter(group, Phase.STOPPED)
+            self._effects.append(
+                Say(f"{group.replica_id} is drained, and no spare is free: the run continues without it.")
+            )
+
+    def _take_over(self, group: SupervisedGroup, arrival: Arrival) -> None:
+        self._kill_standby(group)
+        self._migrations.take_over(group, self._now_ms)
+        group.incarnation = SupervisedIncarnation(arrival)
+        self._enter(group, Phase.RUNNING)
+
+    def _review_migrations(self) -> None:
+        if self._migrations.is_active:
+            for group in self._migrations.review(self._now_ms, self._ending):
+                self._ask_to_leave(group)
+            self._place_waiting()
+
+    def _place_waiting(self) -> None:
+        for group in self.groups.values():
+            if group.phase is Phase.WAITING_FOR_HOST:
+                self._place(group)
+
+    def _host_lost(self, host: Host, injected: bool) -> None:
+        """Kill the host's group. The failure is charged to the host and the run, but not to the group."""
+        host.state = HostState.LOST
+        if (group := self._placement.group_on(host)) is None:
+            return
+        self._kill_standby(group)
+        group.forget_faults()  # The ranks on its other hosts may have crashed before the loss was known.
+        if group.phase in ACTIVE:
+            group.suspect = host
+            if not injected:
+                for budget in (host.budget, self._budget):
+                    budget.charge(self._now_ms)
+            self._kill(group)
+        self._place_waiting()
+
+    # --- standbys -------------------------------------------------------------------------------------------
+
+    def _start_standby(self, group: SupervisedGroup) -> None:
+        if (
+            not self._options.standbys
+            or group.has_standby
+            or group.has_notice
+            or group.standby_failures > self._options.max_restarts
+        ):
+            return
+        if self.is_calm():
+            group.has_standby = True
+            self._effects.append(StartStandby(group.replica_id, group.host_names))
+
+    def _prepare(self, group: SupervisedGroup, starts: bool) -> None:
+        self._kill_standby(group)
+        if starts:
+            group.has_standby, group.standby_failures = True, 0
+            self._effects.append(StartStandby(group.replica_id, group.host_names))
+
+    def _may_promote(self, group: SupervisedGroup) -> bool:
+        """A standby holds no state. If no other group does, a new process has to load the newest checkpoint."""
+        return group.has_standby and any(other.trains for other in self.groups.values())
+
+    def _standby_exited(self, group: SupervisedGroup) -> None:
+        group.has_standby = False
+        group.standby_failures += 1
+        if group.standby_failures > self._options.max_restarts:
+            self._effects.append(
+                Say(
+                    f"{group.replica_id} gets no further standby: {group.standby_failures} have failed in a row."
+                )
+            )
+
+    def _kill_standby(self, group: SupervisedGroup) -> None:
+        if group.has_standby:
+            group.has_standby = False
+            self._effects.append(KillStandby(group.replica_id))
+
+    # --- escalation -----------------------------------------------------------------------------------------
+
+    def _is_harmless(self, group: SupervisedGroup) -> bool:
+        """Return whether the group's failure needs only an immediate restart on the same hosts."""
+        escalates = (
+            self._run_excess()
+            or group.incarnation.departs(Departure.NOT_REPRODUCIBLE)
+            or group.incarnation.completed
+            or self._placement.hopeless(group)
+            or self._placement.reason_to_move(group, self._now_ms)
+        )
+        leaves = group.incarnation.departs(Departure.DRAINED | Departure.REMOVED | Departure.SLOW)
+        leaves = leaves or bool(group.successor_hosts) or group.has_notice
+        return not (self._ending or leaves or escalates or self._delay_ms(group))
+
+    def _restart_or_give_up(self, group: SupervisedGroup) -> None:
+        if group.incarnation.completed:
+            group.incarnation.fail_after_completion()
+        elif not self._ending and (excess := self._repeated_fault(group) or self._run_excess()):
+            self._stop(f"The run ends: {excess}.")
+        if self._ending or group.incarnation.completed:
+            self._enter(group, Phase.STOPPED)
+        elif self._status:
+            self._give_up(group, "rejected its configuration")
+        elif group.incarnation.departs(Departure.REMOVED):
+            self._make_idle(group)
+        elif group.incarnation.departs(Departure.NOT_REPRODUCIBLE):
+            self._give_up(group, "cannot reproduce the other groups' updates")
+        elif group.output_refusals >= attempts(self._options):
+            reason = f"its script refused to start again ({group.fault_cause})"
+            self._effects.append(Emit("kept_out", {"replica_id": group.replica_id, "reason": reason}))
+            self._give_up(group, f"seems to refuse the output of this run ({group.fault_cause})")
+        elif group.successor_hosts:
+            self._take_over(group, Arrival.STARTING)
+        elif group.incarnation.departs(Departure.DRAINED):
+            self._drain(group)
+        elif group.incarnation.departs(Departure.SLOW):
+            self._effects += self._placement.move_slow(group, self._now_ms)
+            group.incarnation.stay(Departure.SLOW)
+            self._enter(group, Phase.WAITING, 0)
+        else:
+            if moves := self._placement.move(group, self._now_ms):
+                self._kill_standby(group)
+                self._effects += moves
+            if group.may_be_in_outage(self._now_ms):  # It keeps its last restart.
+                group.failures = min(group.failures, self._options.max_restarts)
+            if why := self._placement.hopeless(group):
+                self._give_up(group, why)
+            else:
+                self._await_restart(group)
+
+    def _await_restart(self, group: SupervisedGroup) -> None:
+        delay_ms = self._delay_ms(group)
+        if delay_ms and group.budget.excess:
+            self._effects.append(
+                Say(f"{group.replica_id} {group.budget.describe()}: its restart is delayed by {delay_ms} ms.")
+            )
+        elif delay_ms and group.may_be_in_outage(self._now_ms):
+            text = f"restarts in {delay_ms / 1000:.0f} s, in case the error passes"
+            limit = f"It is retried for {outage_ms(self._options) / 1000:g} s in all"
+            self._effects.append(Say(f"{group.replica_id} has failed again, and {text}. {limit}."))
+        group.outage_restarts += group.may_be_in_outage(self._now_ms)
+        self._enter(group, Phase.WAITING, delay_ms)
+
+    def _delay_ms(self, group: SupervisedGroup) -> int:
+        options, excess = self._options, max(group.failures - 1, group.budget.excess)
+        if not excess:
+            return 0
+        delay_ms = min(doubled(options.restart_delay_ms, excess - 1), options.restart_delay_max_ms)
+        return max(delay_ms, outage_delay_ms(options, group.outage_restarts))
+
+    def _count_fault(
+        self, group: SupervisedGroup, fault: Fault | None, injected: bool, is_refusal: bool = False
+    ) -> None:
+        if fault is None or injected or group.has_notice or self._ending:
+            return
+        if group.phase is not Phase.RUNNING or group.incarnation.ended_ranks:
+            return  # Another rank has ended this incarnation.
+        if not is_refusal and self._may_begin_outage(group, fault):
+            group.outage_until_ms = self._now_ms + outage_ms(self._options)
+        last_cause = group.fault_cause
+        group.count_fault(fault)
+        if isinstance(fault, StartFault) and group.has_trained and group.fault_cause != last_cause:
+            self._effects.append(
+                Say(f"{group.replica_id} did not start again: {group.fault_cause}. {START_ADVICE}")
+            )
+
+    def _may_begin_outage(self, group: SupervisedGroup, fault: Fault) -> bool:
+        if group.outage_restarts > self._options.max_restarts:
+            return False  # Otherwise faults at varying steps would be retried for ever.
+        if isinstance(fault, StepFault):
+            # A job that has never taken a step has nothing to lose, and its user is waiting for the error.
+            return fault.step > 0 and fault.step != group.fault_step
+        return group.outage_until_ms is None and not fault.refuses_output
+
+    def _repeated_fault(self, failed: SupervisedGroup) -> str | None:
+        """Return why no restart can help, if every group keeps failing at the same step."""
+        live = [group for group in self.groups.values() if group.phase not in ENDED]
+        least = min(group.faults_at_step for group in (failed, *live))
+        if least < attempts(self._options) or any(group.may_be_in_outage(self._now_ms) for group in live):
+            return None
+        if len(live) == 1 and not failed.moved and self._placement.has_spare(self._now_ms):
+            return None  # Only another host can show that the program is at fault.
+        times = "twice" if least == 2 else f"{least} times"
+        place = f"after step {failed.fault_step}" if failed.fault_step else "before its first step"
+        return f"every group has failed {times} at the same step, last {failed.replica_id} {place}: {failed.fault_cause}"
+
+    def _run_excess(self) -> str | None:
+        is_over = self._options.max_run_failures and self._budget.excess
+        return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
+
+    def _give_up(self, group: SupervisedGroup, why: str) -> None:
+        self._enter(
+            group,
+            Phase.STOPPED if group.is_new or group.incarnation.departs(Departure.REMOVED) else Phase.GIVEN_UP,
+        )
+        self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
+        self._keep_removed(group)
+        wanted = [other for other in self.groups.values() if other.is_wanted]
+        left = sum(
+            other.phase is not Phase.GIVEN_UP and not (other.is_new and other.phase in ENDED)
+            for other in wanted
+        )
+        if not self._ending and self._status:
+            self._stop(f"The run ends: {group.replica_id} {why}.")
+        elif not self._ending and left < (least := max(self._limits.min_replicas, self.needed_groups)):
+            self._stop(
+                f"The run ends: it needs {count_of(least, 'group')}, and has {left} of {len(wanted)} left."
+            )
+
+    # --- the end --------------------------------------------------------------------------------------------
+
+    def _finishing(self, group: SupervisedGroup, event: Finishing) -> None:
+        incarnation = group.incarnation
+        is_restart_due = False
+        if event.completed:
+            incarnation.complete()
+        else:
+            is_restart_due = incarnation.reopen()
+        if group.phase is Phase.RUNNING and event.at_end:
+            self._let_finish(group)
+        elif group.phase is Phase.RUNNING and event.is_replaced and self._ending:
+            incarnation.train_on(outlasts=False)
+            self._wind_down([group])
+        elif group.phase is Phase.RUNNING and incarnation.finishing:
+            incarnation.train_on(outlasts=self._ending)
+            is_awaited = self._ending or incarnation.ended_ranks or incarnation.unwinding
+            group.until_ms = self._now_ms + self._limits.stop_grace_ms if is_awaited else None
+            if self._ending:
+                self._grant_grace(group)
+        elif is_restart_due and not self._ending:
+            self._restart_or_give_up(group)
+
+    def _let_finish(self, group: SupervisedGroup) -> None:
+        if not group.incarnation.finishing:
+            group.incarnation.reach_end()
+            group.until_ms = self._now_ms + round(1000 * self._options.finish_timeout_s)
+
+    def _rank_ended(self, group: SupervisedGroup, event: RankExited) -> None:
+        """Handle an exit with status 0. If the group has done its work, its other ranks may take their time."""
+        ended = group.incarnation.ended_ranks
+        if group.phase is Phase.RUNNING and event.finished:
+            self._let_finish(group)
+            self._note_who_outlasts(event)
+        elif group.phase is Phase.RUNNING:
+            group.incarnation.set_outlasting(False)
+            self._grant_grace(group)
+        ended[event.rank] = event.finished
+        if group.phase is Phase.RUNNING and group.incarnation.finishing and len(ended) == self._ranks:
+            group.until_ms = self._now_ms + self._limits.stop_grace_ms
+
+    def _note_who_outlasts(self, finished: RankExited) -> None:
+        """The groups that still train are needed if the first one finishes early, and until one finishes at the newest step."""
+        for group in self.groups.values():
+            if not self._ending:
+                group.incarnation.set_outlasting(finished.is_behind and group.trains)
+            elif group.trains and group.incarnation.work is Work.OUTLASTING and not finished.is_behind:
+                group.incarnation.set_outlasting(False)
+                self._grant_grace(group)
+
+    def _end_overdue(self, group: SupervisedGroup) -> None:
+        """Kill a group that should have exited by now."""
+        name, incarnation, grace_s = group.replica_id, group.incarnation, self._limits.stop_grace_ms / 1000
+        missing = set(range(self._ranks)) - incarnation.ended_ranks.keys()
+        if not missing:
+            self._effects.append(
+                Say(f"{name} has exited, but its processes are still there after {grace_s:g} s.")
+            )
+        elif incarnation.finishing:
+            incarnation.overrun()
+            reason = (
+                f"its script did not end within launch.finish_timeout_s = {self._options.finish_timeout_s:g}"
+            )
+            self._effects.append(
+                Emit("killing", {"replica_id": name, "cause": "unfinished", "reason": reason})
+            )
+        else:
+            self._effects.append(
+                Say(f"{name}: rank {min(missing)} did not exit within {grace_s:g} s after the others.")
+            )
+        self._kill(group)
+        if not missing and all(incarnation.ended_ranks.values()):
+            self._finish(group)
+        else:
+            self._charge(group)
+
+    def _finish(self, group: SupervisedGroup) -> None:
+        self._enter(group, Phase.FINISHED)
+        self._end_training()
+
+    def _end_training(self) -> None:
+        """Start nothing more. Groups that train get time to reach the last step, and the others are stopped."""
+        if self._ending:
+            return
+        self._ending = True
+        self._wind_down(self.groups.values())
+
+    def _wind_down(self, ending: Iterable[SupervisedGroup]) -> None:
+        groups = self.groups.values()
+        # If the groups have resumed from the last step, each is about to end, although none has trained.
+        took_no_step = any(group.incarnation.completed for group in groups) and not any(
+            group.incarnation.progressed for group in groups
+        )
+        for other in ending:
+            if other.trains or (
+                other.phase is Phase.RUNNING and (other.incarnation.finishing or took_no_step)
+            ):
+                self._grant_grace(other)
+            else:
+                self._ask_to_end(other)
+
+    def _grant_grace(self, group: SupervisedGroup) -> None:
+        """Give a running group time to end by itself. Once its first rank has ended, that time is not extended."""
+        if not (group.incarnation.ended_ranks or group.incarnation.finishing):
+            finish_ms = round(1000 * self._options.finish_timeout_s)
+            group.until_ms = self._now_ms + (
+                finish_ms if group.incarnation.work is Work.OUTLASTING else self._limits.stop_grace_ms
+            )
+
+    def _ask_to_end(self, group: SupervisedGroup) -> None:
+        if group.phase in WAITS:
+            self._enter(group, Phase.STOPPED)
+        elif group.phase is Phase.RUNNING:
+            self._enter(group, Phase.STOPPING, self._limits.stop_grace_ms)
+            self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
+        elif group.phase is Phase.STOPPING and group.until_ms is not None:
+            group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
+
+    def _kill(self, group: SupervisedGroup) -> None:
+        self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)
+        self._effects.append(Kill(group.replica_id))
+
+    def _enter(self, group: SupervisedGroup, phase: Phase, for_ms: int | None = None) -> None:
+        group.phase, group.until_ms = phase, None if for_ms is None else self._now_ms + for_ms
+        self._decision_log.append(f"{self._now_ms} ms: {group.replica_id} is {phase.value}")
+        if phase in ENDED:
+            self._kill_standby(group)
+
+    def _take_effects(self) -> list[PolicyEffect]:
+        groups = self.groups.values()
+        completed = any(group.incarnation.completed for group in groups)
+        # While another group trains on, the script that shut down may only have left early.
+        if completed and (
+            self._status
+            or all(supervised.incarnation.completed for supervised in groups if supervised.trains)
+        ):
+            self._end_training()
+        self._review_migrations()
+        effects, self._effects = self._effects, []
+        phases = {group.phase for group in self.groups.values()}
+        if self._ended or not phases.issubset(ENDED):
+            return effects
+        self._ended = True
+        given_up = ", ".join(name for name, group in self.groups.items() if group.phase is Phase.GIVEN_UP)
+        reason = self._stop_reason or (f"given up: {given_up}" if given_up else "all groups have ended")
+        finished = (completed or Phase.FINISHED in phases) and not self._status
+        return [*effects, End(finished, reason, self._status, given_up if finished else "")]

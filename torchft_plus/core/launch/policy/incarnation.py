@@ -1,0 +1,245 @@
+"""The restart policy's state for one incarnation of a group. Pure."""
+
+from __future__ import annotations
+
+from enum import Enum, Flag, auto
+
+from torchft_plus.core.launch.policy.snapshot import Snapshot
+
+
+class Arrival(Enum):
+    """How far an incarnation has come. ``TRAINING`` is final."""
+
+    UNWINDING = auto()
+    """It has taken over ranks of the previous incarnation that have not all unwound yet."""
+    STARTING = auto()
+    TOOK_OVER = auto()
+    """It has replaced its predecessor in a running quorum."""
+    TRAINING = auto()
+    """It has contributed to a new step."""
+
+
+class Work(Enum):
+    """What is left to do."""
+
+    STEPS = auto()
+    OUTLASTING = auto()
+    """Steps have followed the one at which another group finished, so it may hold the only copy of them."""
+    FINISHING = auto()
+    """It has no more steps to take, so its script has ``launch.finish_timeout_s`` to end."""
+    OVERRAN = auto()
+    """It was killed when that time was over."""
+
+
+class Completion(Enum):
+    """Whether the incarnation has shut its Manager down after the run's newest step. A later step makes it ``OPEN`` again."""
+
+    OPEN = auto()
+    COMPLETED = auto()
+    FAILED_AFTERWARDS = auto()
+    """It is restarted only if a later step follows."""
+
+
+class Departure(Flag):
+    """Why an incarnation is not simply restarted when it has ended. Several reasons may hold at once."""
+
+    DRAINED = auto()
+    REMOVED = auto()
+    """The group becomes idle."""
+    SLOW = auto()
+    """It was asked to leave its hosts because it is slow."""
+    SAVES = auto()
+    """It was ordered to leave with a checkpoint, because all groups have a preemption notice."""
+    LAST_HOLDER = auto()
+    """It has left with the newest state, so its exit shows that this was saved if it could be."""
+    NOT_REPRODUCIBLE = auto()
+    """Such a group contributes one step before it exits with status 80, so no budget would ever stop the restarts."""
+
+
+class Succession(Flag):
+    """What is known of the incarnation's successor."""
+
+    USED = auto()
+    """It has had its one successor for a drain or a notice. That of an update does not count."""
+    FOR_DRAIN = auto()
+    """An operator's drain waits for the successor."""
+
+
+_STORED_DEPARTURES = {
+    "drained": Departure.DRAINED,
+    "removed": Departure.REMOVED,
+    "slow": Departure.SLOW,
+    "saves": Departure.SAVES,
+    "is_last_holder": Departure.LAST_HOLDER,
+    "not_reproducible": Departure.NOT_REPRODUCIBLE,
+}
+_STORED_SUCCESSIONS = {"had_successor": Succession.USED, "drain_wanted": Succession.FOR_DRAIN}
+
+
+class SupervisedIncarnation:
+    """The states of one incarnation. Only its own methods change them."""
+
+    def __init__(self, arrival: Arrival = Arrival.STARTING) -> None:
+        self._arrival = arrival
+        self._work = Work.STEPS
+        self._completion = Completion.OPEN
+        self._departure = Departure(0)
+        self._succession = Succession(0)
+        self.steps_since_stop = 0
+        """A group that obeys a stop commits at most the step that is running and one more."""
+        self.busy_until_ms = 0
+        """The end of the run does not cut a save or a validation short before this time."""
+        self.ended_ranks: dict[int, bool] = {}
+        """The ranks that ended with status 0, and whether each had done all the work of the run."""
+
+    # --- arrival ---
+
+    @property
+    def arrival(self) -> Arrival:
+        """How far it has come."""
+        return self._arrival
+
+    @property
+    def progressed(self) -> bool:
+        """Whether it has contributed to a new step."""
+        return self._arrival is Arrival.TRAINING
+
+    @property
+    def unwinding(self) -> bool:
+        """See ``Arrival.UNWINDING``."""
+        return self._arrival is Arrival.UNWINDING
+
+    def unwound(self) -> None:
+        """The ranks of the previous incarnation have all unwound."""
+        if self.unwinding:
+            self._arrival = Arrival.STARTING
+
+    def contributed(self) -> None:
+        """It has contributed to a new step."""
+        self._arrival = Arrival.TRAINING
+
+    # --- the end of training ---
+
+    @property
+    def work(self) -> Work:
+        """What is left to do."""
+        return self._work
+
+    @property
+    def finishing(self) -> bool:
+        """Whether it has no more steps to take."""
+        return self._work in (Work.FINISHING, Work.OVERRAN)
+
+    def reach_end(self) -> None:
+        """It has no more steps to take."""
+        self._work = Work.FINISHING
+
+    def train_on(self, outlasts: bool) -> None:
+        """A step has followed what seemed to be the last one."""
+        self._work = Work.OUTLASTING if outlasts else Work.STEPS
+
+    def set_outlasting(self, outlasts: bool) -> None:
+        """Note whether it is ahead of a group that has finished. That means nothing once it is finishing itself."""
+        if not self.finishing:
+            self.train_on(outlasts)
+
+    def overrun(self) -> None:
+        """Its script has not ended within ``launch.finish_timeout_s``."""
+        self._work = Work.OVERRAN
+
+    @property
+    def completed(self) -> bool:
+        """Whether it has shut its Manager down after the run's newest step."""
+        return self._completion is not Completion.OPEN
+
+    def complete(self) -> None:
+        """It has shut its Manager down after the run's newest step."""
+        if not self.completed:
+            self._completion = Completion.COMPLETED
+
+    def fail_after_completion(self) -> None:
+        """It has failed, and is not restarted because it had completed."""
+        self._completion = Completion.FAILED_AFTERWARDS
+
+    def reopen(self) -> bool:
+        """It does not hold the run's newest step. Return whether its restart was withheld, and is now due."""
+        was_withheld = self._completion is Completion.FAILED_AFTERWARDS
+        self._completion = Completion.OPEN
+        return was_withheld
+
+    # --- leaving ---
+
+    def departs(self, reasons: Departure) -> bool:
+        """Return whether any of ``reasons`` holds."""
+        return bool(self._departure & reasons)
+
+    def depart(self, reason: Departure) -> None:
+        """Add a reason."""
+        self._departure |= reason
+
+    def stay(self, reason: Departure) -> None:
+        """Withdraw a reason."""
+        self._departure &= ~reason
+
+    @property
+    def succession(self) -> Succession:
+        """What is known of its successor."""
+        return self._succession
+
+    def use_successor(self) -> None:
+        """It gets its one successor."""
+        self._succession |= Succession.USED
+
+    def regain_successor(self) -> None:
+        """Its successor was lost to a notice, so it may get another."""
+        self._succession &= ~Succession.USED
+
+    def drain_after_successor(self) -> None:
+        """An operator's drain waits for its successor."""
+        self._succession |= Succession.FOR_DRAIN
+
+    # --- launcher.json ---
+
+    def save(self, offset_ms: int) -> Snapshot:
+        """Return the fields of ``launcher.json``, which has a boolean for each state. ``ended_ranks`` is stored apart."""
+        return {
+            "progressed": self.progressed,
+            "unwinding": self.unwinding,
+            "took_over": self._arrival is Arrival.TOOK_OVER,
+            "outlasts": self._work is Work.OUTLASTING,
+            "finishing": self.finishing,
+            "overran": self._work is Work.OVERRAN,
+            "completed": self.completed,
+            "held": self._completion is Completion.FAILED_AFTERWARDS,
+            **{name: reason in self._departure for name, reason in _STORED_DEPARTURES.items()},
+            **{name: fact in self._succession for name, fact in _STORED_SUCCESSIONS.items()},
+            "steps_since_stop": self.steps_since_stop,
+            "busy_until_ms": self.busy_until_ms + offset_ms,
+        }
+
+    @classmethod
+    def restored(cls, saved: Snapshot, ended_ranks: dict[int, bool], offset_ms: int) -> SupervisedIncarnation:
+        """Return what ``save`` has stored. A field that an earlier release lacks counts as false."""
+        holds = {name for name, value in saved.items() if value is True}
+        arrivals = {
+            "progressed": Arrival.TRAINING,
+            "unwinding": Arrival.UNWINDING,
+            "took_over": Arrival.TOOK_OVER,
+        }
+        works = {"overran": Work.OVERRAN, "finishing": Work.FINISHING, "outlasts": Work.OUTLASTING}
+        incarnation = cls(
+            next((state for name, state in arrivals.items() if name in holds), Arrival.STARTING)
+        )
+        incarnation._work = next((state for name, state in works.items() if name in holds), Work.STEPS)
+        if "completed" in holds:
+            incarnation._completion = (
+                Completion.FAILED_AFTERWARDS if "held" in holds else Completion.COMPLETED
+            )
+        for name in holds & _STORED_DEPARTURES.keys():
+            incarnation.depart(_STORED_DEPARTURES[name])
+        for name in holds & _STORED_SUCCESSIONS.keys():
+            incarnation._succession |= _STORED_SUCCESSIONS[name]
+        incarnation.steps_since_stop = saved.get("steps_since_stop", 0)
+        incarnation.busy_until_ms = saved.get("busy_until_ms", offset_ms) - offset_ms
+        incarnation.ended_ranks = ended_ranks
+        return incarnation

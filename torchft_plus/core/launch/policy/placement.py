@@ -1,0 +1,276 @@
+"""The host level of the restart policy: assigns hosts to groups, and replaces them with spares. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, SpareHosts
+from torchft_plus.core.launch.policy.groups import WAITS, Phase, SupervisedGroup
+from torchft_plus.core.launch.policy.incarnation import Departure
+from torchft_plus.core.launch.policy.interface import Emit, Limits, PolicyEffect, Recheck, Say
+from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
+
+
+class HostDemand(NamedTuple):
+    """How the run's hosts differ from those that its groups and ``launch.spare_hosts`` need."""
+
+    missing: int
+    surplus: tuple[tuple[tuple[str, ...], int], ...]
+    """Lists of spares, each with the number of them that the run can do without."""
+
+
+class Placement:
+    """Assigns hosts to groups.
+
+    Args:
+        replica_ids: the groups.
+        hosts: the hosts of each group in turn, and then the spares.
+        limits: the run file's restart settings.
+        running: the hosts of each group that is already running.
+        idle: the groups that are not part of the run at first.
+    """
+
+    def __init__(
+        self,
+        replica_ids: Sequence[str],
+        hosts: Sequence[str],
+        limits: Limits,
+        running: Mapping[str, Sequence[str]],
+        idle: Collection[str] = (),
+    ) -> None:
+        options = self._options = limits.restarts
+        self._size = limits.hosts_per_replica
+        self.window_ms = math.ceil(1000 * options.failure_window_s)
+        self.hosts = {name: self._new_host(name) for name in hosts}
+        self._nowhere = self._new_host("")
+        """The suspect of a group without hosts."""
+        taken = {name for names in running.values() for name in names}
+        free = [host for host in self.hosts.values() if host.name not in taken]
+        self.groups: dict[str, SupervisedGroup] = {}
+        for name in replica_ids:
+            own = [self.hosts[host] for host in running.get(name, ())]
+            if not own and name not in idle and len(free) >= self._size:
+                own = [free.pop(0) for _ in range(self._size)]
+            budget = Budget(options.max_group_failures, self.window_ms)
+            self.groups[name] = SupervisedGroup(name, own, budget, own[0] if own else self._nowhere)
+            if name in idle:
+                self.groups[name].phase, self.groups[name].until_ms = Phase.IDLE, None
+        self._spares = SpareHosts(free, self.window_ms)
+
+    def save(self, offset_ms: int) -> Snapshot:
+        """Return the state of all hosts. One that is neither a group's nor a spare has been retired."""
+        hosts = {
+            name: save_fields(host, offset_ms) | {"lost": host.state is HostState.LOST}
+            for name, host in self.hosts.items()
+        }
+        groups = {name: [group.suspect.name, *group.host_names] for name, group in self.groups.items()}
+        successors = {
+            name: [host.name for host in group.successor_hosts] for name, group in self.groups.items()
+        }
+        return {"hosts": hosts, "groups": groups, "spares": self._spares.names, "successors": successors}
+
+    def restore(self, saved: Snapshot, offset_ms: int) -> None:
+        """Restore the state that ``save`` returned. Hosts that were added since become spares."""
+        spares = [name for name in saved["spares"] if name in self.hosts]
+        spares += [name for name in self.hosts if name not in saved["hosts"]]
+        for name in saved["hosts"].keys() & self.hosts.keys():
+            restore_fields(self.hosts[name], saved["hosts"][name], offset_ms)
+            self.hosts[name].state = HostState.LOST if saved["hosts"][name]["lost"] else HostState.EXPECTED
+        for name, group in self.groups.items():
+            suspect, *own = saved["groups"][name]
+            next_hosts = saved.get("successors", {}).get(name, ())
+            for host in (*own, *next_hosts):
+                if host not in self.hosts:  # The backend no longer has it.
+                    self.hosts[host] = self._new_host(host)
+                    self.hosts[host].state = HostState.LOST
+            group.suspect, group.hosts = (
+                self.hosts.get(suspect, self._nowhere),
+                [self.hosts[host] for host in own],
+            )
+            group.successor_hosts = [self.hosts[host] for host in next_hosts]
+        self._spares = SpareHosts([self.hosts[name] for name in spares], self.window_ms)
+
+    def add(self, name: str) -> None:
+        """Add a host as a spare."""
+        if name not in self.hosts:
+            self.hosts[name] = self._new_host(name)
+            self._spares.add(self.hosts[name], 0)
+
+    def remove(self, name: str) -> None:
+        """Forget a spare."""
+        self._spares.remove(self.hosts.pop(name))
+
+    def demand(self, now_ms: int, replace_lost: bool) -> HostDemand:
+        """Return what the backend should add, or may take back."""
+        needed, wanted = self._needed(), self._options.spare_hosts
+        if replace_lost:
+            waiting = (group for group in self.groups.values() if group.phase in WAITS)
+            needed += sum(host.state is HostState.LOST for group in waiting for host in group.hosts)
+        usable = tuple(host.name for host in self._usable(now_ms))
+        others = tuple(name for name in self._spares.names if name not in usable)
+        beyond = len(usable) + len(others) - needed - wanted
+        surplus = () if needed else ((others, beyond), (usable, len(usable) - wanted))
+        return HostDemand(
+            max(0, needed - len(usable), -beyond),
+            tuple(entry for entry in surplus if entry[0] and entry[1] > 0),
+        )
+
+    def shortage(self, added: Collection[SupervisedGroup], now_ms: int) -> int:
+        """Return how many hosts the ``added`` groups would lack. If none, lift exclusions as far as they need that."""
+        lacking = self._needed() - len(self._usable(now_ms))
+        lacking += self._size * sum(not self._keeps_hosts(group) for group in added)
+        excluded = [
+            spare
+            for spare in self._spares
+            if spare.state is not HostState.LOST and spare.free_from_ms > now_ms
+        ]
+        if lacking > len(excluded):
+            return lacking - len(excluded)
+        for host in excluded[: max(0, lacking)]:
+            host.free_from_ms = now_ms
+        return 0
+
+    def revive(self, group: SupervisedGroup) -> None:
+        """Prepare a group that has ended for another start. Drained and faulty hosts are not used again."""
+        if not self._keeps_hosts(group):
+            group.hosts, group.suspect = [], self._nowhere
+
+    def assign(self, group: SupervisedGroup, now_ms: int) -> None:
+        """Give spares to a group without hosts, if there are enough."""
+        if not group.hosts and self.has_room(now_ms):
+            group.hosts = self.reserve()
+            group.suspect = group.hosts[0]
+
+    def reserve(self) -> list[Host]:
+        """Take the spares for a whole group. Requires ``has_room``."""
+        return [self._spares.take() for _ in range(self._size)]
+
+    def give_back(self, host: Host, free_from_ms: int) -> None:
+        """Make a spare of a host that a group or its successor has left."""
+        self._spares.add(host, free_from_ms)
+
+    def has_spare(self, now_ms: int) -> bool:
+        """Return whether one host could be replaced."""
+        return self._spares.count_free(now_ms) > 0
+
+    def has_room(self, now_ms: int) -> bool:
+        """Return whether the free spares suffice for a whole group."""
+        return self._spares.count_free(now_ms) >= self._size
+
+    def vacate(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Make spares of an idle group's hosts. Those of a slow group are excluded for a time."""
+        self.revive(group)
+        hosts, group.hosts, group.suspect = group.hosts, [], self._nowhere
+        for host in hosts:
+            if group.incarnation.departs(Departure.SLOW):
+                self._spares.exclude(host, now_ms)
+            else:
+                self._spares.add(host, now_ms)
+        return self._recheck(hosts)
+
+    def move_slow(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Replace all hosts of a slow group with spares, if there still are enough, and exclude them for a time."""
+        if not self.has_room(now_ms):
+            return [Say(f"{group.replica_id} returns to its hosts, because the spares are no longer free.")]
+        old, group.moved_for_speed = list(group.hosts), True
+        moves = [self._exchange(group, host, "is slow") for host in old]
+        for host in old:
+            self._spares.exclude(host, now_ms)
+        return [
+            *moves,
+            *self._recheck(old),
+            Say(f"{group.replica_id} moves to {', '.join(group.host_names)}."),
+        ]
+
+    def group_on(self, host: Host) -> SupervisedGroup | None:
+        """Return the group that runs on ``host``, or None for a spare."""
+        return next((group for group in self.groups.values() if host in group.hosts), None)
+
+    def hopeless(self, group: SupervisedGroup) -> str | None:
+        """Return why restarting the group on its current hosts is pointless, or None."""
+        if self._miscomputes(group.suspect):
+            return f"computed wrong gradients in {group.suspect.failed_audits} of the audits"
+        if group.failures > self._options.max_restarts:
+            failures = max(group.failures, group.outage_restarts + 1)
+            times = "once" if failures == 1 else f"{failures} times in a row"
+            return f"failed {times} without contributing to a new step"
+        return None
+
+    def reason_to_move(self, group: SupervisedGroup, now_ms: int) -> str | None:
+        """Return why the group's suspect host should be excluded now, or None if it should not or cannot be."""
+        if group.moved or not self._spares.count_free(now_ms):
+            return None
+        budget = group.suspect.budget
+        return self.hopeless(group) or (budget.describe() if budget.excess else None)
+
+    def move(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Replace the group's suspect host with a spare, if there is a reason to."""
+        if (why := self.reason_to_move(group, now_ms)) is None:
+            return []
+        old = group.suspect
+        moved = self._exchange(group, old, why)
+        group.failures, group.moved = 0, True
+        how_long = (
+            "permanently" if self._miscomputes(old) else f"for {self._spares.exclude(old, now_ms) / 1000:g} s"
+        )
+        text = f"{old.name} is excluded {how_long}, and the group moves to {group.suspect.name}"
+        rechecks = [] if self._miscomputes(old) else self._recheck([old])
+        return [moved, *rechecks, Say(f"{group.replica_id} {why}: {text}.")]
+
+    def replace_lost(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Replace the group's hosts that are lost or have a notice, while there are spares. They become spares."""
+        effects: list[PolicyEffect] = []
+        for old in list(group.hosts):
+            is_lost = old.state is HostState.LOST
+            if (is_lost or old.notice_ms is not None) and self._spares.count_free(now_ms):
+                effects.append(
+                    self._exchange(group, old, "has lost its host" if is_lost else "has a preemption notice")
+                )
+                effects.append(
+                    Say(f"{group.replica_id} moves from {old.name} to the spare {group.suspect.name}.")
+                )
+                self._spares.add(old, now_ms)
+        return effects
+
+    def drain(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Replace all of the group's hosts with spares, if there are enough. The old hosts are not used again."""
+        if self._spares.count_free(now_ms) < len(group.hosts):
+            return []
+        moves = [self._exchange(group, old, "is drained") for old in list(group.hosts)]
+        return [*moves, Say(f"{group.replica_id} is drained, and moves to {', '.join(group.host_names)}.")]
+
+    def _exchange(self, group: SupervisedGroup, old: Host, why: str) -> Emit:
+        new = group.suspect = group.hosts[group.hosts.index(old)] = self._spares.take()
+        return Emit(
+            "moved", {"replica_id": group.replica_id, "left": old.name, "host": new.name, "reason": why}
+        )
+
+    def _new_host(self, name: str) -> Host:
+        return Host(name, Budget(self._options.max_host_failures, self.window_ms))
+
+    def _needed(self) -> int:
+        return self._size * sum(group.phase in WAITS and not group.hosts for group in self.groups.values())
+
+    def _usable(self, now_ms: int) -> list[Host]:
+        """Return the spares that are free, or will be once their agents have connected."""
+        return [
+            spare
+            for spare in self._spares
+            if spare.state is not HostState.LOST and spare.free_from_ms <= now_ms
+        ]
+
+    def _keeps_hosts(self, group: SupervisedGroup) -> bool:
+        return bool(group.hosts) and not (
+            group.incarnation.departs(Departure.DRAINED) or self._miscomputes(group.suspect)
+        )
+
+    def _recheck(self, hosts: list[Host]) -> list[PolicyEffect]:
+        checked = [host for host in hosts if self._options.host_check and host.state is HostState.UP]
+        for host in checked:
+            host.state = HostState.EXPECTED
+        return [Recheck(host.name) for host in checked]
+
+    def _miscomputes(self, host: Host) -> bool:
+        return host.failed_audits >= self._options.max_failed_audits

@@ -1,0 +1,1 @@
+"""The native Manager and its components."""

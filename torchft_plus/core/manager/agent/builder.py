@@ -1,0 +1,327 @@
+"""Builds the communicator of each new quorum off the training thread, and tracks which one may be used.
+
+Building on the training thread would deadlock with ranks that are inside an FSDP collective.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import logging
+import secrets
+import socket
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+
+from torch.distributed import DistError, TCPStore
+
+from lighthouse.common.addresses import join_address
+from lighthouse.core.ids import quorum_number
+from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
+from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.rendezvous import MeshRendezvous
+from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.manager.settings import SharedTimeouts
+from torchft_plus.core.pb import peer_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+
+def serve_store(host: str, timeout_ms: int) -> tuple[TCPStore, str]:
+    """Start the leader's store for communicator rendezvous. Return it and its address, "host:port/secret".
+
+    torch would listen on all interfaces, so it is given a bound socket. Key prefixes are derived from the secret.
+    """
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+    port, timeout = listener.getsockname()[1], timedelta(milliseconds=timeout_ms)
+    store = TCPStore(
+        host,
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        timeout=timeout,
+        master_listen_fd=listener.detach(),
+    )
+    return store, f"{join_address(host, port)}/{secrets.token_hex(16)}"
+
+
+class CommunicatorBuilder:
+    """Owns the communicators of one rank.
+
+    Each build runs on its own thread. So a newer quorum never waits for an older one's dead peers, and a build does
+    not need the training thread, which may be in an FSDP collective with ranks that wait for the communicator.
+
+    Args:
+        report: Sends the leader each build's outcome, and rendezvous values for peers (any thread).
+        wake: Called when a communicator is ready (any thread).
+        end_process: See ``CommunicatorSpec``.
+        build_timeout_ms: Gives a build more time than ``Timeouts.configure_ms``.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        job_id: str,
+        group_rank: int,
+        timeouts: SharedTimeouts,
+        report: Callable[[pb.RankFrame], None],
+        wake: Callable[[], None],
+        end_process: Callable[[str], object],
+        system: System = SYSTEM,
+        build_timeout_ms: int | None = None,
+        emit: Callable[..., object] = lambda *_, **__: None,
+    ) -> None:
+        self._emit = emit
+        self._system = system
+        self._build_timeout_ms = build_timeout_ms
+        self._backend = backend
+        self._job_id = job_id
+        self._group_rank = group_rank
+        self._timeouts = timeouts
+        self._report = report
+        self._wake = wake
+        self._end_process = end_process
+        self._cancelled = threading.Event()
+        """The cancellation flag of the newest build."""
+        self._closed = threading.Event()
+        self._rendezvous: dict[int, MeshRendezvous] = {}
+        """Keyed by quorum id, because a peer's value may arrive before the command to build."""
+        self._lock = threading.Lock()
+        self._communicator: Communicator | None = None
+        self._wanted = 0
+        self._fenced = 0
+        self._failed = 0
+        """The last quorum whose communicator could not be built."""
+        self._threads: list[threading.Thread] = []
+        self._hosted: list[tuple[int, pb.ConfigureCommand]] = []
+        """The builds that used this group's own store for their rendezvous, each with the quorum that it began under."""
+        self._prepared: Communicator | None = None
+        """The communicator that was built ahead of its quorum (rule M24)."""
+        self._preparation_cancelled = threading.Event()
+
+    def configure(self, command: pb.ConfigureCommand) -> None:
+        """Build the communicator of a quorum in the background; the communicator before it is retired."""
+        with self._lock:
+            self._wanted = command.quorum_id
+            old, self._communicator = self._communicator, None
+            self._cancelled.set()
+            cancelled = self._cancelled = threading.Event()
+            prepared, rendezvous = self._take_prepared(), self._begin(command)
+        if old is not None:
+            old.retire()
+        if command.prepared_id:
+            create = partial(self._adopt, command, prepared)
+        else:
+            create = partial(self._create, command, rendezvous, cancelled)
+            if prepared is not None:
+                prepared.retire()
+        build = partial(self._build, command, create, cancelled)
+        self._threads.append(self._system.spawn(f"communicator-{command.quorum_id}", build))
+
+    def prepare(self, command: pb.ConfigureCommand) -> None:
+        """Build a communicator in the background that a later ``configure`` may use. The current one stays in use."""
+        with self._lock:
+            prepared, rendezvous = self._take_prepared(), self._begin(command)
+            cancelled = self._preparation_cancelled = threading.Event()
+        if prepared is not None:
+            prepared.retire()
+        build = partial(self._build_ahead, command, rendezvous, cancelled)
+        self._threads.append(self._system.spawn(f"communicator-{command.quorum_id}", build))
+
+    def abort(self, quorum_id: int, reason: str) -> None:
+        """Fail all current and future operations of this quorum and older ones (any thread)."""
+        with self._lock:
+            self._fenced = max(self._fenced, quorum_id)
+            if self._wanted <= quorum_id:
+                self._cancelled.set()
+            communicator = self._communicator
+        if communicator is not None and communicator.spec.quorum_id <= quorum_id:
+            communicator.abort(reason)
+        self._wake()
+
+    def received(self, value: pb.RendezvousValue) -> None:
+        """Pass a rendezvous value from a member, possibly this one, to the build of its quorum."""
+        with self._lock:
+            self._rendezvous_of(value.quorum_id).received(value.topic, value.replica_rank, value.value)
+
+    def current(self) -> Communicator | None:
+        """Return the newest quorum's communicator, or None if it is not built, was aborted or has failed."""
+        with self._lock:
+            communicator = self._communicator
+            usable = (
+                communicator is not None
+                and communicator.spec.quorum_id > self._fenced
+                and communicator.error is None
+            )
+            return communicator if usable else None
+
+    def broken(self, quorum_id: int) -> CommunicatorError | None:
+        """Return the error of this quorum's communicator if it has failed without a local abort, else None."""
+        with self._lock:
+            communicator = self._communicator
+            kept = communicator is not None and communicator.spec.quorum_id == quorum_id > self._fenced
+            return communicator.error if communicator is not None and kept else None
+
+    def is_building(self, quorum_id: int) -> bool:
+        """Return True if this quorum's communicator is still being built."""
+        with self._lock:
+            wanted = quorum_id == self._wanted and quorum_id > self._fenced
+            return wanted and self._communicator is None and quorum_id != self._failed
+
+    def close(self, timeout_ms: int) -> None:
+        """Retire the communicator, cancel the builders, and wait at most ``timeout_ms`` for each."""
+        self._closed.set()
+        with self._lock:
+            self._fenced = self._wanted
+            self._cancelled.set()
+            communicator, self._communicator = self._communicator, None
+            threads, prepared = self._threads, self._take_prepared()
+        for retiring in filter(None, (communicator, prepared)):
+            retiring.retire()
+        for thread in threads:
+            thread.join(min(self._timeouts.current.configure_ms, timeout_ms) / 1000)
+
+    def _take_prepared(self) -> Communicator | None:
+        self._preparation_cancelled.set()
+        prepared, self._prepared = self._prepared, None
+        return prepared
+
+    def _begin(self, command: pb.ConfigureCommand) -> MeshRendezvous:
+        """Note a new build, forget the earlier ones, and return its rendezvous. Call it with the lock held."""
+        self._threads = [thread for thread in self._threads if thread.is_alive()]
+        if command.replica_rank == 0 and command.replica_world_size > 1 and not command.prepared_id:
+            self._hosted.append((self._wanted, command))
+        rendezvous = self._rendezvous_of(command.quorum_id)
+        self._rendezvous = {command.quorum_id: rendezvous}
+        return rendezvous
+
+    def _rendezvous_of(self, quorum_id: int) -> MeshRendezvous:
+        def send(topic: str, value: bytes) -> None:
+            self._report(
+                pb.RankFrame(rendezvous=pb.RendezvousValue(quorum_id=quorum_id, topic=topic, value=value))
+            )
+
+        return self._rendezvous.setdefault(quorum_id, MeshRendezvous(send))
+
+    def _create(
+        self,
+        command: pb.ConfigureCommand,
+        rendezvous: MeshRendezvous,
+        cancelled: threading.Event,
+        ahead: bool = False,
+    ) -> Communicator:
+        began_s = self._system.now_s()
+        spec = replace(self._spec(command, cancelled), rendezvous=rendezvous, ahead=ahead)
+        communicator = self._backend.create(spec)
+        self._emit("built", quorum_id=command.quorum_id, seconds=self._system.now_s() - began_s)
+        return communicator
+
+    def _build_ahead(
+        self, command: pb.ConfigureCommand, rendezvous: MeshRendezvous, cancelled: threading.Event
+    ) -> None:
+        outcome = pb.RankConfigured(quorum_id=command.quorum_id, peer_rank=-1)
+        try:
+            communicator = self._create(command, rendezvous, cancelled, ahead=True)
+        except (DistError, RuntimeError, OSError, ValueError) as error:
+            outcome.failure = str(error) or type(error).__name__
+        else:
+            with self._lock:
+                if wanted := not (cancelled.is_set() or self._closed.is_set()):
+                    self._prepared = communicator
+            if not wanted:
+                communicator.retire()
+        if not cancelled.is_set():
+            self._report(pb.RankFrame(configured=outcome))
+
+    def _adopt(self, command: pb.ConfigureCommand, prepared: Communicator | None) -> Communicator:
+        """Make the communicator that was built ahead that of the quorum. Raises CommunicatorError."""
+        if prepared is None:  # This rank is closing.
+            raise CommunicatorError("the communicator that was built ahead is retired")
+        assert prepared.spec.quorum_id == command.prepared_id, (
+            "the leader names only what this rank has reported"
+        )
+        if prepared.error is not None:
+            prepared.retire()
+            raise prepared.error
+        prepared.spec = replace(
+            prepared.spec,
+            quorum_id=command.quorum_id,
+            report_failure=partial(self._report_failure, command.quorum_id),
+        )
+        self._backend.release()
+        logger.info("quorum %d uses the communicator that was built ahead", quorum_number(command.quorum_id))
+        return prepared
+
+    def _report_failure(self, quorum_id: int, reason: str) -> None:
+        self._report(
+            pb.RankFrame(configured=pb.RankConfigured(quorum_id=quorum_id, failure=reason, peer_rank=-1))
+        )
+
+    def _build(
+        self, command: pb.ConfigureCommand, create: Callable[[], Communicator], cancelled: threading.Event
+    ) -> None:
+        failure, peer_rank = "", -1
+        try:
+            communicator = create()
+            with self._lock:
+                usable = command.quorum_id == self._wanted and command.quorum_id > self._fenced
+                if usable:
+                    self._communicator = communicator
+            if not usable:
+                communicator.retire()
+                return
+        except CommunicatorError as error:
+            failure, peer_rank = str(error), -1 if error.peer_rank is None else error.peer_rank
+        except (DistError, RuntimeError, OSError, ValueError) as error:
+            # The store's host may have died between the quorum and now: an ordinary fault of this quorum.
+            failure = f"store at {command.store_address.partition('/')[0]}: {error}"
+        if failure and cancelled.is_set():
+            return  # The build's quorum has ended, so this is not a fault.
+        if failure:
+            logger.warning(
+                "could not build the communicator of quorum %d: %s", quorum_number(command.quorum_id), failure
+            )
+            with self._lock:
+                self._failed = max(self._failed, command.quorum_id)
+        outcome = pb.RankConfigured(quorum_id=command.quorum_id, failure=failure, peer_rank=peer_rank)
+        self._report(pb.RankFrame(configured=outcome))
+        self._wake()
+        self._delete_keys_before(command.quorum_id)
+
+    def _delete_keys_before(self, quorum_id: int) -> None:
+        """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
+        with self._lock:
+            old = [command for under, command in self._hosted if under < quorum_id]
+            self._hosted = [hosted for hosted in self._hosted if hosted[0] >= quorum_id]
+        for command in old:
+            with contextlib.suppress(RuntimeError):  # The leader is ending.
+                store = self._spec(command, self._closed).store
+                if not hasattr(store, "list_keys"):  # torch 2.9. The keys last as long as the leader.
+                    return
+                for key in store.list_keys():
+                    store.delete_key(key)
+
+    def _spec(self, command: pb.ConfigureCommand, cancelled: threading.Event) -> CommunicatorSpec:
+        address, _, secret = command.store_address.partition("/")
+        # Any client can list a store's keys, so one communicator's prefix must not reveal the next one's.
+        communicator = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
+        prefix = hmac.digest(secret.encode(), communicator.encode(), "sha256").hex()[:32]
+        build_ms = max(command.build_ms, self._build_timeout_ms or 0, self._timeouts.current.configure_ms)
+        return CommunicatorSpec(
+            store=self._system.open_store(address, prefix, build_ms, cancelled),
+            rank=command.replica_rank,
+            world_size=command.replica_world_size,
+            quorum_id=command.quorum_id,
+            contributors=command.contributors,
+            build_timeout_ms=build_ms,
+            # The core's deadline comes first, and names the culprit.
+            timeout_ms=2 * self._timeouts.current.timeout_ms,
+            name=f"quorum {quorum_number(command.quorum_id)}",
+            cancelled=cancelled,
+            end_process=self._end_process,
+            report_failure=partial(self._report_failure, command.quorum_id),
+        )

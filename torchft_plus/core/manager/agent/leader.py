@@ -1,0 +1,765 @@
+"""The shell of the step core: its stream to the Lighthouse, the leaders' mesh, and the links to the group's ranks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import multiprocessing
+import os
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from typing import Any
+
+import xxhash
+from torch.distributed import Store
+
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, report_exit, tell_events_of
+from lighthouse.client import LighthouseClient
+from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.events import EventLog
+from lighthouse.common.messages import (
+    STANDBY,
+    Down,
+    Fault,
+    Head,
+    Hello,
+    Identity,
+    Position,
+    Prepare,
+    Prepared,
+    Probe,
+    Probed,
+    Process,
+    Progress,
+    Quorum,
+    QuorumFormed,
+    QuorumRequest,
+    Retired,
+    Revoke,
+    Up,
+)
+from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.security import TOKEN_VARIABLE
+from lighthouse.common.wire import Limits, Order
+from lighthouse.rpc import is_loopback
+from torchft_plus.core.manager.agent.agent import RENDEZVOUS_POLL_MS, Agent
+from torchft_plus.core.manager.agent.alarm import Alarm
+from torchft_plus.core.manager.agent.dispatcher import Dispatcher
+from torchft_plus.core.manager.agent.event_messages import log_event
+from torchft_plus.core.manager.agent.event_relay import EventRelay
+from torchft_plus.core.manager.agent.group_link import LeaderHub
+from torchft_plus.core.manager.agent.mesh import Mesh, MeshError, PeerService, can_reach
+from torchft_plus.core.manager.agent.preparation import Preparation
+from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.manager.core.effects import (
+    ConnectMesh,
+    Effect,
+    Emit,
+    Exit,
+    SendPeers,
+    SendUp,
+    Tell,
+    TellEach,
+)
+from torchft_plus.core.manager.core.gradient_check import REVISION
+from torchft_plus.core.manager.core.relay import Relay
+from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
+from torchft_plus.core.manager.core.step_limit import FLOOR_MS
+from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, Topology
+from torchft_plus.core.manager.settings import Settings, SharedTimeouts
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.process.launch_id import launch_id
+
+logger = logging.getLogger(__name__)
+
+_CONFIGURING_POLL_S = 0.02
+_STANDING_BY = Position(0, Head(), progress=Progress(phase=STANDBY))
+
+
+class LeaderAgent(Agent):
+    """The agent of group rank 0."""
+
+    tree = DEFAULT_SHAPE
+    """The topology that connects a quorum's leaders. It must be the same in all groups."""
+    limit_floor_ms = FLOOR_MS
+
+    def __init__(
+        self,
+        settings: Settings,
+        dispatcher: Dispatcher,
+        events: EventLog,
+        store: Store | None,
+        communicator_store_address: str,
+        progress: Callable[[], Progress],
+        system: System = SYSTEM,
+        timeouts: SharedTimeouts | None = None,
+    ) -> None:
+        super().__init__(settings, dispatcher, events, system, timeouts)
+        self._store = store
+        self._communicator_store_address = communicator_store_address
+        self._progress = progress
+        self._head = Head()
+        self._disk_head: Head | None = None
+        self.process = Process(settings.replica_id, settings.incarnation)
+        self._readies: dict[int, pb.RankReady] = {}
+        self._early_offers: dict[int, pb.CarrierOffer] = {}
+        """The ranks' offers from before the core has started."""
+        self.has_state = True
+        """See ``GroupInfo``; set by the training thread before any report."""
+        self.stands_by = False
+        """True while this group is a standby for its predecessor (rule L9). Set like ``has_state``."""
+        self.identity = Identity()
+        """Set like ``has_state``."""
+        self._dismissal = ""
+        """Why this group is dismissed (rule L15), while the leader waits for the other ranks to exit."""
+        self._min_replicas: int | None = None
+        self._finished_ranks: set[int] = set()
+        """The ranks that take no more steps. They may still wait for the command to leave."""
+        self._gone_ranks: set[int] = set()
+        """The ranks that have said goodbye."""
+        self.core: StepCore | None = None
+        self._client: LighthouseClient | None = None
+        self._mesh: Mesh | None = None
+        self._preparation: Preparation | None = None
+        self._alarm = Alarm(self._tick)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._closing = False
+        self._address = ""
+        self._had_mesh = False
+        self._relay = EventRelay()
+        self._posted_s: dict[int, float] = {}
+        """When each rank first posted its part of the current step."""
+        self._looked_ms: int | None = None
+        """When the core was last given the time, which happens at least once in each heartbeat interval."""
+        self._service = PeerService(settings.job_id, self._timeouts, settings.security, system)
+        self._hub = LeaderHub(
+            settings.job_id,
+            settings.replica_id,
+            settings.group_world_size,
+            self._timeouts,
+            self._on_report,
+            self._rank_lost,
+            self._note_silence,
+            settings.security,
+            system,
+        )
+
+    def set_head(self, head: Head, disk_head: Head | None) -> None:
+        """Set the group's head and checkpoint before its first step (training thread, before any report)."""
+        self._head, self._disk_head = head, disk_head
+
+    def take_over(self) -> None:
+        """Request a quorum for this standby, after its predecessor has died (any thread)."""
+        self._call(self._take_over)
+
+    def disk_saved(self, head: Head) -> None:
+        """Record that a checkpoint is complete on disk (any thread)."""
+        self._call(self._with_core, lambda core: core.disk_saved(head))
+
+    def expect_sync(self, in_ms: int) -> None:
+        """Record how long the rest of the running window should take (any thread)."""
+        self._call(self._with_core, lambda core: core.expect_sync(in_ms, self._advance_clock()))
+
+    def leave_idle(self) -> None:
+        """Leave at once: no step is under way (any thread)."""
+        self._call(self._with_core, lambda core: core.leave_wanted(idle=True))
+
+    def close(self, timeout_ms: int, *, gracefully: bool = True) -> None:
+        """End the thread, then send the events that this group's stream may not have delivered."""
+        super().close(timeout_ms, gracefully=gracefully)
+        if self.alive or self._client is None:
+            return
+        self._relay.add(0, self._unsent.take())
+        settings, sent, rest = self._settings, self._relay.last_sent(), self._relay.take_rest()
+        place = (settings.lighthouse_address, settings.job_id)
+        try:
+            tell_events_of(
+                self.process,
+                *place,
+                rest,
+                repeated=sent,
+                timeout_s=deadlines.LAST_EVENTS.s,
+                security=settings.security,
+            )
+        except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
+            logger.debug("the last events did not reach the Lighthouse: %s", error)
+
+    def report_end(self, timeout_ms: int) -> None:
+        """After ``close``, report to the Lighthouse, if reachable, that this process will never act again."""
+        if self.alive or self._client is None:
+            return
+        settings = self._settings
+        try:
+            report_exit(
+                settings.lighthouse_address,
+                settings.job_id,
+                self.process,
+                timeout_s=timeout_ms / 1000,
+                wait=False,
+                security=settings.security,
+            )
+        except (LighthouseUnreachable, LighthouseRefused, ValueError) as error:
+            logger.info("could not report this process's exit to the Lighthouse: %s", error)
+
+    def decision_log(self) -> list[str]:
+        """The last decisions of the step core."""
+        return self.core.decision_log() if self.core is not None else []
+
+    def _with_core(self, event: Callable[[StepCore], list[Effect]]) -> None:
+        if self.core is not None:
+            self._carry_out(event(self.core))
+
+    # --- start and end ---------------------------------------------------------------------------------------
+
+    async def _open(self) -> None:
+        settings = self._settings
+        self._address = await self._service.listen(settings.bind_host)
+        self._log_address()
+        if self._store is None:
+            return
+        address, limit = await self._hub.listen(settings.bind_host), deadlines.RANKS_MEET
+        for _ in range(limit.ms // RENDEZVOUS_POLL_MS):
+            self._store.set(settings.leader_key, address)  # Any client of the store can overwrite it.
+            if not await self._hub.wait_complete(RENDEZVOUS_POLL_MS):
+                return
+        raise TimeoutError(f"group ranks {self._missing_ranks()} did not connect within {limit.s:g} s")
+
+    def _missing_ranks(self) -> list[int]:
+        return self._hub.missing_ranks()
+
+    def _log_address(self) -> None:
+        security = self._settings.security
+        logger.info(
+            "%s advertises the address %s (%s)",
+            self._settings.replica_id,
+            self._address,
+            security.describe(),
+        )
+        if not security.guarded and not is_loopback(self._settings.bind_host):
+            logger.warning(
+                "anyone who can reach %s can send messages to this run and read its state: set %s",
+                self._settings.bind_host,
+                TOKEN_VARIABLE,
+            )
+
+    async def _shut(self) -> None:
+        self._closing = True
+        self._alarm.cancel()
+        if self._client is not None:
+            await self._client.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._mesh is not None:
+            self._mesh.close()
+        self._end_preparation()
+        self._service.close()
+        if self._stop is not None and self._stop.is_set() and self.failure is None and self._graceful:
+            self._notify_ranks_of_exit()
+        self._hub.close()
+
+    def _notify_ranks_of_exit(self) -> None:
+        """Notify the remaining ranks of a graceful end, so that they do not treat the leader as lost."""
+        for rank in range(1, self._settings.group_world_size):
+            if rank not in self._gone_ranks:
+                self._hub.send(rank, pb.Command(left=pb.LeftCommand()))
+
+    def _all_ready(self) -> None:
+        """Connect to the Lighthouse, once every rank has registered its state."""
+        settings = self._settings
+        self._client = LighthouseClient(
+            settings.lighthouse_address,
+            job_id=settings.job_id,
+            process=self.process,
+            greet=self._greet,
+            on_message=self._on_lighthouse,
+            on_connected=self._on_connected,
+            progress=self._heartbeat,
+            timeouts=settings.timeouts,
+            on_limits=self._adopt,
+            dialer=self._system.dialer,
+            security=settings.security,
+        )
+        self._spawn(self._client.run())
+        if not self.stands_by:
+            self._start_core()
+
+    def _take_over(self) -> None:
+        self.stands_by = False
+        if self._client is not None and not self._closing:
+            self._start_core()
+
+    def _start_core(self) -> None:
+        settings = self._settings
+        readies = [self._readies[rank] for rank in sorted(self._readies)]
+        digest = xxhash.xxh3_128("|".join(ready.initial_digest for ready in readies).encode()).hexdigest()
+        head = self._head if self._head.step > 0 else Head(0, 0, digest)
+        group = GroupInfo(
+            self.process,
+            settings.job_id,
+            self._address,
+            settings.group_world_size,
+            settings.min_replica_size,
+            windowed=any(ready.windowed for ready in readies),
+            busy_timeout_ms=settings.busy_timeout_ms,
+            has_watchdog=settings.has_watchdog,
+            stop_grace_ms=settings.stop_grace_ms,
+            build_timeout_ms=settings.build_timeout_ms,
+            max_nonfinite_steps=settings.max_nonfinite_steps,
+            on_spike=settings.on_spike,
+            spike_factor=settings.spike_factor,
+            exact_sums=settings.exact_sums,
+            early_eviction=settings.early_eviction,
+            limit_floor_ms=self.limit_floor_ms,
+            has_state=self.has_state,
+            version=settings.version,
+            canary=settings.canary,
+            predecessor=settings.predecessor,
+            tree=self.tree,
+            batch=readies[0].batch,
+            state_addresses=tuple(ready.state_address for ready in readies),
+        )
+        self.core = StepCore(group, self._timeouts.current, head, self._disk_head if self.has_state else None)
+        self.core.progress = self._progress()
+        for rank, offer in self._early_offers.items():
+            self.core.rank_carrier(rank, offer)
+        self._carry_out(self.core.start())
+        self._spawn(self._watch_progress(self.core))
+
+    async def _watch_progress(self, core: StepCore) -> None:
+        """Let the core check the ranks' progress. The stream's heartbeats stop in an outage, and after leaving."""
+        while True:
+            await asyncio.sleep(self._timeouts.current.heartbeat_interval_ms / 1000)
+            self._carry_out(core.heartbeat(self._progress(), self._advance_clock()))
+
+    def _greet(self) -> list[Up]:
+        settings = self._settings
+        messages: list[Up] = [Hello(_STANDING_BY, self._address, settings.group_world_size)]
+        if self.core is not None:
+            self.core.progress = self._progress()
+            messages = self.core.greet()
+        build_ms = (
+            max(settings.build_timeout_ms or 0, self._timeouts.current.configure_ms)
+            if settings.build_ahead
+            else 0
+        )
+        return [
+            replace(message, build_ahead_ms=build_ms, identity=self.identity)
+            if isinstance(message, Hello)
+            else message
+            for message in messages
+        ]
+
+    def _heartbeat(self) -> Progress:
+        if self.core is None:
+            return _STANDING_BY.progress
+        return self.core.progress_from(self._progress())
+
+    def _adopt(self, limits: Limits) -> None:
+        """Adopt the Lighthouse's timeouts. It judges all members by them, so they override the local settings."""
+        given, timeouts = self._settings, limits.timeouts
+        for name in ("timeout_ms", "outage_limit_ms"):
+            own, theirs = getattr(self._timeouts.current, name), getattr(timeouts, name)
+            if own != theirs:
+                self._warn(
+                    f"{name} is {own} here and {theirs} at the Lighthouse, which overrides it (--{name})"
+                )
+        if limits.min_replicas not in (given.min_replica_size, self._min_replicas):
+            self._warn(
+                f"min_replica_size is {given.min_replica_size} here and min_replicas {limits.min_replicas} at the Lighthouse:"
+                f" this group takes no step with fewer than {max(given.min_replica_size, limits.min_replicas)} groups"
+            )
+        self._timeouts.current, self._min_replicas = timeouts, limits.min_replicas
+        if self.core is not None:
+            self.core.timeouts = timeouts
+        command = pb.TimeoutCommand(
+            timeout_ms=timeouts.timeout_ms,
+            outage_limit_ms=timeouts.outage_limit_ms,
+            heartbeat_override_ms=timeouts.heartbeat_override_ms,
+        )
+        self._send_commands([pb.Command(timeout=command)] * given.group_world_size)
+
+    def _warn(self, text: str) -> None:
+        self._emit(Emit("warning", {"text": text}))
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._tasks.append(task)
+        task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            if isinstance(error, LighthouseRefused):
+                self.refused(str(error))
+            self._loop_failed(
+                asyncio.get_running_loop(), {"message": "agent task failed", "exception": error}
+            )
+
+    # --- events ----------------------------------------------------------------------------------------------
+
+    def _on_connected(self, connected: bool) -> None:
+        self._relay.flush(self._client)
+        if self._closing or (self.core is not None and self.core.ended is not None):
+            return
+        logger.info(
+            "%s the Lighthouse at %s",
+            "connected to" if connected else "lost the connection to",
+            self._settings.lighthouse_address,
+        )
+
+    def _on_lighthouse(self, message: Down | Order) -> None:
+        if isinstance(message, Retired) and message.refused:
+            self.refused(message.reason)
+        if isinstance(message, Retired) and message.finished and not (self.shutting_down or _must_unwind()):
+            self._dismiss(message.reason)
+            return
+        core = self.core
+        if core is None:
+            return  # The Lighthouse sends a standby nothing else.
+        now = self._advance_clock()
+        self._carry_out(core.heard(now))
+        if isinstance(message, QuorumFormed):
+            self._carry_out(core.form(message.quorum, now))
+        elif isinstance(message, Revoke):
+            self._carry_out(core.revoke(message.quorum_id, message.now, message.reason))
+        elif isinstance(message, Retired):
+            self._carry_out(core.retired(message.reason, message.left, message.succeeded))
+        elif isinstance(message, Probe):
+            self._spawn(self._probe(message))
+        elif isinstance(message, Prepare):
+            self._prepare(core, message)
+        elif isinstance(message, Order):
+            self._events.emit("ordered", order="stop" if message.stop else "drain")
+            if message.stop:
+                self._send_commands([pb.Command(save=pb.SaveCommand())] * self._settings.group_world_size)
+            self._carry_out(core.leave_wanted(idle=False) if message.stop else core.drain())
+        else:
+            logger.warning("Lighthouse: %s", message.text)
+            self._events.emit("announce", text=message.text)
+            if message.reservation:
+                reservation = Reservation(Code.OTHER_RUN, message.reservation)
+                self._events.emit("warning", **warning_fields(message.text, reservation))
+
+    def _dismiss(self, reason: str) -> None:
+        """End all ranks. The leader goes last, because a rank that loses it exits with an error."""
+        self._closing = True
+        self._dismissal = reason
+        for rank in range(1, self._settings.group_world_size):
+            self._hub.send(rank, pb.Command(dismiss=pb.DismissCommand(reason=reason)))
+        limit_s = self._timeouts.current.timeout_ms / 1000
+        asyncio.get_running_loop().call_later(limit_s, self._exit_dismissed, reason)
+        self._exit_if_last()
+
+    def _exit_if_last(self) -> None:
+        if self._gone_ranks.issuperset(range(1, self._settings.group_world_size)):
+            self._exit_dismissed(self._dismissal)
+
+    async def _probe(self, probe: Probe) -> None:
+        """Tell the Lighthouse which members this evicted group can connect to (rule L8)."""
+        timeout_ms, security = self._mesh_timeout_ms(), self._settings.security
+        results = await asyncio.gather(
+            *(can_reach(member.address, timeout_ms, security, self._system) for member in probe.members)
+        )
+        reached = {member.process: result for member, result in zip(probe.members, results, strict=True)}
+        answer = Probed(tuple(p for p in reached if reached[p]), tuple(p for p in reached if not reached[p]))
+        if self._client is not None:
+            self._client.send(answer)
+
+    def _prepare(self, core: StepCore, order: Prepare) -> None:
+        """Start to build the next quorum's communicators (rule M24)."""
+        if self._preparation is not None and self._preparation.id == order.id:
+            self._preparation.repeat_answer()
+            return
+        self._end_preparation()
+        expected = Quorum(order.id, order.members, Head())
+        if (rank := expected.rank_of(self.process)) is not None:
+            mesh = self._new_mesh(expected, Topology(len(order.members), rank, self.tree))
+            self._preparation = Preparation(mesh, self._settings.group_world_size, self._send_prepared)
+            self._spawn(self._build_ahead(core, self._preparation))
+
+    async def _build_ahead(self, core: StepCore, preparation: Preparation) -> None:
+        # Until then, the ranks may still need the communicators of the previous preparation.
+        while core.is_configuring():
+            await asyncio.sleep(_CONFIGURING_POLL_S)
+        if preparation is not self._preparation:
+            return
+        hello = self._hello(core, preparation.id)
+        try:
+            hellos = await preparation.mesh.connect(self._service, hello, self._mesh_timeout_ms())
+        except MeshError as error:
+            preparation.fail(str(error))
+            return
+        if preparation is self._preparation and (command := preparation.command(hellos)) is not None:
+            self._send_commands([command] * self._settings.group_world_size)
+
+    def _send_prepared(self, prepared: Prepared) -> None:
+        if self._client is not None:
+            self._client.send(prepared)
+
+    def _preparing(self, preparation_id: int) -> Preparation | None:
+        return self._preparation if self._preparation and self._preparation.id == preparation_id else None
+
+    def _end_preparation(self) -> None:
+        if self._preparation is not None:
+            self._preparation.mesh.close()
+            self._preparation = None
+
+    def _report(self, frame: pb.RankFrame) -> None:
+        self._on_report(0, frame)
+
+    def _on_report(self, rank: int, frame: pb.RankFrame) -> None:
+        body = frame.WhichOneof("body")
+        if body == "heartbeat":
+            if self.core is not None and rank not in self._finished_ranks:
+                beat = frame.heartbeat
+                self.core.rank_progress(rank, Progress(beat.step, beat.phase, beat.counter))
+        elif body == "ready":
+            self._readies[rank] = frame.ready
+            if len(self._readies) == self._settings.group_world_size and not self._closing:
+                self._all_ready()
+        elif body == "carrier":
+            if self.core is None:
+                self._early_offers[rank] = frame.carrier
+            else:
+                self.core.rank_carrier(rank, frame.carrier)
+        elif body in ("finished", "bye"):
+            if body == "bye":
+                self._gone_ranks.add(rank)
+            self._rank_finished(rank)
+        elif body == "rendezvous":
+            self._share(rank, frame.rendezvous)
+        elif body == "configured" and (preparation := self._preparing(frame.configured.quorum_id)):
+            preparation.rank_built(rank, frame.configured)
+        elif body == "leave_wanted":
+            if self.core is None:
+                self._closing = True
+                self._send_commands([pb.Command(left=pb.LeftCommand())] * self._settings.group_world_size)
+            self._with_core(lambda core: core.leave_wanted(idle=False))
+        elif body == "events":
+            self._relay.add(rank, frame.events.lines)
+            self._relay.flush(self._client)
+        elif self.core is not None:
+            if body == "posted":
+                self._posted_s.setdefault(rank, self._system.now_s())
+            self._carry_out(_give_report(self.core, rank, frame, self._advance_clock()))
+
+    def _rank_finished(self, rank: int) -> None:
+        """Notify the group of the first rank that finishes, unless all ranks are leaving anyway.
+
+        A write to a rank that has just closed its connection can break it before its goodbye is read.
+        """
+        leaving = self._closing or (self.core is not None and self.core.ended is not None)
+        if rank and not self._finished_ranks and not leaving:  # The leader's own end makes all ranks leave.
+            finished = pb.Command(rank_finished=pb.RankFinishedCommand(group_rank=rank))
+            self._send_commands([finished] * self._settings.group_world_size)
+        if rank:
+            self._finished_ranks.add(rank)
+            if self.core is not None:
+                self.core.rank_finished(rank)
+
+    def _rank_lost(self, rank: int, reason: str) -> None:
+        if self._dismissal:
+            self._gone_ranks.add(rank)
+            self._exit_if_last()
+        elif not self._closing and rank not in self._finished_ranks:
+            self.rank_lost(f"rank {rank} was lost: {reason}")
+
+    def _silent_ranks(self) -> frozenset[int]:
+        return self._hub.silent_ranks() - self._finished_ranks
+
+    def _note_silence(self) -> None:
+        self._with_core(lambda core: core.ranks_silent(self._silent_ranks()))
+
+    def _on_peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame) -> None:
+        if frame.HasField("rendezvous"):
+            self._hand_down(rank, frame.rendezvous)
+        elif self.core is not None:
+            self._carry_out(self.core.peer_frame(quorum_id, rank, frame, self._advance_clock()))
+
+    def _share(self, group_rank: int, value: pb.RendezvousValue) -> None:
+        """Send a rendezvous value to all members. It does not affect the protocol, so it bypasses the core."""
+        mesh = preparation.mesh if (preparation := self._preparing(value.quorum_id)) else self._mesh
+        if mesh is not None and mesh.quorum.id == value.quorum_id:
+            value.group_rank = group_rank
+            mesh.send(pb.PeerFrame(rendezvous=value))
+            self._hand_down(mesh.rank, value)
+
+    def _hand_down(self, replica_rank: int, value: pb.RendezvousValue) -> None:
+        value.replica_rank = replica_rank
+        if value.group_rank == 0:
+            self._dispatcher.deliver(pb.Command(rendezvous=value))
+        elif value.group_rank < self._settings.group_world_size:
+            self._hub.send(value.group_rank, pb.Command(rendezvous=value))
+
+    def _on_peer_lost(self, quorum_id: int, rank: int, reason: str) -> None:
+        if preparation := self._preparing(quorum_id):
+            preparation.fail(f"the connection to replica rank {rank} broke: {reason}")
+        else:
+            self._with_core(lambda core: core.peer_lost(quorum_id, rank, reason))
+
+    def _tick(self) -> None:
+        self._with_core(lambda core: core.tick(self._advance_clock()))
+
+    # --- effects ---------------------------------------------------------------------------------------------
+
+    def _carry_out(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            self._do(effect)
+        if self.core is not None:
+            self._alarm.set(self.core.deadline_ms())
+
+    def _do(self, effect: Effect) -> None:
+        if self.shutting_down and _enters_a_quorum(effect):
+            return  # ``leave_idle`` follows, and sends a request to leave.
+        if isinstance(effect, SendPeers):
+            if self._mesh is not None and self._mesh.quorum.id == effect.quorum_id:
+                self._mesh.send(effect.frame)
+        elif isinstance(effect, Tell):
+            self._send_commands([effect.command] * self._settings.group_world_size)
+        elif isinstance(effect, TellEach):
+            self._send_commands(list(effect.commands))
+        elif isinstance(effect, SendUp):
+            if isinstance(effect.message, QuorumRequest):
+                self._report_unreached()  # Before the request, which may complete the round.
+                if effect.message.leaving:
+                    self._flush_events()  # The Lighthouse may close the stream in reply.
+            if self._client is not None:
+                self._client.send(effect.message)
+        elif isinstance(effect, Emit):
+            self._emit(effect)
+        elif isinstance(effect, Exit):
+            self._system.dump_stacks()
+            self._silent_rank = min(self._silent_ranks(), default=None)
+            self.group_lost(effect.reason)
+        else:
+            self._connect_mesh(effect)
+
+    def _report_unreached(self) -> None:
+        if self._mesh is not None and self._client is not None:
+            for name in self._mesh.take_unreached():
+                reason = f"could not connect the groups' leaders: no connection to {name}"
+                self._client.send(Fault(self._mesh.quorum.id, name, reason))
+
+    def _send_commands(self, commands: list[pb.Command]) -> None:
+        for rank in range(1, len(commands)):
+            self._hub.send(rank, commands[rank])
+        self._dispatcher.deliver(commands[0])
+
+    def _emit(self, effect: Emit) -> None:
+        log_event(effect)
+        more: dict[str, float] = {}
+        if effect.kind in ("commit", "refused") and self._posted_s:
+            more["waited_s"] = round(self._system.now_s() - max(self._posted_s.values()), 6)
+            self._posted_s.clear()
+        self._events.emit(effect.kind, **effect.fields, **more)
+
+    def _connect_mesh(self, effect: ConnectMesh) -> None:
+        if self._mesh is not None:
+            self._mesh.close()
+        prepared_id = self._preparation.id_for(effect.quorum) if self._preparation else 0
+        self._end_preparation()
+        self._mesh = self._new_mesh(effect.quorum, effect.topology)
+        self._spawn(self._build_mesh(self._mesh, prepared_id))
+
+    def _new_mesh(self, quorum: Quorum, topology: Topology) -> Mesh:
+        relay = Relay(topology, self._timeouts.current.vote_ms)
+        silence_limit_ms, security = self._timeouts.current.heartbeat_timeout_ms, self._settings.security
+        return Mesh(
+            quorum, relay, self._on_peer_frame, self._on_peer_lost, silence_limit_ms, security, self._system
+        )
+
+    def _hello(self, core: StepCore, quorum_id: int, prepared_id: int = 0) -> pb.PeerHello:
+        layout = xxhash.xxh3_64(
+            "|".join(self._readies[rank].layout_digest for rank in sorted(self._readies)).encode()
+        ).hexdigest()
+        return pb.PeerHello(
+            job_id=self._settings.job_id,
+            quorum_id=quorum_id,
+            replica_id=self.process.replica_id,
+            incarnation=self.process.incarnation,
+            store_address=self._communicator_store_address,
+            state_addresses=[self._readies[rank].state_address for rank in sorted(self._readies)],
+            layout_digest=layout,
+            weight=self.weight,
+            exact_recovery=core.exact_recovery,
+            awaits_trial=core.awaits_trial,
+            prepared_id=prepared_id,
+            grown_build_ms=core.grown_build_ms,
+            missed_steps=core.missed_steps,
+            check_revision=REVISION,
+            carrier=core.carrier_offer,
+        )
+
+    async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:
+        core, quorum = self.core, mesh.quorum
+        assert core is not None
+        hello = self._hello(core, quorum.id, prepared_id)
+        try:
+            hellos = await mesh.connect(self._service, hello, self._mesh_timeout_ms())
+        except MeshError as error:
+            if error.refused and not self._had_mesh:  # after a first mesh, the peer is at fault
+                self.refused(str(error))
+            self._carry_out(core.mesh_failed(quorum.id, str(error), error.peer_rank))
+            return
+        self._had_mesh = True
+        self._carry_out(core.mesh_ready(quorum.id, hellos, hello.layout_digest))
+
+    def _mesh_timeout_ms(self) -> int:
+        """Return the timeout for the mesh.
+
+        It is shorter than the core's deadline for mesh and communicators together, which cannot name the missing
+        member.
+        """
+        return self._timeouts.current.configure_ms * 3 // 4
+
+    def _advance_clock(self) -> int:
+        """Return the monotonic time. First tell the core of a pause (M27), and of the last answered heartbeat (M8)."""
+        now_ms = int(1000 * self._system.now_s())
+        if self.core is not None and self._client is not None:
+            self.core.last_heard_ms = int(self._client.last_answered * 1000)
+            gap_ms = 0 if self._looked_ms is None else now_ms - self._looked_ms
+            if gap_ms > self._timeouts.current.rank_silence_ms:
+                self.core.was_paused(gap_ms)
+            self._looked_ms = now_ms
+        return now_ms
+
+
+def _must_unwind() -> bool:
+    """Whether torchrun calls this rank as a function, as with ``--run-path``. It then waits forever for the result."""
+    # The launcher sets this variable too, to its own id.
+    is_under_torchrun = os.environ.get("TORCHELASTIC_RUN_ID") not in (None, launch_id())
+    return is_under_torchrun and multiprocessing.parent_process() is not None
+
+
+def _enters_a_quorum(effect: Effect) -> bool:
+    if isinstance(effect, SendUp):
+        return isinstance(effect.message, QuorumRequest) and not effect.message.leaving
+    return isinstance(effect, ConnectMesh)
+
+
+def _give_report(core: StepCore, rank: int, frame: pb.RankFrame, now_ms: int) -> list[Effect]:
+    """Pass a report from group rank ``rank`` to the core, and return the effects."""
+    match frame.WhichOneof("body"):
+        case "posted":
+            return core.rank_posted(rank, frame.posted, now_ms)
+        case "waiting":
+            return core.rank_waiting(rank, frame.waiting, now_ms)
+        case "done":
+            return core.rank_done(rank, frame.done, now_ms)
+        case "configured":
+            return core.rank_configured(rank, frame.configured)
+        case "boundary":
+            return core.rank_boundary(rank, frame.boundary)
+        case "recovery":
+            return core.rank_recovery(rank, frame.recovery)
+        case "moving":
+            return core.rank_moving(frame.moving, now_ms)
+        case "busy":
+            return core.rank_busy(rank, frame.busy, now_ms)
+        case "poll":
+            return core.rank_poll(rank, frame.poll, now_ms)
+        case "fetch_failed":
+            return core.rank_fetch_failed(rank, frame.fetch_failed)
+        case _:
+            return []

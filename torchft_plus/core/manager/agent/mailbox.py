@@ -1,0 +1,113 @@
+"""The queue on which the training thread waits for commands and communicators, and the retrier for failures."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+
+from torchft_plus.core.manager.agent.system import SYSTEM, System
+from torchft_plus.core.pb import peer_pb2 as pb
+
+_ENDS = ("retry", "commit", "boundary", "poll")
+"""The commands of an ordinary step. They are not turns, so they do not wake ``wait_turn``."""
+
+
+class Mailbox:
+    """The training thread's command queue, and the single place where it waits for any change.
+
+    A *turn* is a change that may allow a failed operation to be retried, or rules that out: a communicator becomes
+    ready or is aborted, a command other than those in ``_ENDS`` arrives, or an operation fails.
+    """
+
+    def __init__(self, system: System = SYSTEM) -> None:
+        self.save_is_wanted = False
+        """True if an operator is stopping the run. Set before the command to leave arrives."""
+        self.is_relieved = False
+        """True if the group has left, and the run's newest state does not depend on it."""
+        self.was_asked_and_left = False
+        """True if the group has left on request. Its ranks may still be computing."""
+        self.finished_rank: int | None = None
+        """A rank of this group that takes no more steps. Set after all commands that preceded its end are queued."""
+        self.wait_edges = 0
+        """Counts the starts and the ends of ``wait``, so it is odd while the training thread waits."""
+        lock = threading.Lock()
+        self._condition = system.condition(lock)
+        self._turned = system.condition(lock)
+        self._commands: deque[pb.Command] = deque()
+        self._signals = 0
+        self._turns = 0
+
+    def put(self, command: pb.Command) -> None:
+        """Add a command (agent thread)."""
+        with self._condition:
+            self._commands.append(command)
+            self._signals += 1
+            self._condition.notify_all()
+            if command.WhichOneof("body") not in _ENDS:
+                self._turn()
+
+    def wake(self) -> None:
+        """Wake all waiters without a command, for example when a communicator is ready or aborted (any thread)."""
+        with self._condition:
+            self._signals += 1
+            self._condition.notify_all()
+            self._turn()
+
+    def turn(self) -> None:
+        """Signal a turn without waking ``wait``: an operation has failed, or needs a communicator (any thread)."""
+        with self._turned:
+            self._turn()
+
+    def _turn(self) -> None:
+        self._turns += 1
+        self._turned.notify_all()
+
+    def take(self) -> pb.Command | None:
+        """Remove and return the oldest command, or return None."""
+        with self._condition:
+            return self._commands.popleft() if self._commands else None
+
+    def take_if(self, *bodies: str) -> pb.Command | None:
+        """Remove and return the oldest command if it is of one of these kinds, or return None."""
+        with self._condition:
+            if self._commands and self._commands[0].WhichOneof("body") in bodies:
+                return self._commands.popleft()
+            return None
+
+    def first(self) -> str | None:
+        """Return the kind of the oldest command without removing it, or None."""
+        with self._condition:
+            return self._commands[0].WhichOneof("body") if self._commands else None
+
+    def take_first(self, *bodies: str) -> pb.Command | None:
+        """Remove and return the oldest command of these kinds, wherever it is in the queue, or return None."""
+        with self._condition:
+            for command in self._commands:
+                if command.WhichOneof("body") in bodies:
+                    self._commands.remove(command)
+                    return command
+            return None
+
+    def mark(self) -> int:
+        """Return a mark for ``wait``. Take it before checking the awaited condition."""
+        with self._condition:
+            return self._signals
+
+    def wait(self, mark: int, timeout_ms: int) -> bool:
+        """Wait until something happened after ``mark``; False if nothing did within ``timeout_ms``."""
+        with self._condition:
+            self.wait_edges += 1
+            try:
+                return self._condition.wait_for(lambda: self._signals != mark, timeout_ms / 1000)
+            finally:
+                self.wait_edges += 1
+
+    def mark_turn(self) -> int:
+        """Return a mark for ``wait_turn``. Take it before checking the awaited condition."""
+        with self._turned:
+            return self._turns
+
+    def wait_turn(self, mark: int, timeout_ms: int) -> bool:
+        """Wait until there was a turn after ``mark``; False if there was none within ``timeout_ms``."""
+        with self._turned:
+            return self._turned.wait_for(lambda: self._turns != mark, timeout_ms / 1000)

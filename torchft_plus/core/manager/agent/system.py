@@ -1,0 +1,82 @@
+"""The ports of a rank: its clock, its threads, the network and process exit.
+
+The agent and the step loop reach the operating system only through a ``System`` and the running event loop. The
+simulator replaces both, so it can run this code unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from functools import partial
+from typing import Any, NoReturn
+
+from torch.distributed import PrefixStore, Store, TCPStore
+
+from lighthouse.client import Dialer
+from lighthouse.common import exit_status
+from lighthouse.common.addresses import parse_address
+from lighthouse.common.events import EventLog
+from lighthouse.common.queued_logging import say, vital_thread
+from torchft_plus.core.communicators.deadline import call_within
+from torchft_plus.core.manager import survivor
+from torchft_plus.core.manager.agent import handshake
+from torchft_plus.core.process import own_stacks
+from torchft_plus.core.state.donor.send import send_state
+from torchft_plus.core.state.joiner.fetch import fetch_state
+from torchft_plus.core.state.joiner.receive import receive_state
+
+
+class System:
+    """The real operating system."""
+
+    now_s = staticmethod(time.monotonic)
+    condition = threading.Condition
+    event = threading.Event
+    listen = handshake.FrameServer
+    connect = staticmethod(handshake.connect)
+    dialer = Dialer
+    fetch_state = staticmethod(fetch_state)
+    receive_state = staticmethod(receive_state)
+    send_state = staticmethod(send_state)
+    outlives_group = staticmethod(survivor.outlives_group)
+
+    def spawn(self, name: str, target: Callable[[], None]) -> threading.Thread:
+        """Start a thread, which the caller has to join."""
+        thread = threading.Thread(target=target, name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def run(self, main: Coroutine[Any, Any, None]) -> None:
+        """Run an event loop on the calling thread until ``main`` has ended."""
+        with vital_thread():
+            asyncio.run(main)
+
+    def open_store(self, address: str, prefix: str, timeout_ms: int, cancelled: threading.Event) -> Store:
+        """Connect to the store at "host:port", and return a view of its keys under ``prefix``.
+
+        Raises:
+            RuntimeError: If the store does not answer in time, or ``cancelled`` is set. torch by itself keeps
+                retrying a host that has exited.
+        """
+        timeout = timedelta(milliseconds=timeout_ms)
+        connect = partial(TCPStore, *parse_address(address), is_master=False, timeout=timeout)
+        return PrefixStore(prefix, call_within(timeout_ms, connect, "connecting", cancelled=cancelled))
+
+    def dump_stacks(self) -> None:
+        """Write the stack of every other thread to standard error. Does not block."""
+        say(own_stacks.all_threads_text())
+
+    def report_overdue(self, events: EventLog, step: int) -> None:
+        """Log where the training thread is, since the step after ``step`` is overdue. Does not block."""
+        self.spawn("overdue", partial(own_stacks.report_overdue, events, step))
+
+    def exit(self, message: str, status: int) -> NoReturn:
+        """End the process at once, whatever its threads are doing."""
+        exit_status.end_now(message, status)
+
+
+SYSTEM = System()

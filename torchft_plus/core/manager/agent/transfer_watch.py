@@ -1,0 +1,39 @@
+"""Samples whether a rank's data is moving, so that a slow transfer is not mistaken for a hung peer (rule M18)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torchft_plus.core.communicators.base import Communicator
+from torchft_plus.core.pb import peer_pb2 as pb
+
+
+class TransferWatch:
+    """Compares the progress counters of the communicator and the fetch with the last sample. Agent thread only.
+
+    Args:
+        step: Returns the rank's last committed step.
+        communicator: Returns the current communicator, or None.
+        fetched: Returns a counter that grows while state is being downloaded.
+    """
+
+    def __init__(
+        self,
+        step: Callable[[], int],
+        communicator: Callable[[], Communicator | None],
+        fetched: Callable[[], int],
+    ) -> None:
+        self._step, self._communicator, self._fetched = step, communicator, fetched
+        self._last = (0, 0, 0, 0)
+
+    def sample(self) -> pb.RankMoving | None:
+        """Return a report if data has moved since the last sample. Steps shorter than the interval cause none (P8)."""
+        communicator = self._communicator()
+        quorum_id, moved = (communicator.spec.quorum_id, communicator.progress()) if communicator else (0, 0)
+        step, fetched = self._step(), self._fetched()
+        last_step, last_quorum_id, last_moved, last_fetched = self._last
+        self._last = (step, quorum_id, moved, fetched)
+        reducing = quorum_id == last_quorum_id and moved != last_moved
+        if step != last_step or not (reducing or fetched != last_fetched):
+            return None
+        return pb.RankMoving(quorum_id=quorum_id if reducing else 0, fetching=fetched != last_fetched)

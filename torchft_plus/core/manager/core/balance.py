@@ -1,0 +1,263 @@
+"""Assigns the micro-batches of a constant batch by speed (rule M13). A pure function of one round's blocks.
+
+Members whose speed is indistinguishable from the median's are *typical*. They count as exactly equal, and get even
+assignment. Micro-batches start to move only if that shortens the step even at the unfavourable ends of the estimates' margins, so
+noise moves nothing. A micro-batch is first announced to its receiver, and moves once the receiver has opened its reader, if
+the move is still worthwhile then.
+
+All members must get the same result, so the arithmetic uses only operations that IEEE 754 rounds exactly. A change of
+these rules needs a new flag beside ``ControlBlock.balances``.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from torchft_plus.core.pb import peer_pb2 as pb
+
+_MARGIN = 0.4
+"""The relative error of an estimate from one step. It is three standard errors of a median if steps vary by 10 %."""
+_LEAST_GAIN = 0.03
+_NOISE_US = 5_000
+"""A smaller difference between two members' steps may be one time slice of a busy machine."""
+_EXCHANGE_FACTOR = 1.3
+"""An active member is exchanged for a spare only if it is slower by this factor."""
+
+
+class Move(NamedTuple):
+    """A micro-batch that changes hands because of the members' speeds. Members are identified by replica rank."""
+
+    shard: int
+    source: int
+    target: int
+
+
+class Deal(NamedTuple):
+    """The assignment for the next step."""
+
+    assignment: dict[int, list[int]]
+    moved: list[Move]
+    """Moves that ``assignment`` includes."""
+    announced: list[Move]
+    """Moves that wait for their readers."""
+
+
+@dataclass(slots=True)
+class _Member:
+    rank: int
+    work: pb.ShardWork
+    held: list[int]
+    measured_us: int
+    """0 if unknown."""
+    cost: float = 1.0
+    """The time of a micro-batch that the assignment assumes."""
+    spread: float = 1.0
+    """The true time is within this factor of ``cost``. Exactly 1 for a typical member."""
+
+    @property
+    def is_untried(self) -> bool:
+        return not self.held and (not self.measured_us or self.work.retry)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether it has just joined. It then gets its micro-batches whatever the speeds are."""
+        return not self.measured_us and (not self.held or self.work.proof.need != pb.Proof.NONE)
+
+
+def top_ups(
+    policy: pb.BatchPolicy, counted: Sequence[pb.ShardWork], missing: Collection[int]
+) -> dict[int, list[int]]:
+    """Distribute the ``missing`` micro-batches of a step among the ``counted`` members, in proportion to their speeds."""
+    members = _members(policy, counted)[0]
+    _fill(_active(policy, members), missing, policy.max_micro_batches or policy.shards)
+    return {
+        member.rank: more
+        for member in members
+        if (more := [shard for shard in member.held if shard in missing])
+    }
+
+
+def deal(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> Deal:
+    """Assign the micro-batches of the next step to the members of ``work``, which is in rank order."""
+    members, free = _members(policy, work)
+    active = _active(policy, members)
+    most = policy.max_micro_batches or policy.shards
+    if len(active) < len(members):
+        ranks = {member.rank for member in active}
+        for member in members:
+            if member.rank not in ranks:
+                free.update(member.held)
+                member.held = []
+    if free:
+        _fill(active, free, most)
+    moved: list[Move] = []
+    announced: list[Move] = []
+    if exchange := _exchange(members, active):
+        slow, spare = exchange
+        is_ready = set(slow.held).issubset(spare.work.opened)
+        (moved if is_ready else announced).extend(Move(shard, slow.rank, spare.rank) for shard in slow.held)
+        if is_ready:
+            slow.held, spare.held = [], slow.held
+    elif _is_uneven(active, most):
+        moved, announced = _level(active, most)
+    return Deal({member.rank: member.held for member in members}, moved, announced)
+
+
+def _members(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork]) -> tuple[list[_Member], set[int]]:
+    """Return the members with their assumed costs, and the micro-batches that none holds."""
+    members = [_Member(entry.replica_rank, entry, entry.shards[:], entry.cost_us) for entry in work]
+    free, most = set(range(policy.shards)), policy.max_micro_batches or policy.shards
+    # A micro-batch that was computed again for a member that abstained stays with the member whose gradient counted.
+    for member in sorted(members, key=lambda member: member.work.abstains):
+        if len(member.held) > most or not free.issuperset(member.held):
+            member.held = [shard for shard in member.held if shard in free][:most]
+        free.difference_update(member.held)
+    measured = [member for member in members if member.measured_us]
+    if not (working := [member for member in measured if member.held] or measured):
+        return members, free
+    median = sorted(working, key=lambda member: member.measured_us)[(len(working) - 1) // 2]
+    typical_us, assigned = median.measured_us, len(median.held)
+    least_us, common = _NOISE_US / max(1, assigned), _margin(median) + _LEAST_GAIN
+    for member in measured:
+        if (difference_us := abs(member.measured_us - typical_us)) <= least_us or member.is_untried:
+            continue
+        margin = _margin(member)
+        # Hysteresis: it takes a larger difference to lose an even share than to stay without one.
+        limit = margin + common if abs(len(member.held) - assigned) <= 1 else margin
+        if difference_us > limit * min(member.measured_us, typical_us):
+            member.cost, member.spread = member.measured_us / typical_us, 1 + margin
+    return members, free
+
+
+def _margin(member: _Member) -> float:
+    return _MARGIN / math.sqrt(member.work.samples or 1)
+
+
+def _active(policy: pb.BatchPolicy, members: list[_Member]) -> list[_Member]:
+    """Return the members that may compute: those that hold micro-batches, and then the fastest of the others."""
+    limit = min(policy.active_groups or policy.shards, policy.shards)
+    if len(members) <= limit:
+        return members
+    return sorted(members, key=lambda member: (not member.held, member.cost, member.rank))[:limit]
+
+
+def _fill(active: Sequence[_Member], shards: Collection[int], most: int) -> None:
+    """Give each of ``shards`` to the member that would finish it first, until each holds ``most``."""
+    takers = [
+        ((len(candidate.held) + 1) * candidate.cost, candidate.rank, candidate)
+        for candidate in active
+        if len(candidate.held) < most
+    ]
+    heapq.heapify(takers)
+    for shard in sorted(shards):
+        if not takers:
+            return
+        _, rank, member = heapq.heappop(takers)
+        member.held.append(shard)
+        if len(member.held) < most:
+            heapq.heappush(takers, ((len(member.held) + 1) * member.cost, rank, member))
+
+
+def _exchange(members: Sequence[_Member], active: Sequence[_Member]) -> tuple[_Member, _Member] | None:
+    """Return a slow active member and the spare that should replace it, or None.
+
+    A spare without a recent measurement is assumed to be as fast as the fastest member has been.
+    """
+    if len(active) == len(members) or not all(member.held for member in active):
+        return None
+    if not (measured := [member for member in active if member.measured_us]):
+        return None
+    best_us = min(member.work.best_us or member.measured_us for member in members if member.measured_us)
+
+    def at_most_us(spare: _Member) -> float:
+        return best_us if spare.is_untried else spare.measured_us * (1 + _margin(spare))
+
+    def at_least_us(member: _Member) -> float:
+        return member.measured_us / (1 + _margin(member))
+
+    spare = min((member for member in members if not member.held), key=at_most_us)
+    slow = max(measured, key=at_least_us)
+    gain_us = (at_least_us(slow) - at_most_us(spare)) * len(slow.held)
+    is_worthwhile = at_least_us(slow) > _EXCHANGE_FACTOR * at_most_us(spare) and gain_us > _NOISE_US
+    return (slow, spare) if is_worthwhile else None
+
+
+def _is_uneven(active: Sequence[_Member], most: int) -> bool:
+    """Return True if some member certainly finishes later than another would with one more micro-batch."""
+    latest = max([len(member.held) * member.cost / member.spread for member in active], default=0.0)
+    return any(
+        (len(member.held) + 1) * member.cost * member.spread < latest
+        for member in active
+        if len(member.held) < most
+    )
+
+
+def _level(active: Sequence[_Member], most: int) -> tuple[list[Move], list[Move]]:
+    """Move micro-batches from the members that finish last to those that finish first. Returns (moved, announced)."""
+    counts = _counts(active, most)
+    surplus = {
+        shard: member
+        for member in active
+        if counts[member.rank] < len(member.held)
+        for shard in reversed(member.held)
+    }
+    # The number of micro-batches that each member has to give up, or to receive if negative.
+    excess = {member.rank: len(member.held) - counts[member.rank] for member in active}
+    takers = [member for member in active if excess[member.rank] < 0]
+    moved: list[Move] = []
+    announced: list[Move] = []
+
+    def hand_over(shard: int, taker: _Member, moves: list[Move]) -> None:
+        giver = surplus.pop(shard, None)
+        if giver is not None and excess[giver.rank] > 0:
+            excess[giver.rank] -= 1
+            excess[taker.rank] += 1
+            moves.append(Move(shard, giver.rank, taker.rank))
+            if moves is not announced:
+                giver.held.remove(shard)
+                taker.held.append(shard)
+
+    for taker in takers:
+        moves: list[Move] = [] if taker.is_new else moved
+        for shard in taker.work.opened:
+            if excess[taker.rank]:
+                hand_over(shard, taker, moves)
+    for taker in takers:
+        moves = [] if taker.is_new else announced
+        while excess[taker.rank]:
+            hand_over(next(iter(surplus)), taker, moves)
+    return moved, announced
+
+
+def _counts(active: Sequence[_Member], most: int) -> dict[int, int]:
+    """Return the numbers of micro-batches with which the last member finishes soonest, changing as few as possible."""
+    counts = {member.rank: len(member.held) for member in active}
+    # A member that was too slow for any micro-batch is tried with one, because it may still be.
+    limits = {
+        candidate.rank: 1 if candidate.is_untried and candidate.measured_us else most for candidate in active
+    }
+    givers = [
+        (-len(candidate.held) * candidate.cost, candidate.rank, candidate.cost)
+        for candidate in active
+        if candidate.held
+    ]
+    takers = [
+        ((len(candidate.held) + 1) * candidate.cost, candidate.rank, candidate.cost)
+        for candidate in active
+        if len(candidate.held) < most
+    ]
+    heapq.heapify(givers)
+    heapq.heapify(takers)
+    while givers and takers and takers[0][0] < -givers[0][0]:
+        (_, giver, giver_cost), (_, taker, taker_cost) = heapq.heappop(givers), heapq.heappop(takers)
+        counts[giver] -= 1
+        counts[taker] += 1
+        if counts[giver]:
+            heapq.heappush(givers, (-counts[giver] * giver_cost, giver, giver_cost))
+        if counts[taker] < limits[taker]:
+            heapq.heappush(takers, ((counts[taker] + 1) * taker_cost, taker, taker_cost))
+    return counts

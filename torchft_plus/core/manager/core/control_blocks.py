@@ -1,0 +1,234 @@
+"""Combines the members' control blocks of one step. Pure, with the same result on every member."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from lighthouse.common.messages import Head
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.sentinel.slices import agreed_slices
+
+NOTE_PREFIX = "torchft_plus "
+"""The name prefix of the scalars that the Manager adds for its own checks."""
+OFFER = "offer "
+"""Follows ``NOTE_PREFIX`` in the names of scalars that count also from a member without weight."""
+LOSS_SUM = NOTE_PREFIX + "loss sum"
+LOSS_WEIGHT = NOTE_PREFIX + "loss weight"
+"""The quotient of these two scalars is the job's mean loss, whichever groups have computed the batches."""
+NOT_DATA = "#"
+"""A position whose name starts with this holds a loader's own bookkeeping, and counts no samples."""
+MAX_BASES = 2
+"""The most versions kept for joiners at once. Each costs memory once the donor has moved past it."""
+
+_Value = TypeVar("_Value")
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The outcome of a step, known to every member that has all blocks (rules M1, M3)."""
+
+    total_weight: float
+    contributors: int
+    skip: bool
+    replaced: bool
+    """A script has seen results that this attempt replaced, so every member skips the step (P1 overrides P3)."""
+    stale: bool
+    abstained: bool
+    """A member withdraws its contribution, so the results that scripts have seen in this round are invalid."""
+    change_wanted: bool
+    scalars: dict[str, float]
+    positions: dict[str, int]
+    digest_slices: int
+    """The number of slices of the state for the digests of the new head; 0 if no digests are computed."""
+    nonfinite: tuple[int, ...]
+    """Replica ranks whose batches are dropped, because their gradients were not finite."""
+    hopeless: bool
+    """No group has had finite gradients for the allowed number of steps, and no joiner is about to try."""
+    bases: tuple[Head, ...]
+    """Versions that joiners are still fetching."""
+    refetching: tuple[int, ...]
+    """Replica ranks of the joiners that restart their fetch at the new head."""
+    reader_states: tuple[pb.ReaderState, ...]
+    trial: bool
+    """A member takes its first step after an exact recovery, and is checked in the next one."""
+    speeds: tuple[pb.GroupSpeed, ...] = ()
+    spiked: bool = False
+    """A spike keeps a batch, or the whole step, from being applied (rule M23)."""
+
+    @property
+    def skip_reason(self) -> str:
+        """A message that explains why the step is skipped."""
+        if self.replaced:
+            return "an allreduce whose result the script had already read was redone, so the step's batches are dropped"
+        if self.spiked:
+            return 'a gradient spike, with on_spike = "skip"'
+        if self.contributors:
+            return "a group's gradients were not finite, and with exact_sums no step is applied in part"
+        return "no group's gradients were finite" if self.nonfinite else "no group contributed"
+
+
+def to_head(head: pb.PeerHead) -> Head:
+    """Head from its wire form."""
+    return Head(head.step, head.quorum_id, head.digest)
+
+
+def from_head(head: Head) -> pb.PeerHead:
+    """Wire form of a head."""
+    return pb.PeerHead(step=head.step, quorum_id=head.quorum_id, digest=head.digest)
+
+
+def to_dict(entries: Mapping[str, _Value]) -> dict[str, _Value]:
+    """Copy a protobuf map. ``dict(entries)`` is slower, because it iterates over the keys in Python."""
+    return {name: entries[name] for name in entries}
+
+
+def same_head(a: Head | pb.PeerHead, b: Head) -> bool:
+    """Compare two heads. The digest counts only at step 0, where nothing else distinguishes states (F13)."""
+    return (a.step, a.quorum_id) == (b.step, b.quorum_id) and (a.step > 0 or a.digest == b.digest)
+
+
+def ranks_of(blocks: Sequence[pb.ControlBlock], place: int) -> Sequence[int]:
+    """Return the replica ranks that ``blocks[place]`` represents: a cohort's (see ``tally``), or ``place``."""
+    return blocks[place].ranks or (place,)
+
+
+def for_verdict(blocks: Sequence[pb.ControlBlock]) -> Sequence[pb.ControlBlock]:
+    """Expand the blocks of cohorts for the sentinel.
+
+    An inspection counts votes, so it needs one block per rank. Otherwise two copies of a cohort's block suffice.
+    """
+    if not blocks[0].ranks:
+        return blocks
+    if not any(block.inspects for block in blocks):
+        return [block for block in blocks for _ in block.ranks[:2]]
+    by_rank = {rank: block for block in blocks for rank in block.ranks}
+    return [by_rank[rank] for rank in range(len(by_rank))]
+
+
+def has_staying_holder(blocks: Sequence[pb.ControlBlock], successors: Collection[int] = ()) -> bool:
+    """Return True if a proven member that is not about to leave has computed its part of the step (rule M21)."""
+    return any(
+        (block.weight > 0 or any(entry.replica_rank not in successors for entry in block.work))
+        and not (block.leaves or block.unproven)
+        for block in blocks
+    )
+
+
+def summarise(blocks: Sequence[pb.ControlBlock]) -> Summary:
+    """Combine the blocks of members or cohorts. Sums follow block order, so all members get identical bits.
+
+    A step without weight is a *skip*: the head and data positions advance, but nothing is applied. A step is also
+    skipped if a script has seen results that this attempt replaces. That includes a joiner's script, because the
+    joiner records the values that its script copied.
+    """
+    contributing: list[pb.ControlBlock] = []
+    scalars: dict[str, float] = {}
+    positions: dict[str, int] = {}
+    failed: list[int] = []
+    total_weight, contributors = 0.0, 0  # Python's sum() rounds differently since 3.12.
+    replaced = stale = abstained = change_wanted = trial = has_joiners = spiked = False
+    # This is one loop because it runs in every step with cold caches, where each call is expensive.
+    for at, block in enumerate(blocks):
+        replaced |= block.replaced
+        stale |= block.stale
+        abstained |= block.abstains
+        change_wanted |= block.change_wanted
+        trial |= block.returned
+        spiked |= block.spiked
+        has_joiners |= block.fetch_failed or block.HasField("fetching")
+        weight, finite = block.weight, block.finite
+        if weight > 0:
+            contributing.append(block)
+            total_weight += weight
+            contributors += len(block.ranks) or 1
+            if own := block.scalars:
+                for name in sorted(own):
+                    scalars[name] = scalars.get(name, 0.0) + own[name]
+        else:
+            own = block.scalars
+            for name in sorted(note for note in own if note.startswith(NOTE_PREFIX + OFFER)):
+                scalars[name] = scalars.get(name, 0.0) + own[name]
+        if not finite:
+            failed += ranks_of(blocks, at)
+        # Skip a batch whose gradients were not finite, or a spike: reading it again would give the same result.
+        if (weight > 0 or not finite or block.spiked) and (ends := block.positions):
+            positions |= to_dict(ends)
+    nonfinite = tuple(sorted(failed))
+    bases, refetching = plan_fetches(blocks) if has_joiners else ((), ())
+    return Summary(
+        total_weight=total_weight,
+        contributors=contributors,
+        skip=not contributing or replaced,
+        replaced=replaced,
+        stale=stale,
+        abstained=abstained,
+        change_wanted=change_wanted,
+        scalars=scalars,
+        positions=positions,
+        digest_slices=agreed_slices([block.digest_slices for block in blocks]),
+        nonfinite=nonfinite,
+        hopeless=not (contributing or bases or refetching)
+        and bool(nonfinite)
+        and all(block.nonfinite_too_often for block in blocks if not block.finite),
+        bases=bases,
+        refetching=refetching,
+        reader_states=tuple([state for block in contributing for state in block.reader_states[:]]),
+        trial=trial,
+        speeds=tuple([speed for block in blocks for speed in block.speeds[:]]),
+        spiked=spiked,
+    )
+
+
+def plan_fetches(blocks: Sequence[pb.ControlBlock]) -> tuple[tuple[Head, ...], tuple[int, ...]]:
+    """Return the versions that donors keep, and the joiners that restart at the next head (rule M6).
+
+    Joiners whose fetch failed restart. If that would need more than ``MAX_BASES`` versions, all joiners restart
+    except those of the oldest base. These can always finish, so no joiner starves.
+    """
+    failed = [at for at, block in enumerate(blocks) if block.fetch_failed]
+    fetching = {
+        r: to_head(b.fetching) for r, b in enumerate(blocks) if b.HasField("fetching") and not b.fetch_failed
+    }
+    bases = sorted(dict.fromkeys(fetching.values()), key=lambda head: head.order)
+    if len(bases) + bool(failed) > MAX_BASES:
+        del bases[1:]
+    restarting = failed + [at for at, base in fetching.items() if base not in bases]
+    return tuple(bases), tuple(sorted(rank for at in restarting for rank in ranks_of(blocks, at)))
+
+
+def wrong_head(blocks: Sequence[pb.ControlBlock], head: Head) -> int | None:
+    """Replica rank of the first contributor whose gradient was computed at another head than ``head``, or None."""
+    for at, block in enumerate(blocks):
+        if block.weight > 0 and not same_head(block.head, head):
+            return min(ranks_of(blocks, at))
+    return None
+
+
+def mean_weight(weights: Sequence[float]) -> float:
+    """The weight of a group: the mean of its ranks' weights, exact if they are equal."""
+    return weights[0] if len(set(weights)) == 1 else math.fsum(weights) / len(weights)
+
+
+def script_scalars(sums: Mapping[str, float]) -> dict[str, float]:
+    """The scalars of a step without those that the Manager has added."""
+    return {name: value for name, value in sums.items() if not name.startswith(NOTE_PREFIX)}
+
+
+def loss_field(sums: Mapping[str, float]) -> dict[str, float | None]:
+    """The ``loss`` of a ``commit`` event: absent if the job reports no loss, and None if this step has none."""
+    if LOSS_WEIGHT not in sums:
+        return {}
+    weight = sums[LOSS_WEIGHT]
+    return {"loss": sums.get(LOSS_SUM, 0.0) / weight if weight > 0 else None}
+
+
+def merge_scalars(parts: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Sum the scalars of a group's ranks, in rank order."""
+    total: dict[str, float] = {}
+    for part in parts:
+        for name in sorted(part):
+            total[name] = total.get(name, 0.0) + part[name]
+    return total

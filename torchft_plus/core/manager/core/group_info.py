@@ -1,0 +1,64 @@
+"""The settings of a step core."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from lighthouse.common.deadlines.launcher import STOP_GRACE
+from lighthouse.common.messages import Process
+from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
+from torchft_plus.core.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
+from torchft_plus.core.manager.core.step_limit import FLOOR_MS
+from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
+from torchft_plus.core.pb import peer_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class GroupInfo:
+    """The settings that are fixed for one incarnation of a group."""
+
+    process: Process
+    job_id: str
+    address: str
+    """Peer service of the leader, host:port."""
+    group_world_size: int
+    min_replica_size: int = 1
+    windowed: bool = False
+    """A step is a window of many inner steps. While nothing is posted, changes need not wait for a step boundary."""
+    busy_timeout_ms: int = DEFAULT_BUSY_TIMEOUT_MS
+    """How long the group may go without a step while other groups wait for it."""
+    has_watchdog: bool = False
+    """Our launcher has started the group, so its watchdog decides when a hang ends it (rule M9)."""
+    build_timeout_ms: int | None = None
+    """The first limit for building a quorum's communicators. None: ``Timeouts.configure_ms``."""
+    max_nonfinite_steps: int = DEFAULT_NONFINITE_STEPS
+    """The limit on consecutive steps with infinite or NaN gradients."""
+    on_spike: str = "report"
+    spike_factor: float = DEFAULT_SPIKE_FACTOR
+    """See ``Options`` for these two."""
+    exact_sums: bool = False
+    """A step that lacks a micro-batch is skipped, since the missing ones depend on the assignment (rule M13)."""
+    early_eviction: str = "auto"
+    """See ``Options``."""
+    limit_floor_ms: int = FLOOR_MS
+    """The least value of the learned limit (rule M20)."""
+    has_state: bool = True
+    """False if the group has not loaded or initialised a valid state, because it will fetch one from peers."""
+    version: int = 0
+    """The version of the program, or 0 if the run cannot be updated."""
+    canary: bool = False
+    """With a constant batch, the group must pass an audit before its gradients count (rule M14)."""
+    predecessor: str = ""
+    """The running incarnation of this group that this one will replace (rule M26), or empty."""
+    tree: TreeShape = DEFAULT_SHAPE
+    batch: pb.BatchPolicy = field(default_factory=pb.BatchPolicy)
+    state_addresses: tuple[str, ...] = ()
+    """As in ``PeerHello``. Unless ``state_interfaces`` says otherwise, the last IP address is that of the rank's host."""
+    stop_grace_ms: int = round(1000 * STOP_GRACE.default_s)
+    """How long the group can count on after it was asked to leave."""
+
+    def siblings_of(self, rank: int) -> list[str]:
+        """Return the state servers of the ranks on the host of ``rank``, beginning with its own."""
+        rotated = self.state_addresses[rank:] + self.state_addresses[:rank]
+        servers = [addresses.rpartition(",")[2] for addresses in rotated]
+        return [server for server in servers if server.rpartition(":")[0] == servers[0].rpartition(":")[0]]

@@ -1,0 +1,87 @@
+"""Keeps a micro-batch with its holder until the next one has opened its reader (rules M13, M29). Pure.
+
+Opening data may take minutes. A returning group therefore learns its micro-batches, and that of its proof, while the others still
+compute them. Only a micro-batch without a holder is assigned at once, because no step is whole without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from torchft_plus.core.manager.core.balance import Move
+from torchft_plus.core.manager.core.proof import kept_out
+from torchft_plus.core.manager.core.shards import Coverage
+from torchft_plus.core.pb import peer_pb2 as pb
+
+
+def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage: Coverage) -> Coverage:
+    """Return ``coverage`` with the moves and the proof whose readers are not open postponed, and announced instead.
+
+    Args:
+        policy: The run's batch policy.
+        work: The work of all in-sync members, in rank order.
+        coverage: The conclusions from that work.
+    """
+    if not (coverage.is_final and all(entry.opens_ahead for entry in work)):
+        return coverage
+    unproven = kept_out(coverage.proofs)
+    holders = {
+        shard: entry.replica_rank
+        for entry in work
+        if not entry.abstains and entry.replica_rank in coverage.next_step
+        for shard in entry.shards
+    }
+    opened = {entry.replica_rank: _open_shards(entry) for entry in work}
+    coverage = _with_ready_provers(coverage, holders, opened)
+    order = coverage.next_proof
+    assignment = {rank: list(shards) for rank, shards in coverage.next_step.items()}
+    working = set(holders.values())
+    announced = list(coverage.announced)
+    for rank, shards in coverage.next_step.items():
+        may_count = rank not in unproven or (order is not None and rank in order.repeats)
+        # An idle member takes all at once, because computing may have to wait for the thread that opens the rest.
+        may_count &= rank in working or opened[rank].issuperset(shards)
+        for shard in shards:
+            holder = holders.get(shard, rank)
+            is_compared = order is not None and shard == order.shard
+            if holder == rank or is_compared or (may_count and shard in opened[rank]):
+                continue
+            if len(assignment[holder]) < (policy.max_micro_batches or policy.shards):
+                assignment[rank].remove(shard)
+                assignment[holder].append(shard)
+                announced.append(Move(shard, holder, rank))
+    for entry in work:
+        if set(assignment.get(entry.replica_rank, ())) == set(entry.shards) and entry.shards:
+            # The next assignment depends on the order, and should name the same micro-batches again.
+            assignment[entry.replica_rank] = entry.shards[:]
+    moved = [move for move in coverage.moved if move.shard in assignment[move.target]]
+    return replace(coverage, next_step=assignment, moved=moved, announced=announced)
+
+
+def _open_shards(entry: pb.ShardWork) -> set[int]:
+    compared = [entry.proof.shard] if entry.proof.results else []
+    return {*entry.shards, *entry.opened, *compared}
+
+
+def _with_ready_provers(
+    coverage: Coverage, holders: Mapping[int, int], opened: Mapping[int, set[int]]
+) -> Coverage:
+    """Take the members that are still opening readers out of the next proof, unless their work is needed now."""
+    order = coverage.next_proof
+    if order is None or order.shard not in holders:
+        return coverage
+    waiting = [
+        rank
+        for rank in order.repeats
+        if not opened[rank].issuperset([order.shard, *coverage.next_step.get(rank, ())])
+        and all(shard in holders for shard in coverage.next_step.get(rank, ()))
+    ]
+    if waiting and order.has_second_witness:
+        waiting = list(order.repeats)  # Their results can only be compared within one step.
+    repeats = {rank: count for rank, count in order.repeats.items() if rank not in waiting}
+    return replace(
+        coverage,
+        next_proof=order._replace(repeats=repeats) if repeats else None,
+        announced=[*coverage.announced, *(Move(order.shard, order.witness, rank) for rank in waiting)],
+    )

@@ -1,0 +1,344 @@
+"""A group's quorum membership: adopting a quorum, fencing it, and ending (rules M4, M5, M32). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+
+from lighthouse.common.messages import Fault, Head, Position, Process, Quorum, QuorumRequest
+from torchft_plus.core.manager.core import carriers
+from torchft_plus.core.manager.core.attendance import Attendance, Intent
+from torchft_plus.core.manager.core.control_blocks import from_head
+from torchft_plus.core.manager.core.effects import Outbox, SendPeers, SendUp, TellEach, fatal
+from torchft_plus.core.manager.core.group_info import GroupInfo
+from torchft_plus.core.manager.core.replica import Replica, Sync, Way
+from torchft_plus.core.manager.core.shards import assign
+from torchft_plus.core.manager.core.succession import Succession
+from torchft_plus.core.manager.core.topology import Topology
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.sentinel.watch import Watch
+
+
+class Standing(Enum):
+    """A group's status in its last quorum."""
+
+    FENCED = auto()
+    """The group has no quorum under which it may act."""
+    TOO_FEW = auto()
+    """The quorum is smaller than ``min_replica_size``, or than a batch that waits for all groups, so the group takes no steps."""
+    CONFIGURING = auto()
+    """The mesh or a rank's communicator is still being built."""
+    READY = auto()
+    ENDED = auto()
+
+
+_IN_FORCE = (Standing.READY, Standing.CONFIGURING, Standing.TOO_FEW)
+_NO_QUORUM = Quorum(0, (), Head())
+
+
+def _agreed_preparation(hellos: Mapping[int, pb.PeerHello]) -> int:
+    """Return the id of the communicators that all members have built ahead, or 0 (rule M24)."""
+    ids = {hello.prepared_id for hello in hellos.values()}
+    return ids.pop() if len(ids) == 1 else 0
+
+
+class Membership:
+    """The last adopted quorum, and the promise not to act under older ones."""
+
+    def __init__(
+        self, group: GroupInfo, replica: Replica, attendance: Attendance, watch: Watch, out: Outbox
+    ) -> None:
+        self.group = group
+        self.standing = Standing.FENCED
+        self.fenced_id = 0
+        self.requested = False
+        """A quorum request is outstanding."""
+        self.end_reason: str | None = None
+        self.rank_offers: dict[int, pb.CarrierOffer] = {}
+        """By group rank. A rank that takes part only in downloads has none."""
+        self._replica = replica
+        self._attendance = attendance
+        self._watch = watch
+        self._out = out
+        self._set_quorum(_NO_QUORUM, -1)
+
+    def _set_quorum(self, quorum: Quorum, rank: int) -> None:
+        self.quorum = quorum
+        self.rank = rank
+        self.topology = Topology(len(quorum.members), rank, self.group.tree)
+        self.names = [member.name for member in quorum.members]
+        self.succession = Succession(quorum, rank)
+        self.hellos: Mapping[int, pb.PeerHello] = {}
+        self.receivers: Sequence[int] = ()
+        """The replica ranks that get the state over this quorum's communicator."""
+        self.missed_steps = [0] * len(quorum.members)
+        """By replica rank, how many steps each member had missed when it sent its hello."""
+        self.check_revision = 0
+        """The newest rules for comparing gradients that all members know."""
+        self.unconfigured = set(range(self.group.group_world_size))
+        """Group ranks that have not built their communicator yet."""
+        self.configuring_since_ms: int | None = None
+        """When the mesh began to connect; None before that, and once all ranks have their communicators."""
+        self.gone: set[int] = set()
+        """Replica ranks that have fenced or died: the quorum ends with the current step at the latest."""
+
+    def in_force(self) -> bool:
+        """True if there is a quorum under which this member may act."""
+        return self.standing in _IN_FORCE
+
+    def acts_under(self, quorum_id: int) -> bool:
+        """True if that quorum is the one in force."""
+        return self.standing in _IN_FORCE and self.quorum.id == quorum_id
+
+    def position(self) -> Position:
+        """Return the position to report in a hello or quorum request."""
+        replica, progress = self._replica, self._attendance.progress(self.in_force())
+        return Position(
+            self.fenced_id, replica.head, replica.voted, replica.in_sync, replica.disk_head, progress
+        )
+
+    def adopt(self, quorum: Quorum, rank: int) -> None:
+        """Act under ``quorum`` from now on, as replica ``rank``."""
+        self._set_quorum(quorum, rank)
+        batch = self.group.batch
+        enough = quorum.groups >= max(self.group.min_replica_size, batch.shards if batch.wait else 0)
+        self.standing = Standing.CONFIGURING if enough else Standing.TOO_FEW
+        self.requested = False
+        self._watch.new_quorum()
+        if self.group.predecessor and not self.succession.is_successor:
+            self._out.tell(pb.Command(take_over=pb.TakeOverCommand()))
+        self._out.note(f"adopted quorum {quorum.id} of {len(quorum.members)} as rank {rank}: {quorum.reason}")
+        self._out.emit(
+            "quorum",
+            quorum_id=quorum.id,
+            replica_rank=rank,
+            members=self.names,
+            base_step=quorum.base.step,
+            in_sync=self._replica.in_sync,
+            reason=quorum.reason,
+            reload=quorum.reload,
+        )
+
+    def configure(
+        self, hellos: Mapping[int, pb.PeerHello], layout_digest: str, scale_exponent: int, build_ms: int
+    ) -> None:
+        """Check that all members have the same model, and then ask the ranks to build their communicators.
+
+        Called once the mesh is connected.
+        """
+        for rank, hello in sorted(hellos.items()):
+            if hello.layout_digest != layout_digest:
+                self._refuse_layout(rank, hello)
+                return
+        self.hellos, quorum = hellos, self.quorum
+        self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
+        self.check_revision = min((hello.check_revision for hello in hellos.values()), default=0)
+        # No step can be committed without the joiner's micro-batch, so there would be nothing to record.
+        self._replica.exact_recovery |= self.group.batch.wait
+        self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
+        holders = self._holders()
+        is_exact = any(hello.exact_recovery for hello in hellos.values())
+        self.receivers = [
+            rank
+            for rank, hello in sorted(hellos.items())
+            if hello.carrier.receives and self._choose(hello.carrier, is_exact).uses_communicator
+        ]
+        computing = range(len(quorum.members)) if self.starts_together(quorum.base) else holders
+        working = [rank for rank in computing if rank not in self.succession.successors]
+        configure = pb.ConfigureCommand(
+            quorum_id=quorum.id,
+            replica_rank=self.rank,
+            replica_world_size=len(quorum.members),
+            store_address=hellos[0].store_address,
+            members=self.names,
+            contributors=len(holders),
+            base=from_head(quorum.base),
+            scale_exponent=scale_exponent,
+            shards=assign(self.group.batch, dict.fromkeys(working, ())).get(self.rank),
+            successor=self.succession.is_successor,
+            prepared_id=_agreed_preparation(hellos),
+            build_ms=build_ms,
+            histories_differ=len(set(self.missed_steps)) > 1,
+            receivers=self.receivers if self.rank in self._senders() else (),
+            receives=self.rank in self.receivers,
+            could_receive=self._could_receive(),
+        )
+        self._out.tell(pb.Command(configure=configure))
+        if self._replica.base is not None:
+            self.name_donors(self._replica.base, self._choose(hellos[self.rank].carrier, is_exact))
+
+    def starts_together(self, head: Head) -> bool:
+        """Return whether the step after ``head`` waits for the joiners, which compute their own micro-batches in it.
+
+        Groups with different seeds take the state of the first, as DDP's ranks do. Nothing has failed, so no group
+        should stand in for another (rule M13).
+        """
+        return head.step == 0 and self.group.batch.shards > 0
+
+    def _refuse_layout(self, rank: int, hello: pb.PeerHello) -> None:
+        """Handle a layout mismatch. A joiner ends rather than a holder; between equals, the higher rank ends."""
+        reason = (
+            f"the model, optimizer flags or buckets of {hello.replica_id} ({hello.layout_digest}) differ from this group's: "
+            "start every replica group from the same configuration"
+        )
+        if (
+            min(rank, self.rank, key=lambda index: (not self.quorum.members[index].contributor, index))
+            == self.rank
+        ):
+            self.fail(reason, rank)
+        else:
+            self.end_fatally(reason)
+
+    def rank_configured(self, rank: int, report: pb.RankConfigured) -> None:
+        """Handle a rank's report that its communicator is built, could not be built, or has since failed."""
+        if report.failure:
+            what = "could not build" if rank in self.unconfigured else "has lost"
+            self.fail(f"rank {rank} {what} its communicator: {report.failure}", report.peer_rank)
+            return
+        self.unconfigured.discard(rank)
+        if not self.unconfigured:
+            self.standing, self.configuring_since_ms = Standing.READY, None
+
+    # --- the way of a joiner's state (rule M32) ---
+
+    @property
+    def can_carry(self) -> bool:
+        """True if all ranks of this group can send and receive the state over the communicator."""
+        return len(self.rank_offers) == self.group.group_world_size
+
+    def carrier_offer(self) -> pb.CarrierOffer | None:
+        """Return the offer for the hello of the adopted quorum."""
+        # A verdict may have arrived after the group had asked for this quorum as a holder.
+        is_wrongly_a_holder = self.rank in self._holders() and not self._replica.in_sync
+        if not self.can_carry or is_wrongly_a_holder:
+            return None
+        return self._offer(is_new_fetch=self._replica.way is Way.OPEN)
+
+    def wants_new_communicator(self) -> bool:
+        """Return True if this joiner has to start over, and would get the state over the next quorum's communicator."""
+        if self._replica.sync is not Sync.NEEDS_BASE or not self.can_carry:
+            return False
+        return self._choose(self._offer(is_new_fetch=True), self._replica.exact_recovery).uses_communicator
+
+    def _offer(self, is_new_fetch: bool) -> pb.CarrierOffer:
+        offer = carriers.group_offer(self.rank_offers.values())
+        if self._replica.was_rejected and not (offer.obstacle or self.group.windowed):
+            offer.obstacle = "this group's last replay has failed its check"
+        offer.receives = is_new_fetch and self._may_try_communicator()
+        return offer
+
+    def _may_try_communicator(self) -> bool:
+        """A failed transfer is repeated only if the members have changed. Otherwise no death explains the failure."""
+        return self._replica.tried_with != self._processes()
+
+    def _could_receive(self) -> bool:
+        donors_can = all(self.hellos[rank].HasField("carrier") for rank in self._senders())
+        return self.can_carry and donors_can and self._may_try_communicator()
+
+    def _choose(self, joiner: pb.CarrierOffer, is_exact: bool) -> carriers.Choice:
+        common_obstacle = ""
+        if self.group.batch.wait:
+            common_obstacle = 'batch is "wait"'
+        elif self.starts_together(self.quorum.base) and not self._replica.head.step:
+            common_obstacle = "all groups take the first step together"
+        elif is_exact and not self.group.windowed:
+            common_obstacle = "a replay has failed in this run"
+        return carriers.choose(joiner, [self.hellos[rank] for rank in self._donors()], common_obstacle)
+
+    def _processes(self) -> frozenset[Process]:
+        return frozenset(member.process for member in self.quorum.members)
+
+    def _holders(self) -> list[int]:
+        return [rank for rank, member in enumerate(self.quorum.members) if member.contributor]
+
+    def _donors(self) -> Sequence[int]:
+        return carriers.donors_among(self._holders(), self.hellos)
+
+    def _senders(self) -> Sequence[int]:
+        return self._donors()[: carriers.MAX_SENDERS]
+
+    def name_donors(self, base: Head, choice: carriers.Choice) -> None:
+        """Send each rank the addresses at which the donors' matching ranks serve the state of ``base``, and its way."""
+        senders = self._senders() if choice.uses_communicator else ()
+        if senders:
+            self._replica.tried_with = self._processes()
+        self._replica.way = Way.COMMUNICATOR if senders else Way.SETTLED
+        donors = [self.hellos[rank].state_addresses for rank in senders or self._donors()]
+        each = (
+            pb.DonorsCommand(
+                head=from_head(base),
+                addresses=[addresses[rank] for addresses in donors if rank < len(addresses)],
+                siblings=self.group.siblings_of(rank),
+                senders=senders,
+                quorum_id=self.quorum.id,
+                why=choice.why if self.can_carry else "",
+            )
+            for rank in range(self.group.group_world_size)
+        )
+        self._out.add(TellEach(tuple(pb.Command(donors=rank_donors) for rank_donors in each)))
+
+    # --- requests, fences and the end ---
+
+    def send(self, frame: pb.PeerFrame) -> None:
+        """Send a frame to all other leaders of the quorum."""
+        self._out.add(SendPeers(self.quorum.id, frame))
+
+    def request(self) -> None:
+        """Ask for a quorum. A request states the position, so it may be repeated."""
+        self.requested = True
+        self._out.add(SendUp(QuorumRequest(self.position(), self._attendance.leaving)))
+
+    def update_request(self) -> None:
+        """Resend an outstanding quorum request, after the position has changed."""
+        if self.requested:
+            self.request()
+
+    def fail(self, reason: str, peer_rank: int | None = None) -> None:
+        """Report a failure of the quorum, and fence. The fault blames ``peer_rank`` if that is a member's rank."""
+        peer = self.names[peer_rank] if peer_rank is not None and 0 <= peer_rank < len(self.names) else None
+        self._out.emit("fault", quorum_id=self.quorum.id, peer=peer, reason=reason)
+        self._out.add(SendUp(Fault(self.quorum.id, peer, reason)))
+        self.fence(reason)
+
+    def fence(self, reason: str, quorum_id: int | None = None) -> None:
+        """Promise never to act at or below ``quorum_id`` (by default the adopted one), and ask at once (rule M4)."""
+        self.fenced_id = quorum_id or self.quorum.id
+        self._out.note(f"fenced at {self.fenced_id}: {reason}")
+        if self.quorum.id <= self.fenced_id:
+            self.stop_acting(reason)
+        self.request()
+
+    def stop_acting(self, reason: str) -> None:
+        """If a quorum is in force, send a fence to its other leaders and abort its communicators."""
+        if self.in_force():
+            self.standing = Standing.FENCED
+            fenced = self._watch.fenced(self.quorum.id)
+            fenced.exact_recovery = self._replica.exact_recovery
+            self.send(pb.PeerFrame(fenced=fenced))
+            self._out.tell(pb.Command(abort=pb.AbortCommand(quorum_id=self.quorum.id, reason=reason)))
+
+    def end(self, reason: str) -> None:
+        """End this process's membership permanently. The caller must notify the ranks."""
+        self._out.note(f"ended: {reason}")
+        self.stop_acting(reason)
+        self.standing, self.end_reason = Standing.ENDED, reason
+
+    def leave(self, reason: str) -> None:
+        """Leave the run gracefully."""
+        self.end(reason)
+        self._out.emit("left", reason=reason)
+        self._out.tell(self.left_command())
+
+    def left_command(self, succeeded: bool = False) -> pb.Command:
+        """Return the command that tells the ranks that the group has left, and whether its successor has taken over."""
+        attendance = self._attendance
+        asked = attendance.intent is not Intent.FINISHED
+        was_left_out = self.fenced_id > self.quorum.id
+        relieved = succeeded or attendance.relieved or attendance.others_stay or was_left_out
+        return pb.Command(left=pb.LeftCommand(asked=asked, succeeded=succeeded, relieved=relieved))
+
+    def end_fatally(self, reason: str, status: int = 0) -> None:
+        """End the group with the exit ``status`` or, if that is 0, with an exception in every rank."""
+        self.end(reason)
+        self._out.emit("fatal", reason=reason, status=status)
+        self._out.tell(fatal(reason, status))

@@ -1,0 +1,424 @@
+"""The rank core: the training thread's half of a step, without tensors, I/O, clock or threads.
+
+A rank makes no decision on which the ranks of its group could disagree (rule M7). It follows the leader's commands,
+and tracks what it has posted, with which weight, and what it still has to report. ``StepLoop`` is its shell.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from lighthouse.common.messages import Head
+from torchft_plus.core.manager.core.control_blocks import to_head
+from torchft_plus.core.pb import peer_pb2 as pb
+
+DECISION_LOG_LINES = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Begin:
+    """Give the reductions their weight; ``at_once`` lets them post while the step is being computed."""
+
+    weight: float
+    at_once: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Reweigh:
+    """Change the reductions' weight for the new quorum, and keep their inputs."""
+
+    weight: float
+
+
+@dataclass(frozen=True, slots=True)
+class Post:
+    """Post everything not yet posted in this attempt, and then call ``posted``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Serve:
+    """Serve the head's state to joiners, although the training thread is inside a step."""
+
+
+RankEffect = pb.RankFrame | pb.Command | Begin | Reweigh | Post | Serve
+"""A frame is sent to the leader. A command is carried out on the tensors."""
+
+
+class RankPhase(Enum):
+    """The training thread's phase within a step."""
+
+    BETWEEN_STEPS = auto()
+    COMPUTING = auto()
+    """The script is running. A helper thread may repeat its reductions, but takes no command that ends the step."""
+    VOTING = auto()
+
+
+@dataclass(slots=True)
+class _Step:
+    """The state of one step across all its attempts. An attempt is identified by quorum id and round."""
+
+    weight: float = 0.0
+    withheld: float = 0.0
+    """The weight that a successor gets if its predecessor leaves before the commit (rule M26)."""
+    top_up: tuple[int, ...] = ()
+    """Micro-batches assigned to this group in addition to those of its plan."""
+    opened: Sequence[int] = ()
+    fingerprint: pb.Fingerprint | None = None
+    proof: pb.RankPosted | None = None
+    """The fields of the report that hold this rank's results for the step's comparison."""
+    abstention: str | None = None
+    finite: bool = True
+    begun_on: int = 0
+    """The id of the quorum on whose communicator something may have been posted; 0 if there is none."""
+    posted: tuple[int, int] | None = None
+    report: pb.RankPosted | None = None
+    """The last report sent to the leader."""
+    reported_broken: tuple[int, int] | None = None
+    reposts: int | None = None
+    reported_wait: pb.RankWaiting | None = None
+    look_ms: int | None = None
+    """While the script or a joiner is waiting, the time of the next check."""
+
+
+class RankCore:
+    """The state machine of one rank; see the module docstring.
+
+    Args:
+        patience_ms: A wait within a step is reported after this many milliseconds.
+    """
+
+    def __init__(self, patience_ms: int) -> None:
+        self.head = Head()
+        self.phase = RankPhase.BETWEEN_STEPS
+        self.quorum: pb.ConfigureCommand | None = None
+        """The last quorum that this rank has received from its leader."""
+        self.quorum_id = 0
+        self.catching_up = False
+        self.unverified = False
+        """The running step was computed on a replayed state, which may not have passed its check yet (rule M15)."""
+        self.check_may_come = False
+        """A joiner has recorded the step of the head, so this rank may be asked for digests of the head's state."""
+        self.check_comes = False
+        """This rank will certainly be asked for those digests (rule M17)."""
+        self.join_epoch = 0
+        self.digest_slices = 0
+        """The number of slices of the state for the head's digest; 0 if no digest is computed."""
+        self.leaving = False
+        """The group has fenced its quorum in order to leave, and does not yet know whether it may."""
+        self.ended = False
+        """The leader's final command has been received, so there is nothing left to wait for."""
+        self.batch = pb.BatchPolicy()
+        self.shards: tuple[int, ...] = ()
+        """With a constant batch, this group's micro-batches for the step after the head (rule M13)."""
+        self.coming: tuple[int, ...] = ()
+        """Micro-batches that this group gets once all its ranks have opened their readers."""
+        self.proof: pb.ProofOrder | None = None
+        """This group's part in the comparison of the step after the head, if it has one (rule M29)."""
+        self._pinned: int | None = None
+        self._audits_canary = False
+        self._patience_ms = patience_ms
+        self._round = 0
+        self._step = _Step()
+        self._visits = 0
+        self._reported_fetch: tuple[bool, bool] | None = None
+        self._was_busy = False
+        self._decision_log: deque[tuple[str, int]] = deque(maxlen=DECISION_LOG_LINES)
+
+    @property
+    def abstention(self) -> str | None:
+        """Why this group contributes nothing to the running step, or None."""
+        return self._step.abstention
+
+    @property
+    def weight(self) -> float:
+        """This rank's weight in the running step."""
+        return self._step.weight
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether the batch is constant, and this group has no part of it in the running step."""
+        return self.batch.shards > 0 and not (self.shards or self._step.top_up)
+
+    @property
+    def audit_is_due(self) -> bool:
+        """Whether this group takes part in an audit in the step after the head (rule M14)."""
+        return (self._audits_canary or self._has_regular_audit()) and not self.catching_up
+
+    def _has_regular_audit(self) -> bool:
+        return self.batch.audit_every > 0 and (self.head.step + 1) % self.batch.audit_every == 0
+
+    @property
+    def is_successor(self) -> bool:
+        """Whether this group's predecessor is in its quorum, and computes the same micro-batches (rule M26)."""
+        return self.quorum is not None and self.quorum.successor
+
+    @property
+    def compares_moves(self) -> bool:
+        """Whether the groups compare the tensors that change outside the optimizer's step (rule M30)."""
+        return self.quorum is not None and self.quorum.histories_differ
+
+    def deadline_ms(self) -> int | None:
+        """Return when to call ``waits`` again, or None."""
+        return self._step.look_ms if self.phase is RankPhase.COMPUTING else None
+
+    def decision_log(self) -> list[str]:
+        """Return the most recent commands, one line each."""
+        return [f"received '{body}' after step {step}" for body, step in self._decision_log]
+
+    def validate(self) -> None:
+        """Raise AssertionError if the state breaks an invariant."""
+        step, phase = self._step, self.phase
+        assert phase is RankPhase.BETWEEN_STEPS or not (self.catching_up and step.weight), (
+            "a joiner has no weight"
+        )
+        assert phase is RankPhase.COMPUTING or step.reported_wait is None, "a wait ends before the vote"
+
+    def command(self, command: pb.Command) -> list[RankEffect]:
+        """Apply the leader's next command, and return the effects."""
+        body = str(command.WhichOneof("body"))
+        self._decision_log.append((body, self.head.step))
+        if body == "commit":
+            self.head, self._round = to_head(command.commit.head), 0
+            self.leaving, self.digest_slices = command.commit.leaving, command.commit.digest_slices
+            if self.batch.shards:
+                self.shards, self.coming = tuple(command.commit.shards[:]), tuple(command.commit.coming[:])
+                self._audits_canary = command.commit.audits_canary
+                self.proof = command.commit.proof if command.commit.HasField("proof") else None
+            self.unverified, self.check_may_come = False, command.commit.joiners
+            self.check_comes = command.commit.trial
+            self.phase = RankPhase.BETWEEN_STEPS
+        elif body == "configure":
+            if self.quorum is None:
+                # Ranks receive later quorums at different points, so only the first may set the micro-batches (F45).
+                self.shards = tuple(command.configure.shards)
+            self.quorum, self.quorum_id, self._round = command.configure, command.configure.quorum_id, 0
+            self.leaving = False  # The group is still needed (F35).
+            if self.head.step == 0:
+                # Only the leader knows the digest by which joiners ask for this head (F13).
+                self.head = to_head(command.configure.base)
+            step = self._step
+            if step.withheld and self.phase is not RankPhase.BETWEEN_STEPS and not self.is_successor:
+                step.weight, step.withheld = step.withheld if step.abstention is None else 0.0, 0.0
+                return [command, Reweigh(step.weight)]
+        elif body == "retry":
+            self._round = command.retry.attempt.round
+            if command.retry.rejected:
+                self.catching_up, self.unverified = True, False
+                # The gradients came from a wrong state, so the batch must not be dropped as non-finite.
+                self._step.weight, self._step.finite = 0.0, True
+                self.abstain("this group's replayed state was rejected")
+            if command.retry.abstains:
+                self.abstain("another rank of this group abstains")
+            if command.retry.top_up:
+                self._step.top_up += tuple(command.retry.top_up)
+                self.phase, self._step.posted = RankPhase.COMPUTING, None
+        elif body == "check":
+            self._round = command.check.attempt.round
+            self._step.posted = (self.quorum_id, self._round)
+        elif body == "join":
+            self.unverified = self.check_may_come = self.check_comes = False
+            self.catching_up, self.head, self.join_epoch = (
+                True,
+                to_head(command.join.head),
+                command.join.epoch,
+            )
+            self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
+            self.coming, self.proof, self._audits_canary = (), None, False
+        elif body == "boundary":
+            self.catching_up, self._reported_fetch = not command.boundary.replay, None
+            self.unverified = command.boundary.unverified
+            if self.catching_up:
+                self.shards = ()  # It has failed to fetch the initial state, so the others compute them.
+            if self.unverified:
+                # A logged digest of a state that is then rejected would look like a divergence.
+                self.digest_slices = 0
+            self._visits += 1
+        elif body in ("left", "fatal"):
+            self.ended = True
+        if self._pinned is not None:
+            self.shards = () if self.catching_up else (self._pinned,)
+        return [command]
+
+    # --- between steps ---------------------------------------------------------------------------------------
+
+    def restore(self, head: Head) -> None:
+        """Continue from ``head``, whose state was loaded from a checkpoint. Call before the first step."""
+        self.head = head
+
+    def use_shards(self, policy: pb.BatchPolicy, pinned: int | None = None) -> None:
+        """Train with a constant batch (rule M13). Call before the first step. ``policy.wait`` needs a ``pinned`` micro-batch."""
+        self.batch, self._pinned = policy, pinned
+
+    def end(self) -> None:
+        """Record that all ranks of the group end here, so no final command needs to be awaited."""
+        self.ended = True
+
+    def at_boundary(self, fetch_ended: bool, report: pb.RankBoundary) -> list[RankEffect]:
+        """Report that a joiner is ready for its next step. ``report`` has the fetch status, sent only on a change."""
+        if self._reported_fetch == (fetch_ended, report.fetched):
+            return []
+        self._reported_fetch = (fetch_ended, report.fetched)
+        report.fetch_ended = fetch_ended
+        report.epoch, report.step, report.visit = self.join_epoch, self.head.step, self._visits + 1
+        return [pb.RankFrame(boundary=report)]
+
+    def busy(self, activity: str) -> list[RankEffect]:
+        """Report that this rank starts an activity other than training. An empty ``activity`` ends it."""
+        self._was_busy = True
+        return [pb.RankFrame(busy=pb.RankBusy(activity=activity))]
+
+    def begin(self, weight: float, has_communicator: bool) -> list[RankEffect]:
+        """Start a step."""
+        self.phase, self._step = RankPhase.COMPUTING, _Step()
+        return self.weigh(weight, has_communicator)
+
+    # --- while the script runs -------------------------------------------------------------------------------
+
+    def weigh(self, weight: float, has_communicator: bool) -> list[RankEffect]:
+        """Set this group's weight in the step. For a window, the weight is known only at its end."""
+        step = self._step
+        step.weight = 0.0 if self.catching_up or self.is_spare or step.abstention is not None else weight
+        if self.is_successor and (
+            self.batch.wait or not self.batch.shards
+        ):  # Otherwise it gets no micro-batches.
+            step.weight, step.withheld = 0.0, step.weight
+        step.begun_on = self.quorum_id if has_communicator else 0
+        return [Begin(step.weight, has_communicator)]
+
+    def abstain(self, reason: str, finite: bool = True) -> None:
+        """Contribute zeros with weight 0 to this step, after a local failure.
+
+        The batch will be read again, unless ``finite`` is False: a batch with non-finite gradients is dropped.
+        """
+        step = self._step
+        step.abstention = step.abstention or reason
+        step.finite = step.finite and (finite or self.catching_up)
+
+    def audited(self, fingerprint: pb.Fingerprint) -> None:
+        """Record this rank's gradient fingerprint for the step's audit."""
+        fingerprint.for_canary = self._audits_canary and not self._has_regular_audit()
+        self._step.fingerprint = fingerprint
+
+    def compared(self, results: Sequence[pb.TurnResult], names: Sequence[str]) -> None:
+        """Record this rank's results for the micro-batch of ``proof``. ``names`` are the parameters of their norms."""
+        assert self.proof is not None
+        proof = pb.Proof(shard=self.proof.shard, results=results)
+        self._step.proof = pb.RankPosted(proof=proof, proof_names=names)
+
+    def opened(self, shards: Sequence[int]) -> None:
+        """Record the coming micro-batches whose readers are ready on this rank."""
+        self._step.opened = shards
+
+    def reposted(self) -> None:
+        """Record that the script's reductions were posted again, on the adopted quorum's communicator."""
+        self._step.begun_on = self.quorum_id
+
+    def waits(self, ended: int | None, state_wanted: bool, now_ms: int) -> list[RankEffect]:
+        """Check on the waits within the step.
+
+        A long wait of the script is reported, so that the member that causes it can be named (P6). The state is
+        served to a waiting joiner meanwhile, because the script may be waiting for that joiner.
+
+        Args:
+            ended: The number of reductions before the one that the script waits for; None if it is not waiting.
+            state_wanted: Whether a joiner is waiting for the head's state.
+            now_ms: Monotonic time.
+        """
+        step, serve = self._step, state_wanted and not self.catching_up
+        effects = self._end_wait() if ended is None else []
+        if ended is None and not serve:
+            step.look_ms = None
+        elif step.look_ms is None:
+            step.look_ms = now_ms + self._patience_ms
+        elif now_ms >= step.look_ms:
+            step.look_ms = now_ms + self._patience_ms
+            if serve:
+                effects.append(Serve())
+            waiting = pb.RankWaiting(attempt=self._attempt(step.begun_on), operations=ended)
+            if ended is not None and waiting != step.reported_wait:
+                step.reported_wait = waiting
+                effects.append(pb.RankFrame(waiting=waiting))
+        return effects
+
+    def start_over(self, has_posted: bool) -> list[RankEffect]:
+        """Abandon the step for the script. Posted data cannot be withdrawn, so if there is any, the quorum ends."""
+        self.phase = RankPhase.BETWEEN_STEPS
+        effects = self._end_wait()
+        if has_posted and self._step.begun_on:
+            effects.append(done(self._attempt(self._step.begun_on), "the training loop restarted the step"))
+        return effects
+
+    def communicator_broke(self, failure: str, peer_rank: int | None) -> list[RankEffect]:
+        """Report a failure of the adopted quorum's communicator. A posted attempt's operations report it instead."""
+        step, attempt = self._step, (self.quorum_id, self._round)
+        if attempt in (step.posted, step.reported_broken):
+            return []
+        step.reported_broken = attempt
+        return [done(self._attempt(self.quorum_id), failure, peer_rank)]
+
+    # --- the vote --------------------------------------------------------------------------------------------
+
+    def finish(self) -> list[RankEffect]:
+        """Enter the voting phase, after the script has finished computing."""
+        self.phase, was_busy, self._was_busy = RankPhase.VOTING, self._was_busy, False
+        effects: list[RankEffect] = [pb.RankFrame(busy=pb.RankBusy(ready=True))] if was_busy else []
+        return effects + self._end_wait()
+
+    def communicator_ready(self) -> list[RankEffect]:
+        """Post the attempt if needed. Call when all commands are applied and the quorum's communicator works."""
+        step = self._step
+        if step.posted == (self.quorum_id, self._round):
+            return []
+        if step.abstention is None or step.posted is None:
+            return [Post()]
+        return [*self.weigh(step.weight, has_communicator=False), Post()]
+
+    def posted(self, report: pb.RankPosted) -> list[pb.RankFrame]:
+        """Handle the result of ``Post``: complete ``report``, which the shell has filled in, and send it."""
+        step = self._step
+        if step.reposts is None:
+            step.reposts = report.reposts  # The leader counts the later ones.
+        if step.weight > 0 and step.abstention is None and not report.finite:
+            self.abstain("this group's gradients are not finite", finite=False)
+        step.posted, step.begun_on = (self.quorum_id, self._round), self.quorum_id
+        report.attempt.CopyFrom(self._attempt(self.quorum_id))
+        report.abstains = step.abstention is not None
+        # Data posted before an abstention makes the round stale. The next round posts zeros.
+        report.stale = report.stale or (report.abstains and step.weight > 0)
+        report.weight, report.finite, report.reposts = step.weight, step.finite, step.reposts
+        if self.batch.shards:
+            report.MergeFrom(pb.RankPosted(shards=self.shards + step.top_up, fingerprint=step.fingerprint))
+            report.opened.extend(step.opened)
+            if step.proof is not None:
+                report.MergeFrom(step.proof)
+        step.report = report
+        return [pb.RankFrame(posted=report)]
+
+    def digested(self, digests: Mapping[str, int], with_names: bool) -> list[RankEffect]:
+        """Answer a check command: resend the last report with ``digests``, the state's digests by name."""
+        frame = pb.RankFrame(posted=self._step.report)
+        frame.posted.attempt.round = self._round
+        frame.posted.state.digests.extend(digests.values())
+        frame.posted.state_names.extend(digests if with_names else ())
+        return [frame]
+
+    def _end_wait(self) -> list[RankEffect]:
+        waiting, self._step.reported_wait = self._step.reported_wait, None
+        if waiting is None:
+            return []
+        waiting.over = True
+        return [pb.RankFrame(waiting=waiting)]
+
+    def _attempt(self, quorum_id: int) -> pb.Attempt:
+        return pb.Attempt(quorum_id=quorum_id, step=self.head.step + 1, round=self._round)
+
+
+def done(attempt: pb.Attempt, failure: str | None, peer_rank: int | None = None) -> pb.RankFrame:
+    """Build the report that an attempt's operations have ended. A ``failure`` may blame ``peer_rank``."""
+    text = "" if failure is None else failure or "failed"
+    return pb.RankFrame(
+        done=pb.RankDone(attempt=attempt, failure=text, peer_rank=-1 if peer_rank is None else peer_rank)
+    )

@@ -1,0 +1,214 @@
+"""The state that a group holds: its head, its vote, and its recovery (rules M2, M6, M15, M17, M29, M32). Pure."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from lighthouse.common.messages import Head, Process, Vote
+from torchft_plus.core.manager.core.control_blocks import Summary, from_head, same_head
+from torchft_plus.core.manager.core.effects import Outbox
+from torchft_plus.core.manager.core.shards import Coverage
+from torchft_plus.core.manager.core.spikes import Verdict
+from torchft_plus.core.pb import peer_pb2 as pb
+
+
+class Sync(Enum):
+    """Whether a group holds the state of its head."""
+
+    IN_SYNC = auto()
+    FETCHING = auto()
+    """The group is fetching the state of a base, and recording the steps after it."""
+    UNVERIFIED = auto()
+    """The group has replayed recorded steps and computes gradients, but is not a holder until its state is checked."""
+    NEEDS_BASE = auto()
+    """The group has no state and no usable fetch, so it starts a new fetch at the next head."""
+
+
+class Way(Enum):
+    """How the state of its base reaches a joiner (rule M32)."""
+
+    OPEN = auto()
+    """No quorum has chosen yet."""
+    COMMUNICATOR = auto()
+    """It is arriving over a quorum's communicator. That transfer does not outlast the quorum."""
+    SETTLED = auto()
+    """It has arrived, or is being downloaded."""
+
+
+class OpenVote(NamedTuple):
+    """A yes vote whose outcome is unknown, with everything needed to commit its step."""
+
+    vote: Vote
+    summary: Summary
+    coverage: Coverage | None = None
+    norms: Verdict | None = None
+
+
+class Replica:
+    """The part of a group's state that persists across quorums."""
+
+    def __init__(self, head: Head, disk_head: Head | None, has_state: bool, out: Outbox) -> None:
+        self.head = head
+        self.disk_head = disk_head
+        self.sync = Sync.IN_SYNC if has_state else Sync.NEEDS_BASE
+        self.open_vote: OpenVote | None = None
+        self.base: Head | None = None
+        """The head whose state this group is fetching, while it is a joiner."""
+        self.way = Way.SETTLED
+        self.tried_with: frozenset[Process] = frozenset()
+        """The members of the last quorum in which this joiner was to receive the state over the communicator."""
+        self.at_boundary: dict[int, pb.RankBoundary] = {}
+        """The ranks of a joiner that wait before their next step."""
+        self.exact_recovery = False
+        """A replay has failed in this run, so joiners take no step before they have the state."""
+        self.suspect: Head | None = None
+        """The head of the last replay, until its result is verified. A checkpoint of it does not count."""
+        self.returned_at: int | None = None
+        """The step of an exact recovery, until the result of the group's first own update has been compared."""
+        self.arriving = True
+        """The group has committed no step since it started or joined, so its loop may be out of phase (rule M22)."""
+        self.missed_steps = head.step
+        """The run's steps that this process has not taken itself. Those that it spends on a repair do not count."""
+        self.proof_need = pb.Proof.RESUMED if head.step else pb.Proof.NONE
+        """NONE unless ``missed_steps`` has grown since the group last showed that it computes what the others do."""
+        self._condemned = False
+        """The sentinel has found this group to diverge, and handles a repeated divergence itself."""
+        self._rejected = False
+        """The last replay was rejected. The next one might be too, even if no difference was found."""
+        self._joins = 0
+        self._answered_visits = 0
+        self._out = out
+
+    @property
+    def in_sync(self) -> bool:
+        """True if the group holds the state of its head."""
+        return self.sync is Sync.IN_SYNC
+
+    @property
+    def unverified(self) -> bool:
+        """True between a replay and the check of its result."""
+        return self.sync is Sync.UNVERIFIED
+
+    @property
+    def computes(self) -> bool:
+        """True if the group posts a gradient of its own."""
+        return self.sync in (Sync.IN_SYNC, Sync.UNVERIFIED)
+
+    @property
+    def was_rejected(self) -> bool:
+        """True if the last replay has failed its check."""
+        return self._rejected
+
+    @property
+    def must_start_over(self) -> bool:
+        """True if this joiner has no fetch that can continue in a new quorum."""
+        return self.sync is Sync.NEEDS_BASE or self.way is Way.COMMUNICATOR
+
+    @property
+    def voted(self) -> Vote | None:
+        """The yes vote whose outcome is unknown, or None."""
+        return self.open_vote.vote if self.open_vote else None
+
+    def join(self, base: Head) -> None:
+        """Become a joiner at ``base``: the ranks drop their step and their saved gradients."""
+        self._out.note(f"joins at step {base.step} of quorum {base.quorum_id}, was at {self.head}")
+        self._miss(base.step - self.head.step)
+        self.sync, self.head, self.base = Sync.FETCHING, base, base
+        self.at_boundary, self.returned_at, self.arriving = {}, None, True
+        self.way = Way.OPEN
+        self._joins += 1
+        self._out.tell(pb.Command(join=pb.JoinCommand(head=from_head(base), epoch=self._joins)))
+        self._out.emit("catching_up", base_step=base.step)
+
+    def advance(self, head: Head) -> None:
+        """Move to ``head``, whose step was committed with this group's vote."""
+        if not self.computes:
+            self._miss(1)
+        self.head, self.open_vote, self.arriving = head, None, False
+
+    def _miss(self, steps: int) -> None:
+        if steps > 0 and not self._condemned:
+            self.missed_steps += steps
+            if self.proof_need != pb.Proof.DIFFERED:
+                self.proof_need = pb.Proof.RETURNED
+
+    def fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> None:
+        """Record that a rank failed to fetch the state. Reports about an earlier fetch are ignored."""
+        if not self.computes and report.epoch == self._joins:
+            self.sync = Sync.NEEDS_BASE
+            self._out.note(f"rank {rank} could not fetch the state: {report.reason}")
+
+    def take_verdict(self, condemned: bool) -> None:
+        """Apply the sentinel's verdict that replicas differ (P11).
+
+        A diverged (``condemned``) group fetches the state again. So does a joiner, whose donor may have diverged.
+        """
+        if condemned:
+            self._condemned = True
+            self._out.note(f"diverged: this group differs from the majority at step {self.head.step}")
+        if condemned or not self.in_sync:
+            self.sync = Sync.NEEDS_BASE
+
+    def reach_boundary(self, rank: int, report: pb.RankBoundary) -> None:
+        """Record that a rank waits before its next step. A report that was already answered is ignored."""
+        here = (report.epoch, report.step) == (self._joins, self.head.step)
+        if here and report.visit > self._answered_visits:
+            self.at_boundary[rank] = report
+
+    def awaits_transfer(self, may_receive: bool) -> bool:
+        """Return True if no rank may leave the boundary, because the communicator does or may carry the state.
+
+        A step would launch the group's own collectives beside that transfer. Call when all ranks are at the boundary.
+        """
+        if self.way is Way.COMMUNICATOR and all(report.fetch_ended for report in self.at_boundary.values()):
+            self.way = Way.SETTLED
+        is_held = self.way is Way.COMMUNICATOR or (self.way is Way.OPEN and may_receive)
+        return is_held and self.sync is Sync.FETCHING
+
+    def may_replay(self) -> bool:
+        """True if all ranks at the boundary have fetched the state."""
+        return self.sync is Sync.FETCHING and all(report.fetched for report in self.at_boundary.values())
+
+    def waits_for_state(self, awaited: bool, starts_together: bool) -> bool:
+        """Return True if the ranks must not take a step before they have the state.
+
+        A patient rank waits until other groups wait for it (``awaited``). A rank that cannot replay steps waits even
+        then, because each step would restart its fetch. So do all ranks once a replay has failed in this run, and
+        before a first step that all groups take together.
+        """
+        all_wait = self.exact_recovery or self._rejected or starts_together
+        return self.sync is not Sync.NEEDS_BASE and any(
+            all_wait or report.whole or (report.patient and not awaited)
+            for report in self.at_boundary.values()
+        )
+
+    def leave_boundary(self, replay: bool) -> None:
+        """Release all ranks from the boundary. With ``replay`` they load the fetched state.
+
+        The fetch has checked the base against the donors' digest, so the state is unverified only if steps are
+        replayed on top of it.
+        """
+        self._answered_visits = max(report.visit for report in self.at_boundary.values())
+        self.at_boundary = {}
+        if not replay:
+            return
+        base, self.base = self.base, None
+        if base is not None and same_head(base, self.head):
+            self.accept()
+            self.returned_at = None if self._condemned else base.step or None
+        else:
+            self.sync, self.suspect = Sync.UNVERIFIED, self.head
+            self._out.note(f"has replayed up to step {self.head.step}")
+
+    def accept(self) -> None:
+        """Mark the group as in sync: its state is known to match the head."""
+        self.sync, self.suspect, self._rejected = Sync.IN_SYNC, None, False
+        self.tried_with = frozenset()
+        self._out.note(f"in sync at step {self.head.step}")
+        self._out.emit("in_sync", step=self.head.step)
+
+    def reject(self) -> None:
+        """The replayed state has failed its check: fetch again at the next head, without a replay."""
+        self.sync, self._rejected = Sync.NEEDS_BASE, True
+        self._out.note(f"its replay up to step {self.head.step} is rejected")

@@ -1,0 +1,153 @@
+"""Turns the ranks' timings into the speed that their group puts into its control blocks. Pure.
+
+Each group smooths its own timings, so the members need no common history: a round's blocks hold everything that the
+assignment of micro-batches depends on (``balance``).
+
+The times in the blocks also feed TorchTitan's metrics and timed DiLoCo windows.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from statistics import median_low
+
+from torchft_plus.core.manager.core.group_info import GroupInfo
+from torchft_plus.core.pb import peer_pb2 as pb
+
+REPORT_EVERY = 10
+"""Steps between two reports of all groups' speeds. Windows of inner steps report in every sync."""
+HISTORY = 100
+LEAST_SAMPLES = 4
+_CHANGES = ((2, 1.6), (4, 1.25))
+"""The speed has changed if this many consecutive steps differ from the usual time by this factor."""
+_SETTLED = 6
+"""After this many such steps, the earlier ones are forgotten."""
+FIRST_RETRY_STEPS, LAST_RETRY_STEPS = 2, 256
+"""An idle group asks to be measured again after this many steps. The wait doubles while the group stays slow.
+
+An idle group is not measured, and two slow steps can make it idle. Recoveries cause such steps, so the first wait is short.
+"""
+_SPARE_RETRY_STEPS = 16
+"""The first wait of a spare. The run loses nothing while it waits, and its trial moves all micro-batches of a group."""
+_RECOVERED_STEPS = 16
+"""A group that has kept micro-batches for this many steps begins with the first wait again."""
+_MAX_US = 2**53
+
+
+class CostEstimate:
+    """The time that one group needs for a micro-batch: a median that ignores outliers, but follows a lasting change."""
+
+    def __init__(self) -> None:
+        self._history: deque[int] = deque(maxlen=HISTORY)
+        self._usual_us = self._best_us = 0
+        self._unusual: list[int] = []
+        """The latest samples, if all are far from the usual time on the same side."""
+        self._warm = False
+        self._idle_steps = self._working_steps = 0
+        self._retry_steps = FIRST_RETRY_STEPS
+
+    def idle(self, is_spare: bool) -> None:
+        """Record a step in which the group had no micro-batches. ``is_spare``: the quorum has more members than may compute."""
+        if is_spare:
+            self._retry_steps = max(self._retry_steps, _SPARE_RETRY_STEPS)
+        self._idle_steps, self._working_steps = self._idle_steps + 1, 0
+
+    def add(self, cost_us: int) -> None:
+        """Record a step in which a micro-batch took ``cost_us`` on average."""
+        if self._idle_steps >= self._retry_steps and self._usual_us:
+            self._retry_steps = min(2 * self._retry_steps, LAST_RETRY_STEPS)
+            self._best_us = 0  # If the group is still slow, its former speed is no reason for further trials.
+        self._idle_steps, self._working_steps = 0, self._working_steps + 1
+        if self._working_steps == _RECOVERED_STEPS:
+            self._retry_steps = FIRST_RETRY_STEPS
+        if not self._warm:
+            self._warm = True  # The first micro-batches include compilation.
+            return
+        usual_us, unusual = self._usual_us, self._unusual
+        is_unusual = usual_us and _factor(cost_us, usual_us) >= _CHANGES[-1][1]
+        if unusual and not (is_unusual and (cost_us > usual_us) == (unusual[0] > usual_us)):
+            self._history.extend(unusual)
+            unusual.clear()
+        (unusual if is_unusual else self._history).append(cost_us)
+        if len(unusual) == _SETTLED:
+            self._best_us = min(self._best_us or usual_us, usual_us)
+            self._history = deque(unusual, HISTORY)
+            unusual.clear()
+        if len(self._history) >= LEAST_SAMPLES and not unusual:
+            self._usual_us = median_low(self._history)
+
+    def fill(self, work: pb.ShardWork) -> None:
+        """Add the estimate to ``work``, if there is one."""
+        if not (usual_us := self._usual_us):
+            return
+        work.cost_us, work.samples = usual_us, len(self._history)
+        for steps, factor in _CHANGES:
+            last = self._unusual[-steps:]
+            if len(last) == steps and all(_factor(time_us, usual_us) >= factor for time_us in last):
+                work.cost_us, work.samples = median_low(self._unusual), len(self._unusual)
+        work.best_us = min(self._best_us or usual_us, usual_us)
+        work.retry = self._idle_steps >= self._retry_steps
+
+
+def _factor(a: int, b: int) -> float:
+    return max(a, b) / min(a, b)
+
+
+class Speedometer:
+    """The speed of one group. A group is as slow as its slowest rank."""
+
+    def __init__(self, group: GroupInfo) -> None:
+        self._group = group
+        self._cost = CostEstimate()
+        self._step = 0
+        self._steps = self._own_us = self._units = 0
+        self._tokens = 0.0
+        self._report: pb.GroupSpeed | None = None
+        self.fields: dict[str, float] = {}
+        """The measurements of the running step, for its commit event."""
+
+    def fill(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], members: int) -> None:
+        """Add the group's speed to its ``block``, in a quorum of ``members``. Only the first attempt at a step is measured."""
+        if block.step != self._step:
+            self._step, self._report, self.fields = block.step, None, {}
+            self._measure(block, reports, members)
+        if self._report is not None:
+            block.speeds.append(self._report)
+        if self._group.batch.balance:
+            block.balances = True
+            for work in block.work:
+                self._cost.fill(work)
+                work.opens_ahead = self._group.batch.opens_ahead
+                if opened := reports[0].opened:
+                    work.opened.extend(
+                        sorted(set(opened).intersection(*(report.opened for report in reports)))
+                    )
+
+    def _measure(self, block: pb.ControlBlock, reports: Sequence[pb.RankPosted], members: int) -> None:
+        group, first = self._group, reports[0]
+        if not first.own_us:
+            return
+        own_us, units = max([report.own_us for report in reports]), 1
+        self.fields["own_s"] = own_us / 1e6
+        if group.batch.shards or group.windowed:
+            self.fields["units"] = units = first.inner_steps or len(first.shards)
+        if group.batch.balance and not units:
+            self._cost.idle(members > (group.batch.active_groups or group.batch.shards))
+        elif group.batch.balance and (compute_us := max(report.compute_us for report in reports)):
+            self._cost.add(max(1, compute_us // units))
+        if units:
+            scalars = block.scalars
+            self._steps += 1
+            self._own_us += own_us
+            self._units += units
+            self._tokens += scalars.get("data_tokens") or scalars.get("tokens") or 0.0
+        if (steps := self._steps) and (group.windowed or block.step % REPORT_EVERY == 0):
+            self._report = pb.GroupSpeed(
+                replica_id=group.process.replica_id,
+                own_us=min(self._own_us // steps, _MAX_US),
+                units=self._units / steps,
+                tokens=self._tokens / steps,
+            )
+            self._steps = self._own_us = self._units = 0
+            self._tokens = 0.0

@@ -1,0 +1,780 @@
+"""The step core: every decision of a replica group's leader, without I/O, clock or threads.
+
+It follows rules M1-M32 of docs/protocol.md. Its methods are events, and each returns the effects to carry out, in order.
+``now_ms`` is monotonic time. The state has five parts, each of which uses only those listed below it:
+
+    StallWatch    the learned limit, and whether the group is overdue
+    Voting        the attempt in flight, and its ``Phase``
+    Membership    the adopted quorum, and the group's ``Standing`` in it
+    Replica       head and vote, and whether the group is in ``Sync``
+    Attendance    the progress of each rank, busy ranks, and the ``Intent`` to leave
+
+This module dispatches events to them, and holds the rules that span several: deadlines, M8 to M10, M16, M18, M21.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from lighthouse.common.messages import (
+    FINISHED,
+    WAITING_PHASES,
+    Fault,
+    Head,
+    Hello,
+    Position,
+    Progress,
+    Quorum,
+    QuorumRequest,
+    Up,
+    Vote,
+)
+from lighthouse.common.timeouts import Timeouts
+from lighthouse.core.ids import quorum_number
+from torchft_plus.core.manager.core.attempt import Phase, sample_interval_ms
+from torchft_plus.core.manager.core.attendance import (
+    LEAVE_PATIENCE_MS,
+    LOOK_MS,
+    Attendance,
+    Intent,
+    Stopwatch,
+    busy_grace_ms,
+)
+from torchft_plus.core.manager.core.build_limit import BuildLimit
+from torchft_plus.core.manager.core.control_blocks import same_head
+from torchft_plus.core.manager.core.effects import ConnectMesh, Effect, Exit, Outbox, SendUp, fatal
+from torchft_plus.core.manager.core.group_info import GroupInfo as GroupInfo
+from torchft_plus.core.manager.core.last_window import LastWindow
+from torchft_plus.core.manager.core.membership import Membership, Standing
+from torchft_plus.core.manager.core.pins import Pins
+from torchft_plus.core.manager.core.replica import Replica, Sync, Way
+from torchft_plus.core.manager.core.stall_watch import StallWatch
+from torchft_plus.core.manager.core.voting import Voting
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.reduce.scale import first_exponent
+from torchft_plus.core.sentinel.watch import Watch
+
+
+class StepCore:
+    """Makes the decisions for one replica group, which starts at ``head`` with a checkpoint at ``disk_head``."""
+
+    def __init__(
+        self, group: GroupInfo, timeouts: Timeouts, head: Head, disk_head: Head | None = None
+    ) -> None:
+        self.group = group
+        self.timeouts = timeouts
+        self.last_heard_ms: int | None = None
+        """When the newest acknowledged heartbeat was sent; set by the shell.
+
+        The time of the acknowledgement would be unsafe, because it may have waited in a socket during a pause.
+        """
+        self._out, watch = Outbox(), Watch()
+        self._pins = Pins(self._out)
+        self._attendance = Attendance(group.group_world_size)
+        self._replica = Replica(head, disk_head, group.has_state, self._out)
+        self._member = Membership(group, self._replica, self._attendance, watch, self._out)
+        self._voting = Voting(self._member, self._replica, self._attendance, self._pins, watch, self._out)
+        self._stalls = StallWatch(self._member, self._replica, self._attendance, self._voting, self._out)
+        self._build_limit = BuildLimit(group)
+        self._last_window = LastWindow(group.stop_grace_ms)
+        self._polls: dict[int, pb.RankPoll] = {}
+        self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
+        self._look_ms: int | None = None
+        """When to check next whether a group that was asked to leave is only waiting."""
+        self._extend_ms = 0
+        """When to extend the other groups' deadlines next, if a rank is in a phase."""
+        self._declined_a_quorum = False
+
+    # --- what the shell reads ---
+
+    @property
+    def head(self) -> Head:
+        """The last committed step."""
+        return self._replica.head
+
+    @property
+    def disk_head(self) -> Head | None:
+        """The head of the newest complete checkpoint."""
+        return self._replica.disk_head
+
+    @property
+    def in_sync(self) -> bool:
+        """True if the group holds the state of its head."""
+        return self._replica.in_sync
+
+    @property
+    def exact_recovery(self) -> bool:
+        """True if a replay is known to have failed in this run. The shell puts it into the hellos to other leaders."""
+        return self._replica.exact_recovery
+
+    @property
+    def awaits_trial(self) -> bool:
+        """True from an exact recovery until the group's first own update is checked. Also sent in the hellos."""
+        return self._replica.returned_at is not None
+
+    @property
+    def grown_build_ms(self) -> int:
+        """See ``BuildLimit.grown_ms``. Also sent in the hellos."""
+        return self._build_limit.grown_ms
+
+    @property
+    def missed_steps(self) -> int:
+        """See ``Replica.missed_steps``. Also sent in the hellos."""
+        return self._replica.missed_steps
+
+    @property
+    def carrier_offer(self) -> pb.CarrierOffer | None:
+        """What this group can do for a transfer of the state over the communicator. Also sent in the hellos."""
+        return self._member.carrier_offer()
+
+    @property
+    def voted(self) -> Vote | None:
+        """The yes vote whose outcome is unknown, or None."""
+        return self._replica.voted
+
+    @property
+    def fenced_id(self) -> int:
+        """The group acts under no quorum with this id or a lower one."""
+        return self._member.fenced_id
+
+    @property
+    def adopted(self) -> Quorum | None:
+        """The last adopted quorum, in force or not."""
+        return self._member.quorum if self._member.names else None
+
+    @property
+    def replica_rank(self) -> int:
+        """The group's rank in the last adopted quorum; -1 before the first."""
+        return self._member.rank
+
+    @property
+    def ended(self) -> str | None:
+        """The reason why this process has ended; None while it has not."""
+        return self._member.end_reason
+
+    @property
+    def progress(self) -> Progress:
+        """The last observed progress of the leader's training thread; set by the shell."""
+        return self._attendance.ranks.threads[0]
+
+    @progress.setter
+    def progress(self, training: Progress) -> None:
+        self._attendance.ranks.threads[0] = training
+
+    def progress_from(self, training: Progress) -> Progress:
+        """Record the progress of the leader's training thread, and return the group's, for the Lighthouse."""
+        self.progress = training
+        return self._attendance.progress(self.in_force())
+
+    def position(self) -> Position:
+        """Return the position to report in a hello or quorum request."""
+        return self._member.position()
+
+    def greet(self) -> list[Up]:
+        """The first messages on every new stream. They hold the whole state, so nothing depends on earlier ones."""
+        group = self.group
+        hello = Hello(
+            self.position(),
+            group.address,
+            group.group_world_size,
+            self.adopted,
+            predecessor=group.predecessor,
+        )
+        request = QuorumRequest(hello.position, self._attendance.leaving)
+        return [hello, request] if self._member.requested else [hello]
+
+    def in_force(self) -> bool:
+        """True if there is a quorum under which this member may act."""
+        return self._member.in_force()
+
+    def is_configuring(self) -> bool:
+        """True while the mesh or the communicators of the quorum in force are being built."""
+        return self._member.standing is Standing.CONFIGURING
+
+    def decision_log(self) -> list[str]:
+        """Return the most recent decisions, one line each."""
+        return list(self._out.decision_log)
+
+    def validate(self) -> None:
+        """Raise AssertionError if the state breaks an invariant."""
+        attempt, member, voted = self._voting.attempt, self._member, self.voted
+        assert attempt.step == self.head.step + 1, "the attempt is for the step after the head"
+        assert not voted or voted == Vote(attempt.step, member.quorum.id), "a vote is for the attempt"
+        assert not voted or len(attempt.done) == self.group.group_world_size, (
+            "a yes needs the data of every rank"
+        )
+        assert not self.in_force() or bool(voted) == (attempt.phase is Phase.VOTED), (
+            "a yes that is sent is noted"
+        )
+
+    # --- the Lighthouse ---
+
+    def start(self) -> list[Effect]:
+        """Request the first quorum. Call once all state is registered."""
+        self._member.request()
+        return self._out.take()
+
+    def heard(self, now_ms: int) -> list[Effect]:
+        """Handle contact with the Lighthouse, which may release votes that rule M8 held back."""
+        return self._advance(now_ms)
+
+    def form(self, quorum: Quorum, now_ms: int) -> list[Effect]:
+        """Adopt a quorum (rule M5)."""
+        member, rank = self._member, quorum.rank_of(self.group.process)
+        if rank is None or quorum.id <= max(member.fenced_id, member.quorum.id) or self.ended is not None:
+            return []
+        member.stop_acting(f"superseded by quorum {quorum_number(quorum.id)}")
+        holds = quorum.members[rank].contributor
+        if quorum.reload and not self.in_sync and (holds or not same_head(self.head, quorum.base)):
+            member.end_fatally(
+                "total loss: this process holds no state, so restart it to load the checkpoint"
+            )
+            return self._out.take()
+        self._voting.move_to(quorum.base)
+        member.adopt(quorum, rank)
+        holders = sum(peer.contributor for peer in quorum.members)
+        self._attendance.enter_quorum(others_hold=holders > holds, alone=len(quorum.members) == 1)
+        if self._attendance.intent is Intent.FINISHED:
+            self._decline()
+        elif self._attendance.away:
+            member.fence("the quorum formed before the Lighthouse knew that this group is busy")
+        else:
+            if self.in_sync and (joiners := len(quorum.members) - holders):
+                # Readers make the ranks copy their state, and only the hellos show whether there will be any.
+                self._pins.keep(quorum.base, 0 if member.can_carry else joiners)
+            self._pins.expect(None)
+            if member.standing is Standing.CONFIGURING:
+                member.configuring_since_ms = now_ms
+                self._out.add(ConnectMesh(quorum, member.topology))
+        return self._out.take()
+
+    def _decline(self) -> None:
+        """Decline a quorum that includes this group although it has finished.
+
+        The first time, its request to leave arrived too late, so it asks again. The second time, it was kept as the
+        only holder of the state. It leaves anyway, because joiners cannot get in sync unless it takes steps.
+        """
+        (self._member.leave if self._declined_a_quorum else self._member.fence)("this group has finished")
+        self._declined_a_quorum = True
+
+    def revoke(self, quorum_id: int, now: bool, reason: str) -> list[Effect]:
+        """Handle the Lighthouse's request to end a quorum, ``now`` or at the next boundary (rule M4)."""
+        member, attempt = self._member, self._voting.attempt
+        if quorum_id <= member.fenced_id:
+            if member.quorum.id <= member.fenced_id:
+                member.request()  # The Lighthouse may have lost the request.
+            return self._out.take()
+        self._out.emit("revoked", quorum_id=quorum_id, now=now, reason=reason)
+        within_window = self.group.windowed and not attempt.posted  # A change within a window is free (F36).
+        if now or within_window or member.standing is Standing.TOO_FEW or member.quorum.id != quorum_id:
+            member.fence(f"revoked: {reason}", quorum_id)
+        else:
+            self._attendance.change_wanted = True
+            if self.in_sync:
+                self._pins.expect(Head(attempt.step, quorum_id))
+        return self._out.take()
+
+    def retired(self, reason: str, left: bool, succeeded: bool = False) -> list[Effect]:
+        """Handle this process's permanent removal by the Lighthouse. The arguments are those of ``Retired``."""
+        if self.ended is None:
+            self._member.end(reason)
+            self._out.tell(
+                self._member.left_command(succeeded)
+                if left
+                else fatal(f"the Lighthouse removed this process from the run: {reason}")
+            )
+            self._out.emit("left" if left else "fatal", reason=reason)
+        return self._out.take()
+
+    # --- the leaders' mesh ---
+
+    def mesh_ready(
+        self, quorum_id: int, hellos: Mapping[int, pb.PeerHello], layout_digest: str
+    ) -> list[Effect]:
+        """Configure the quorum once all leaders are connected. ``hellos`` is by replica rank, and includes ours."""
+        if self._member.acts_under(quorum_id):
+            self._voting.scale_exponent = first_exponent(hello.weight for hello in hellos.values())
+            self._build_limit.raise_to(max(hello.grown_build_ms for hello in hellos.values()))
+            self._member.configure(hellos, layout_digest, self._voting.scale_exponent, self._build_ms())
+        if self._member.acts_under(quorum_id) and self._member.can_carry:
+            joiners = sum(not peer.contributor for peer in self._member.quorum.members)
+            self._pins.add_readers(self._member.quorum.base, joiners - len(self._member.receivers))
+            self._release_senders()
+            self._answer_boundary()
+        return self._out.take()
+
+    def mesh_failed(self, quorum_id: int, reason: str, peer_rank: int | None) -> list[Effect]:
+        """Fail a quorum whose mesh could not be built in time."""
+        if self._member.acts_under(quorum_id):
+            self._member.fail(f"could not connect the groups' leaders: {reason}", peer_rank)
+        return self._out.take()
+
+    def peer_frame(self, quorum_id: int, rank: int, frame: pb.PeerFrame, now_ms: int) -> list[Effect]:
+        """Handle a frame from the leader of replica ``rank``."""
+        member, body = self._member, frame.WhichOneof("body")
+        if quorum_id != member.quorum.id:
+            return []
+        if body == "fenced":
+            member.gone.add(rank)  # Do not blame this peer when it disconnects.
+            self._voting.hear_verdict(frame.fenced)
+            if member.in_force():
+                self._voting.peer_gone(rank, None)
+        elif member.in_force() and body == "moving":
+            self._hear_moving(frame.moving, now_ms)
+        elif member.in_force():
+            self._voting.receive(rank, body, frame, now_ms)
+            self._answer_boundary()
+        return self._advance(now_ms)
+
+    def _hear_moving(self, report: pb.PeerMoving, now_ms: int) -> None:
+        if report.step != self._voting.attempt.step:
+            return
+        if report.work_ms:
+            self._stalls.hear_of_work(report)
+        else:
+            self._renew(now_ms)
+
+    def peer_lost(self, quorum_id: int, rank: int, reason: str) -> list[Effect]:
+        """Handle a broken connection to the leader of replica ``rank``."""
+        member = self._member
+        if quorum_id == member.quorum.id and rank not in member.gone:
+            member.gone.add(rank)
+            if member.in_force():
+                self._voting.peer_gone(rank, reason)
+            else:
+                # The reduction failed first and could not name a peer. Naming it now saves the Lighthouse its
+                # reconnect grace period.
+                self._out.add(SendUp(Fault(quorum_id, member.names[rank], f"its connection broke: {reason}")))
+        return self._out.take()
+
+    # --- the ranks of this group ---
+
+    def rank_progress(self, rank: int, training: Progress) -> None:
+        """Record the progress of another rank's training thread (rule M19)."""
+        self._attendance.ranks.threads[rank] = training
+
+    def ranks_silent(self, ranks: frozenset[int]) -> list[Effect]:
+        """Record which of the ranks that still take steps are connected but send no heartbeats (rule M27)."""
+        if ranks != self._attendance.ranks.silent:
+            self._attendance.set_silent(ranks)
+            if self.ended is None:
+                self._member.update_request()
+        return self._out.take()
+
+    def rank_finished(self, rank: int) -> None:
+        """Record that another rank takes no more steps, so that it does not count as stuck."""
+        last = self._attendance.ranks.threads[rank]
+        self.rank_progress(rank, Progress(last.step, FINISHED, last.counter + 1))
+
+    def rank_carrier(self, rank: int, offer: pb.CarrierOffer) -> None:
+        """Record a rank's offer to carry the state over the communicator (rule M32)."""
+        self._member.rank_offers[rank] = offer
+
+    def rank_configured(self, rank: int, report: pb.RankConfigured) -> list[Effect]:
+        """Handle a rank's report that its communicator is built, could not be built, or has since failed."""
+        if self._member.acts_under(report.quorum_id):
+            self._member.rank_configured(rank, report)
+        return self._out.take()
+
+    def rank_posted(self, rank: int, report: pb.RankPosted, now_ms: int) -> list[Effect]:
+        """Handle a rank's report that it has posted everything for this attempt."""
+        if self._voting.is_current(report.attempt):
+            self._voting.attempt.posted[rank] = report
+            self._stalls.step_posted(now_ms)
+        return self._advance(now_ms)
+
+    def rank_waiting(self, rank: int, report: pb.RankWaiting, now_ms: int) -> list[Effect]:
+        """Handle a report that a rank has started or stopped waiting within the step, for a result or for a joiner."""
+        if (
+            not report.sends_state
+        ):  # A rank that sends holds up none of its group's, so they can still be overdue.
+            self._attendance.ranks.set_waiting(rank, not report.over)
+        if not report.over:
+            # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
+            for group_rank in [rank] if self._attendance.activities else range(self.group.group_world_size):
+                self._set_ready(group_rank)
+        attempt, ended = self._voting.attempt, None if report.over else report.operations
+        if self._voting.is_current(report.attempt) and attempt.scripts.get(rank) != ended:
+            attempt.note_script(rank, ended, now_ms)
+            if not report.over:
+                waiting = pb.PeerWaiting(
+                    quorum_id=report.attempt.quorum_id,
+                    step=attempt.step,
+                    round=attempt.round,
+                    operations=ended,
+                    group_rank=rank,
+                    sends_state=report.sends_state,
+                )
+                self._member.send(pb.PeerFrame(waiting=waiting))
+        return self._out.take()
+
+    def rank_done(self, rank: int, report: pb.RankDone, now_ms: int) -> list[Effect]:
+        """Handle a report that all operations of a rank have succeeded, or that one has failed."""
+        if not self._voting.is_current(report.attempt):
+            return []
+        if report.failure:
+            self._member.fail(f"reduction on rank {rank}: {report.failure}", report.peer_rank)
+        else:
+            self._voting.attempt.done.add(rank)
+        return self._advance(now_ms)
+
+    def rank_boundary(self, rank: int, report: pb.RankBoundary) -> list[Effect]:
+        """Handle a joiner's rank that waits before its next step. All ranks are released together."""
+        self._set_ready(rank)
+        self._replica.reach_boundary(rank, report)
+        self._answer_boundary()
+        return self._out.take()
+
+    def rank_fetch_failed(self, rank: int, report: pb.RankFetchFailed) -> list[Effect]:
+        """The state could not be fetched: start over at the next head, in the same quorum (rule M6)."""
+        self._replica.fetch_failed(rank, report)
+        self._release_senders()
+        self._answer_boundary()
+        return self._out.take()
+
+    def _release_senders(self) -> None:
+        """End the quorum if this joiner has given up a transfer for which its senders wait (rule M32)."""
+        replica = self._replica
+        if replica.sync is Sync.NEEDS_BASE and replica.way is Way.COMMUNICATOR and self._member.in_force():
+            self._member.fence("this group has given up receiving the state")
+
+    def _answer_boundary(self) -> None:
+        """Release all ranks of a joiner together, either to replay or to take a step without the state."""
+        replica = self._replica
+        if len(replica.at_boundary) < self.group.group_world_size:
+            return
+        if replica.awaits_transfer(self._member.can_carry):
+            return
+        replay = replica.may_replay()
+        awaited = bool(self._voting.attempt.heard.posted)
+        if replay or not replica.waits_for_state(awaited, self._member.starts_together(replica.head)):
+            replica.leave_boundary(replay)
+            if self.in_sync:
+                self._member.update_request()
+            boundary = pb.BoundaryCommand(replay=replay, unverified=replica.unverified)
+            self._out.tell(pb.Command(boundary=boundary))
+
+    def rank_recovery(self, rank: int, report: pb.RankRecovery) -> list[Effect]:
+        """Record what a joiner's rank is doing between two steps (rule M16)."""
+        self._attendance.set_recovery(rank, report)
+        return []
+
+    def rank_moving(self, report: pb.RankMoving, now_ms: int) -> list[Effect]:
+        """Handle a report that a rank's data is moving, and pass it on to the other leaders (rule M18).
+
+        A download counts only while the joiner waits for it. One in the background holds up no other group.
+        """
+        member = self._member
+        awaited = report.fetching and self._attendance.ranks.waits_at_boundary and member.in_force()
+        if (awaited or member.acts_under(report.quorum_id)) and member.hellos and self._renew(now_ms):
+            member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
+        return self._out.take()
+
+    def _renew(self, now_ms: int) -> bool:
+        """Restart the deadlines of the attempt and of the ranks' operations. Return False if that was just done."""
+        attempt = self._voting.attempt
+        if (
+            attempt.moved_ms is not None
+            and now_ms - attempt.moved_ms < sample_interval_ms(self.timeouts) // 2
+        ):
+            return False
+        attempt.moved_ms = now_ms
+        self._out.tell(pb.Command(renew=pb.RenewCommand()))
+        return True
+
+    def rank_poll(self, rank: int, report: pb.RankPoll, now_ms: int) -> list[Effect]:
+        """A rank asks between two inner steps whether the window ends here; all ranks get one answer."""
+        self._polls[rank] = report
+        polls = [poll for poll in self._polls.values() if poll.count == report.count]
+        if len(polls) == self.group.group_world_size:
+            if report.to_leave:
+                due = self._attendance.leaving and not self._is_donor()
+                if due and self.ended is None:
+                    self._member.leave("asked to leave during a window")
+            else:
+                awaited = self._voting.attempt.heard.peers_wait(
+                    report.least_peers or 1, now_ms - report.grace_ms
+                )
+                due = awaited or any(poll.ready for poll in polls)
+            self._polls = {}
+            self._out.tell(pb.Command(poll=pb.PollCommand(count=report.count, due=due)))
+        return self._out.take()
+
+    def rank_busy(self, rank: int, report: pb.RankBusy, now_ms: int) -> list[Effect]:
+        """Handle a rank that starts or finishes saving or validating, or then needs a quorum again (rule M9)."""
+        if report.HasField("phase"):
+            return self._rank_phase(rank, report.phase, now_ms)
+        before = self._attendance.activity
+        self._attendance.set_activity(rank, report.activity)
+        if self._attendance.activity != before:
+            self._out.emit("busy", step=self.head.step, activity=self._attendance.activity)
+            self._stalls.follow_work(self.timeouts, now_ms)
+        if report.ready:
+            self._set_ready(rank)
+        return self._advance(now_ms)
+
+    def _rank_phase(self, rank: int, name: str, now_ms: int) -> list[Effect]:
+        before = self._attendance.phase_name
+        self._attendance.set_phase(rank, name)
+        if self._attendance.phase_name != before:
+            self._out.emit("phase", step=self.head.step, name=self._attendance.phase_name)
+            self._stalls.follow_work(self.timeouts, now_ms)
+        self._extend_for_phase(now_ms)
+        return self._out.take()
+
+    def _extend_for_phase(self, now_ms: int) -> None:
+        """Restart the step's deadlines in all groups while a rank is in a phase, as moving data does (rule M18)."""
+        member = self._member
+        if self._attendance.extends_step and member.in_force() and now_ms >= self._extend_ms:
+            self._extend_ms = now_ms + sample_interval_ms(self.timeouts)
+            if member.hellos and self._renew(now_ms):
+                member.send(pb.PeerFrame(moving=pb.PeerMoving(step=self._voting.attempt.step)))
+
+    def leave_wanted(self, idle: bool) -> list[Effect]:
+        """Leave gracefully: at the next boundary, or immediately if the group is ``idle`` and takes no more steps."""
+        self._attendance.want_to_leave(finished=idle)
+        if not idle and self._look_ms is None:
+            self._look_ms = 0
+        if not self.in_force():
+            self._member.request()
+        elif idle:
+            self._member.fence("leaving")
+        return self._out.take()
+
+    def expect_sync(self, in_ms: int, now_ms: int) -> list[Effect]:
+        """Record how long the rest of the running window should take, including its sync (rule M10)."""
+        self._last_window.expect(self._voting.attempt.step, now_ms + in_ms)
+        return []
+
+    def drain(self) -> list[Effect]:
+        """Leave on an operator's order, but not before another group has shown that it can train (rule M21)."""
+        self._attendance.drained = self._attendance.change_wanted = True
+        return self._leave_if_unneeded()
+
+    def _leave_if_unneeded(self) -> list[Effect]:
+        """Let a drained group leave at once if the run cannot depend on its state."""
+        attendance, member = self._attendance, self._member
+        if attendance.drained and attendance.intent is Intent.STAYING and self.ended is None:
+            left_out = member.fenced_id > member.quorum.id and (attendance.away or self._stalls.is_stuck)
+            if left_out or not self.in_sync or self.adopted is None:
+                return self.leave_wanted(idle=False)
+        return self._out.take()
+
+    def disk_saved(self, head: Head) -> list[Effect]:
+        """Record that a checkpoint of ``head`` is complete on disk."""
+        if head != self._replica.suspect:
+            self._replica.disk_head = head
+            self._member.update_request()
+        return self._out.take()
+
+    # --- time ---
+
+    def deadline_ms(self) -> int | None:
+        """Return when to call ``tick`` if no event arrives first, or None."""
+        if not self._member.in_force():
+            return self._look_ms if self.ended is None else None
+        times = (
+            self._look_ms,
+            self._grace_ends_ms(),
+            self._extend_ms if self._attendance.extends_step else None,
+            self._build_ends_ms(),
+            self._attempt_ends_ms(),
+        )
+        return min([time for time in times if time is not None], default=None)
+
+    def tick(self, now_ms: int) -> list[Effect]:
+        """Act on the deadlines that have passed."""
+        self._step_aside(now_ms)
+        self._extend_for_phase(now_ms)
+        member, attempt = self._member, self._voting.attempt
+        if member.in_force() and _is_due(self._build_ends_ms(), now_ms):
+            self._give_up_build()
+        if member.in_force() and _is_due(self._attempt_ends_ms(), now_ms):
+            late = attempt.late(member.topology)
+            culprit = "the reduction" if late is None else member.names[late]
+            reason = f"timed out in step {attempt.step} waiting for {culprit}"
+            if attempt.moved_ms is not None and now_ms - attempt.moved_ms < self.timeouts.vote_ms:
+                reason += ", although data was still moving: raise busy_timeout_ms to allow a longer transfer"
+            member.fail(reason, late)
+        if self.ended is None and _is_due(self._look_ms, now_ms):
+            self._look_ms = now_ms + LOOK_MS
+            self._leave_if_late(now_ms)
+        return self._out.take()
+
+    def _leave_if_late(self, now_ms: int) -> None:
+        """Let a group that was asked to leave do so before its next boundary, if that is too far away (rule M10)."""
+        member = self._member
+        attempt = self._voting.attempt
+        self._last_window.asked(now_ms)
+        is_in_window = self.group.windowed and self._replica.computes and self._can_take_steps()
+        if is_in_window and not attempt.posted and self._last_window.give_up_if_late(attempt.step, now_ms):
+            member.fence("asked to leave, and the rest of the window would take too long (stop_grace_s)")
+        if is_in_window and self._last_window.may_wait(now_ms):
+            return
+        patience_ms = self.timeouts.shutdown_ms if self._is_donor() else LEAVE_PATIENCE_MS
+        if self._lingering.sample(self.head, self._only_waits(), now_ms, 2 * LOOK_MS) >= patience_ms:
+            member.leave("asked to leave while waiting for other groups")
+
+    def _can_take_steps(self) -> bool:
+        return self._member.standing in (Standing.CONFIGURING, Standing.READY)
+
+    def was_paused(self, duration_ms: int) -> None:
+        """Postpone the deadlines that blame other groups, because this process has not run for a while (rule M27)."""
+        self._voting.attempt.postpone(duration_ms)
+        if self._member.configuring_since_ms is not None:
+            self._member.configuring_since_ms += duration_ms
+
+    def _build_ends_ms(self) -> int | None:
+        since_ms = self._member.configuring_since_ms
+        return None if since_ms is None else since_ms + self._build_ms()
+
+    def _attempt_ends_ms(self) -> int | None:
+        return self._voting.attempt.deadline_ms(self.timeouts, self.group.busy_timeout_ms)
+
+    def _give_up_build(self) -> None:
+        member, limit_ms = self._member, self._build_ms()
+        if member.hellos and not self._attendance.ranks.silent:
+            self._build_limit.expire(self.timeouts)
+        member.fail(
+            f"ranks {sorted(member.unconfigured)} did not build their communicators within {limit_ms} ms"
+            f" (build_timeout_ms); the next attempt may take {self._build_ms()} ms"
+        )
+
+    def heartbeat(self, training: Progress, now_ms: int) -> list[Effect]:
+        """Check the ranks' progress. Call once per heartbeat interval, whether or not the Lighthouse is connected."""
+        self.progress = training
+        self._step_aside(now_ms)
+        self._watch_replay(now_ms)
+        if self.ended is None:
+            self._stalls.sample(self._voting.attempt, self.timeouts, now_ms)
+        self._watch_hang(now_ms)
+        return self._leave_if_unneeded()
+
+    def _watch_hang(self, now_ms: int) -> None:
+        """End a hung group, so that it can be replaced (rule M9)."""
+        attempt, progress = self._voting.attempt, self._attendance.progress(self.in_force())
+        rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
+        stalled = rank_missing or progress.phase not in (*WAITING_PHASES, FINISHED)
+        stalled_ms = self._stalled.sample(
+            progress.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms
+        )
+        awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
+        is_declared = self._attendance.phases or self._attendance.activities
+        awaited |= bool(is_declared and (attempt.heard.posted or attempt.heard.ended))
+        awaited |= bool(self._attendance.ranks.silent)
+        limit_ms = self._hang_limit_ms()
+        # This also applies to a group that has left: a hung training thread never reads its final command.
+        if awaited and limit_ms is not None and stalled_ms >= limit_ms:
+            self._stalled = Stopwatch()
+            doing = self._attendance.activity or self._attendance.phase_name or "stalled"
+            reason = (
+                f"this group has been {doing} for {limit_ms} ms after step {self.head.step}"
+                " while other groups wait for it (if that is expected, raise busy_timeout_ms)"
+            )
+            self._member.end(reason)
+            self._out.add(Exit(reason))
+
+    def _hang_limit_ms(self) -> int | None:
+        """Return how long this group may hang before it ends itself, or None if it leaves that to the watchdog."""
+        member, heard = self._member, self._voting.attempt.heard
+        busy_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
+        holder_waits = self.in_force() and bool(heard.working & heard.posted or heard.ended)
+        if holder_waits or not self.in_sync or self.ended is not None:
+            return busy_ms
+        if self.group.has_watchdog:
+            return None
+        # A later quorum has formed without this group, which takes another holder.
+        is_left_out = member.fenced_id > member.quorum.id
+        return busy_ms if is_left_out else self.timeouts.long_limit_ms(busy_ms)
+
+    def _watch_replay(self, now_ms: int) -> None:
+        """End a group whose replay of one step hangs, and make later recoveries exact (rule M16).
+
+        The limit is below the other groups' deadline, so that they are still connected when the fence arrives.
+        """
+        replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
+        oldest = min(replaying.values(), default=None)
+        counts = bool(replaying) and self._attendance.slow_work is None and not self._attendance.ranks.silent
+        hung_ms = self._replaying.sample(oldest, counts, now_ms, self.timeouts.heartbeat_timeout_ms)
+        if hung_ms >= limit_ms:
+            reason = (
+                f"ranks {sorted(replaying)} have been replaying one optimizer step for {limit_ms} ms. If the step"
+                " communicates with other ranks, set manager.state.steps_are_collective = True"
+            )
+            replaying.clear()
+            self._replica.exact_recovery = True
+            self._member.end(reason)
+            self._out.add(Exit(reason))
+
+    # --- rules that several events share ---
+
+    def _advance(self, now_ms: int) -> list[Effect]:
+        self._step_aside(now_ms)
+        if self._member.in_force():
+            self._voting.advance(now_ms, may_decide=not self._in_outage(now_ms))
+        return self._out.take()
+
+    def _build_ms(self) -> int:
+        return self._build_limit.ms(self.timeouts)
+
+    def _in_outage(self, now_ms: int) -> bool:
+        """Return True if the Lighthouse may consider this process certainly gone (rule M8)."""
+        return self.last_heard_ms is not None and now_ms - self.last_heard_ms > self.timeouts.outage_limit_ms
+
+    def _step_aside(self, now_ms: int) -> None:
+        """Leave the quorum if this group is busy and another has waited for it for the grace time (rule M9).
+
+        The run has one holder fewer until the group has caught up again, so a short save must not trigger this. A
+        waiting joiner has nothing else to do, so it may be kept waiting for half of its deadline.
+        """
+        if not self._attendance.activities or not self.in_force():
+            return
+        attempt, activity = self._voting.attempt, self._attendance.activity
+        self._voting.watch_round()
+        if self._attendance.phases or self._stalls.is_in_common_work(now_ms):
+            attempt.awaited_ms = None  # The grace time begins afterwards (rule M31).
+            attempt.excused_ms = now_ms
+            return
+        if attempt.awaited_ms is None and (attempt.heard.ended or attempt.heard.working):
+            attempt.awaited_ms = now_ms
+        since_ms = now_ms - self.timeouts.timeout_ms // 2
+        joiner_waits = attempt.excused_ms <= since_ms and attempt.heard.peers_wait(1, since_ms)
+        if joiner_waits or _is_due(self._grace_ends_ms(), now_ms):
+            self._attendance.go_away()
+            self._out.emit("away", step=self.head.step, activity=activity)
+            self._member.fence(f"busy: {activity}")
+
+    def _grace_ends_ms(self) -> int | None:
+        since_ms = self._voting.attempt.awaited_ms
+        if since_ms is None or not self._attendance.activities:
+            return None
+        return since_ms + busy_grace_ms(self.timeouts)
+
+    def _set_ready(self, rank: int) -> None:
+        was_away = self._attendance.away
+        self._attendance.set_ready(rank)
+        if was_away and not self._attendance.away:
+            self._member.update_request()
+
+    def _is_donor(self) -> bool:
+        """Return True if joiners need this group's state. In a quorum too small to connect, none can fetch it."""
+        needed = bool(self._pins) or self._attendance.kept_back
+        return self.in_sync and needed and self._member.standing is not Standing.TOO_FEW
+
+    def _only_waits(self) -> bool:
+        """Return True if the group is only waiting, which counts as a boundary at which it may leave (rule M10).
+
+        A donor's wait within a step does not count, because the donor may be the last holder of the state (F35).
+        """
+        if not self._can_take_steps():
+            return True
+        return not self._is_donor() and (
+            self._member.standing is Standing.CONFIGURING
+            or self._voting.attempt.phase is not Phase.COMPUTING
+            or bool(self._attendance.ranks.waiting_scripts)
+            or not self._replica.computes
+        )
+
+
+def _is_due(deadline_ms: int | None, now_ms: int) -> bool:
+    return deadline_ms is not None and now_ms >= deadline_ms

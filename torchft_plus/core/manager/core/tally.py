@@ -1,0 +1,67 @@
+"""Sums control blocks on their way to the root of the tree. Pure.
+
+In a normal step, blocks differ only in weight, scalars and positions. Such blocks merge into one *cohort*, so a tally
+has one entry per distinct kind of block. Only the root's sums are sent back down, so all members get identical bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torchft_plus.core.pb import peer_pb2 as pb
+
+_ADDED = ("scalars", "positions", "reader_states", "work", "speeds", "norms")
+
+
+def tally_of(block: pb.ControlBlock, rank: int) -> pb.PeerTally:
+    """The tally of one member."""
+    tally = pb.PeerTally(step=block.step, round=block.round)
+    cohort, common = tally.cohorts.add(), pb.ControlBlock()
+    common.CopyFrom(block)
+    for name in _ADDED:
+        common.ClearField(name)
+    common.weight = float(
+        block.weight > 0
+    )  # Members without weight form a separate cohort, so their values stay out of the sums.
+    cohort.common = common.SerializeToString(deterministic=True)
+    total = cohort.total
+    total.weight = total.heaviest = block.weight
+    total.ranks.append(rank)
+    total.scalars.MergeFrom(block.scalars)
+    cohort.own = pb.ControlBlock(
+        positions=block.positions,
+        reader_states=block.reader_states,
+        work=block.work,
+        speeds=block.speeds,
+        norms=block.norms,
+    ).SerializeToString()
+    return tally
+
+
+def add(tally: pb.PeerTally, others: Sequence[pb.PeerTally]) -> None:
+    """Add ``others`` to ``tally``, in their order."""
+    known = {cohort.common: cohort for cohort in tally.cohorts}
+    for cohort in (cohort for other in others for cohort in other.cohorts):
+        common, more = cohort.common, cohort.total
+        if (into := known.get(common)) is None:
+            into = known[common] = tally.cohorts.add(common=common)
+        into.own += cohort.own
+        total = into.total
+        weight, heaviest, scalars = (
+            total.weight + more.weight,
+            max(total.heaviest, more.heaviest),
+            total.scalars,
+        )
+        sums = [(name, scalars[name] + value) for name, value in more.scalars.items()]
+        total.MergeFrom(more)
+        total.weight, total.heaviest = weight, heaviest
+        for name, value in sums:
+            scalars[name] = value
+
+
+def blocks_of(tally: pb.PeerTally) -> list[pb.ControlBlock]:
+    """Return one block per cohort. Its ``ranks`` field lists the members that it represents."""
+    return [
+        pb.ControlBlock.FromString(cohort.common + cohort.own + cohort.total.SerializeToString())
+        for cohort in tally.cohorts
+    ]

@@ -1,0 +1,782 @@
+"""The step in flight: control block, vote and commit (rules M1, M2, M3, M11, M13, M14, M15, M17, M22, M23, M29). Pure.
+
+A result that all survivors of a dead quorum hold is not used without a vote. The dead group's control block is missing,
+so its samples would count twice (P10).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+
+from lighthouse.common import exit_status
+from lighthouse.common.messages import Head, Quorum, Vote
+from lighthouse.common.reservations import Code, Reservation, warning_fields
+from torchft_plus.core.manager.core import proof, spikes
+from torchft_plus.core.manager.core.attempt import Attempt, Phase, Round
+from torchft_plus.core.manager.core.attendance import Attendance
+from torchft_plus.core.manager.core.audit import judge, suspect_ranks
+from torchft_plus.core.manager.core.canary import (
+    Trial,
+    canaries_of,
+    explain_audit,
+    in_regular_audit,
+    must_yield,
+    returning_canaries,
+    try_canaries,
+)
+from torchft_plus.core.manager.core.carriers import Choice
+from torchft_plus.core.manager.core.control_blocks import (
+    Summary,
+    for_verdict,
+    from_head,
+    has_staying_holder,
+    loss_field,
+    mean_weight,
+    merge_scalars,
+    ranks_of,
+    same_head,
+    script_scalars,
+    summarise,
+    to_dict,
+    wrong_head,
+)
+from torchft_plus.core.manager.core.effects import Outbox, Tell, TellEach, commits
+from torchft_plus.core.manager.core.gradient_check import Rules
+from torchft_plus.core.manager.core.handover import await_readers
+from torchft_plus.core.manager.core.membership import Membership, Standing
+from torchft_plus.core.manager.core.pins import Pins
+from torchft_plus.core.manager.core.proof_gate import ProofGate
+from torchft_plus.core.manager.core.replica import OpenVote, Replica, Sync
+from torchft_plus.core.manager.core.shards import Coverage, cover
+from torchft_plus.core.manager.core.speeds import Speedometer
+from torchft_plus.core.manager.core.spike_gate import SpikeGate
+from torchft_plus.core.manager.core.tally import blocks_of
+from torchft_plus.core.manager.core.verification import (
+    MAX_DIGESTS,
+    MAX_ITEMS,
+    differing_items,
+    explain,
+    explain_new_version,
+    explain_trial,
+    verify,
+)
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.reduce.scale import next_exponent
+from torchft_plus.core.sentinel.verdict import Action, explain_expulsion
+from torchft_plus.core.sentinel.watch import Watch
+
+
+class Voting:
+    """Drives each attempt through its phases, and advances the head."""
+
+    def __init__(
+        self,
+        member: Membership,
+        replica: Replica,
+        attendance: Attendance,
+        pins: Pins,
+        watch: Watch,
+        out: Outbox,
+    ) -> None:
+        self._group = member.group
+        self._member = member
+        self._replica = replica
+        self._attendance = attendance
+        self._pins = pins
+        self._watch = watch
+        self._out = out
+        self._speed = Speedometer(member.group)
+        self._gate = SpikeGate(member.group, out)
+        self._proof = ProofGate(replica, out)
+        self.scale_exponent = 0
+        """See ``core/reduce/scale.py``."""
+        self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
+        """By step and round. Peers may be ahead of this group."""
+        self._is_canary = member.group.canary and member.group.batch.shards > 0
+        self._has_doubted_audit = False
+        self._retries = 0
+        self._nonfinite_steps = self._nonfinite_skips = 0
+        """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
+        self._last_commit: tuple[Quorum, Round] | None = None
+        self._begin()
+
+    def _begin(self, round_: int = 0) -> None:
+        step = self._replica.head.step + 1
+        self.attempt = Attempt(step, round_, self._rounds[step, round_])
+
+    def is_current(self, attempt: pb.Attempt) -> bool:
+        """Return True if ``attempt``, from a rank's report, is the attempt in flight."""
+        here = (attempt.step, attempt.round) == (self.attempt.step, self.attempt.round)
+        return here and self._member.acts_under(attempt.quorum_id)
+
+    def move_to(self, base: Head) -> None:
+        """Resolve the step in flight by the next quorum's base: repeat, commit or abandon it (rule M5)."""
+        replica, open_vote = self._replica, self._replica.open_vote
+        if replica.must_start_over:
+            self._join(base)
+        elif same_head(replica.head, base):
+            self._retries += bool(self.attempt.posted)
+        elif open_vote and open_vote.vote == Vote(base.step, base.quorum_id):
+            self._out.note(f"rolls step {base.step} forward")
+            self._commit(open_vote)
+        else:
+            self._join(base)
+        replica.open_vote = None
+        self._rounds.clear()
+        self._begin()
+
+    def _join(self, base: Head) -> None:
+        if self.attempt.posted:
+            reason = f"this group was left behind at step {self._replica.head.step}"
+            self._out.emit("refused", step=self.attempt.step, reason=reason)
+        self._retries = 0
+        self._gate.forget_step()
+        self._replica.join(base)
+
+    # --- messages from other leaders ---
+
+    def receive(self, rank: int, body: str | None, frame: pb.PeerFrame, now_ms: int) -> None:
+        """Record a frame from replica ``rank`` in its round. ``body`` names the field that is set."""
+        topology = self._member.topology
+        if body == "block":
+            block = frame.block
+            heard = self._rounds[block.step, block.round]
+            heard.add_block(rank, block, topology.members)
+            heard.note_posted(1 << rank, now_ms)
+        elif body == "vote":
+            vote = frame.vote
+            self._rounds[vote.step, vote.round].yes |= 1 << rank
+        elif body == "tally":
+            tally = frame.tally
+            heard = self._rounds[tally.step, tally.round]
+            heard.complete = blocks_of(tally)
+            heard.note_posted(topology.everybody ^ 1 << topology.rank, now_ms)
+        elif body == "progress":
+            progress = frame.progress
+            heard = self._rounds[progress.step, progress.round]
+            heard.yes |= int.from_bytes(progress.yes) & topology.beyond[rank]
+            if progress.watched:
+                heard.working |= int.from_bytes(progress.working)
+                heard.note_posted(int.from_bytes(progress.posted), now_ms)
+        elif body == "waiting":
+            waiting = frame.waiting
+            heard = self._rounds[waiting.step, waiting.round]
+            heard.ended[rank, waiting.group_rank] = waiting.operations
+            if waiting.sends_state:
+                heard.note_arrived(1 << rank, now_ms)
+
+    def peer_gone(self, rank: int, lost: str | None) -> None:
+        """Handle a neighbour that has fenced (``lost`` is None), or whose connection broke for the reason ``lost``."""
+        member, yes = self._member, self.attempt.heard.yes
+        if self.attempt.phase is Phase.VOTED and not member.topology.beyond[rank] & ~yes:
+            # All votes from behind that neighbour are here, and the remaining ones may still commit the step.
+            return
+        if lost is not None:
+            member.fail(f"connection to {member.names[rank]} broke: {lost}", rank)
+            return
+        if not yes >> rank & 1:
+            self._replica.open_vote = None  # A fence without a yes is a no, so no member can commit.
+        member.fence(f"{member.names[rank]} stopped")
+
+    def hear_verdict(self, fenced: pb.PeerFenced) -> None:
+        """Apply the verdicts in a peer's fence. The peer may have had all blocks of a round before this group."""
+        member, watch = self._member, self._watch
+        self._replica.exact_recovery |= fenced.exact_recovery
+        ends = fenced.ends and member.standing is not Standing.ENDED
+        is_new = ends or (fenced.condemned and not watch.condemned)
+        if is_new and member.topology.is_tree and not member.in_force():
+            member.send(pb.PeerFrame(fenced=fenced))  # This group's own fence was sent without the verdict.
+        if ends:
+            watch.ends = fenced.ends
+            member.end_fatally(fenced.ends, exit_status.REPLICAS_DIFFER)
+        if fenced.condemned:
+            watch.condemned = tuple(fenced.condemned)
+            self._replica.take_verdict(member.names[member.rank] in fenced.condemned)
+            if not self._replica.in_sync:
+                member.update_request()
+
+    def watch_round(self) -> None:
+        """Request immediate updates on which members have posted. A tree sends them only on request (rule M12)."""
+        attempt, member = self.attempt, self._member
+        if member.topology.is_tree and member.hellos and not attempt.watched:
+            attempt.watched = True
+            member.send(
+                pb.PeerFrame(progress=pb.PeerProgress(step=attempt.step, round=attempt.round, watched=True))
+            )
+
+    def only_newcomers_wait(self) -> bool:
+        """Return True if members wait in this attempt, and none of them has contributed to the last commit."""
+        heard, members = self.attempt.heard, self._member.quorum.members
+        ranks = {rank for rank in range(len(members)) if heard.posted >> rank & 1}
+        ranks |= {rank for rank, _ in heard.ended}
+        if not ranks or self._last_commit is None:
+            return False
+        quorum, committed = self._last_commit
+        blocks = committed.complete or []
+        contributors = {
+            quorum.members[rank].process
+            for at, block in enumerate(blocks)
+            if block.weight > 0
+            for rank in ranks_of(blocks, at)
+        }
+        return contributors.isdisjoint(members[rank].process for rank in ranks)
+
+    # --- from phase to phase ---
+
+    def advance(self, now_ms: int, may_decide: bool) -> None:
+        """Advance the attempt as far as possible. Votes and commits happen only if ``may_decide`` is set."""
+        attempt, ranks = self.attempt, self._group.group_world_size
+        if len(attempt.posted) == ranks and attempt.phase is Phase.COMPUTING:
+            self._send_block(now_ms)
+        if not may_decide:
+            return
+        heard = attempt.heard
+        if heard.complete and len(attempt.done) == ranks and attempt.phase is Phase.POSTED:
+            self._vote(heard.complete, now_ms)
+        if heard.yes == self._member.topology.everybody and self._replica.open_vote:
+            self._finish(self._replica.open_vote)
+
+    def _send_block(self, now_ms: int) -> None:
+        """Send the group's control block, once all ranks have posted (rule M1)."""
+        attempt, replica, member = self.attempt, self._replica, self._member
+        reports = [attempt.posted[rank] for rank in sorted(attempt.posted)]
+        weights: list[float] = []
+        positions: dict[str, int] = {}
+        reader_states: list[pb.ReaderState] = []
+        finite, abstains, stale, replaced, compares = True, False, False, False, False
+        for report in reports:  # One loop, for the same reason as in ``summarise``.
+            weights.append(report.weight)
+            positions |= to_dict(report.positions)
+            reader_states += report.reader_states[:]
+            finite &= report.finite
+            abstains |= report.abstains or not report.finite
+            stale |= report.stale
+            replaced |= report.replaced
+            compares |= bool(report.digest_slices or report.evidence.options) and not report.warns
+        if member.succession.is_successor:
+            positions, abstains = {}, abstains or any(weights)
+        if not compares:
+            replica.returned_at = None  # This run tolerates replicas that differ.
+        returned = replica.returned_at is not None
+        withdrawn = abstains and any(weight > 0 for weight in weights)
+        block = pb.ControlBlock(
+            quorum_id=member.quorum.id,
+            step=attempt.step,
+            round=attempt.round,
+            head=from_head(replica.head),
+            weight=mean_weight(weights) if replica.computes and not abstains else 0.0,
+            stale=withdrawn or stale,
+            finite=finite,
+            nonfinite_too_often=self._nonfinite_skips + 1 >= self._group.max_nonfinite_steps,
+            fetching=None if replica.base is None else from_head(replica.base),
+            fetch_failed=replica.sync is Sync.NEEDS_BASE,
+            reader_states=reader_states,
+            replaced=replaced,
+            abstains=abstains,
+            change_wanted=self._attendance.change_wanted or member.wants_new_communicator(),
+            scalars=merge_scalars([report.scalars for report in reports]),
+            positions=positions,
+            unverified=replica.unverified,
+            loop_phase=reports[0].loop_phase,
+            arriving=replica.arriving,
+            returned=replica.returned_at == replica.head.step,
+            on_trial=returned and replica.returned_at != replica.head.step,
+        )
+        if self._attendance.drained or self._attendance.leaving or self._attendance.successor_is_ready:
+            block.leaves = True
+        if self._group.version:
+            block.version, block.canary = self._group.version, self._is_canary
+        if attempt.checks and replica.computes:
+            block.state.extend(report.state for report in reports)
+        # Until this group's trial, a difference in its options must not count as a divergence without a majority.
+        if replica.in_sync and (attempt.inspects or not returned):
+            self._watch.fill(block, reports, attempt.inspects)
+        if replica.computes and self._group.batch.shards:
+            block.work.add(
+                replica_rank=member.rank,
+                shards=reports[0].shards,
+                abstains=abstains,
+                dropped=not finite,
+                fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
+            )
+            if self._group.batch.proves and not self._is_canary:
+                self._proof.fill(block, reports)
+        self._speed.fill(block, reports, member.topology.members)
+        self._gate.fill(block, reports, member.rank)
+        attempt.phase, attempt.since_ms = Phase.POSTED, now_ms
+        attempt.heard.add_block(member.rank, block, member.topology.members)
+        member.send(pb.PeerFrame(block=block))
+        if self._group.windowed:
+            self.watch_round()
+
+    def _vote(self, blocks: list[pb.ControlBlock], now_ms: int) -> None:
+        """Check the complete round, record the vote, and only then send the yes (rule M2)."""
+        attempt, member = self.attempt, self._member
+        mismatched = wrong_head(blocks, self._replica.head)
+        if mismatched is not None:
+            member.fail(
+                f"{member.names[mismatched]} contributed a gradient computed from a different committed step",
+                mismatched,
+            )
+            return
+        if any(block.loop_phase for block in blocks) and not self._is_in_phase(blocks):
+            return
+        if any(block.unverified or block.on_trial for block in blocks) and not self._verify(blocks):
+            return
+        summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
+        if not member.in_force():
+            return  # The audit has ended this group.
+        if self._group.exact_sums and coverage and coverage.covered < self._group.batch.shards:
+            summary = replace(summary, skip=True)
+        exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
+        if coverage and coverage.awaited:
+            self._await_shards(blocks, coverage.awaited)
+        elif coverage and not coverage.is_final:
+            self.scale_exponent = exponent
+            self._retry(keep_recorded=False, coverage=coverage)
+        elif summary.stale or exponent != self.scale_exponent:
+            self.scale_exponent = exponent
+            self._retry(keep_recorded=not summary.abstained)
+        elif (norms := self._gate.judge(blocks, coverage)) and not self._passes_gate(norms):
+            return
+        elif self._compare_replicas(blocks) in (Action.GO_ON, Action.WARN):
+            if norms and norms.action is spikes.Action.SKIPPED:
+                summary = replace(summary, skip=True, spiked=True)
+            elif norms and summary.skip and norms.action is spikes.Action.APPLIED:
+                norms = norms._replace(action=spikes.Action.SKIPPED)
+            self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage, norms)
+            attempt.phase, attempt.since_ms = Phase.VOTED, now_ms
+            attempt.heard.yes |= 1 << member.rank
+            vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
+            member.send(pb.PeerFrame(vote=vote))
+
+    def _passes_gate(self, verdict: spikes.Verdict) -> bool:
+        """Act on the verdict about the gradients' norms (rule M23).
+
+        Returns:
+            True if the round may go on. Otherwise it is repeated without the outliers, or this group has ended.
+        """
+        member = self._member
+        if verdict.action in (spikes.Action.DROPPED, spikes.Action.SUSPECTED):
+            self._retry(keep_recorded=False, withdraws=self._gate.withdraws(verdict, member.rank))
+            return False
+        if verdict.action is spikes.Action.RECOMPUTED and (
+            text := self._gate.conclude(verdict, self.attempt.heard.blocks[member.rank], member.rank)
+        ):
+            where = f"{member.names[member.rank]} (leader at {self._group.address})"
+            member.end_fatally(f"{text}: test the hosts of {where}", exit_status.FAILED_AUDIT)
+            return False
+        return True
+
+    def _is_in_phase(self, blocks: list[pb.ControlBlock]) -> bool:
+        """Admit a member only at a step for which it and the others have drawn a batch (rule M22).
+
+        Returns:
+            True if the round may go on. Otherwise it is repeated without the arriving members, or they fence.
+        """
+        settled = [block.loop_phase for block in blocks if not block.arriving]
+        run_is_within = any(settled)
+        late = {
+            rank
+            for at, block in enumerate(blocks)
+            if settled and block.arriving and not block.fetch_failed and (run_is_within or block.loop_phase)
+            for rank in ranks_of(blocks, at)
+        }
+        if is_late := self._member.rank in late:
+            self._replica.sync = Sync.NEEDS_BASE
+        if late and run_is_within:
+            self._retry(keep_recorded=False, rejected=is_late)
+        elif is_late:  # Its step is refused, so its loop moves on while the run stays at this step.
+            self._member.fence("this group's loop has not reached its next batch")
+        return not late
+
+    def _await_shards(self, blocks: list[pb.ControlBlock], shards: Sequence[int]) -> None:
+        """Hold the vote for micro-batches that only a joiner can compute. A new quorum restarts its fetch (rule M13)."""
+        if not any(block.fetch_failed or block.HasField("fetching") for block in blocks):
+            self._member.end_fatally(
+                f'with batch = "wait" every group computes the micro-batch of its index, but none has micro-batch {shards[0]}: '
+                "give the groups replica ids that end in different numbers, from 0 up"
+            )
+            return
+        if not self._replica.computes:
+            self._replica.sync = Sync.NEEDS_BASE
+        self._member.fence(f"the step waits for micro-batch {shards[0]}")
+
+    def _verify(self, blocks: list[pb.ControlBlock]) -> bool:
+        """Check returning members before anything is concluded from their blocks (rules M15, M17).
+
+        Returns:
+            True if all have passed. Otherwise the next round has begun: to get the digests, or to drop a gradient.
+        """
+        attempt, replica = self.attempt, self._replica
+        on_trial = attempt.heard.blocks[self._member.rank].on_trial
+        if not attempt.checks:
+            max_digests = max(1, MAX_DIGESTS // self._group.group_world_size)
+            check = pb.CheckCommand(
+                attempt=self._next_round(), max_digests=max_digests, with_names=replica.unverified or on_trial
+            )
+            self.attempt.checks, self.attempt.done = True, attempt.done
+            self._out.tell(pb.Command(check=check))
+            return False
+        result = verify(blocks)
+        # A difference between two versions does not show that either one cannot be replayed.
+        replica.exact_recovery |= result.differs and len({block.version for block in blocks}) == 1
+        rejected = self._member.rank in result.rejected
+        if rejected:
+            items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
+            is_newer = any(block.version < self._group.version for block in blocks)
+            if on_trial:
+                explanation = explain_new_version if is_newer else explain_trial
+                self._member.end_fatally(explanation(items, replica.head.step), exit_status.NOT_REPRODUCIBLE)
+                return False
+            text = explain(items, replica.head.step)
+            self._out.emit("replay_rejected", step=replica.head.step, items=items[:MAX_ITEMS], reason=text)
+            self._out.emit("warning", text=text)
+            replica.reject()
+        elif replica.unverified:
+            replica.accept()
+        elif on_trial:
+            replica.returned_at = None
+        if result.rejected:
+            self._retry(keep_recorded=False, rejected=rejected)
+        return not result.rejected
+
+    def _cover(self, blocks: list[pb.ControlBlock]) -> Coverage:
+        """Return the micro-batch coverage of a complete round, after applying its audit, if any (rules M13, M14)."""
+        member, policy, step = self._member, self._group.batch, self.attempt.step
+        work = sorted(
+            (entry for block in blocks for entry in block.work), key=lambda entry: entry.replica_rank
+        )
+        rules = self._rules()
+        canaries = canaries_of(blocks)
+        audited = in_regular_audit(work, canaries)
+        verdict = judge(audited, rules)
+        names = [member.names[rank] for rank in verdict.distrusted]
+        if verdict.compared > 1 and not self.attempt.audited:
+            self.attempt.audited = True
+            self._out.emit("audit", step=step, groups=verdict.compared, distrusted=names)
+            if not verdict.has_majority:
+                text = (
+                    f"the audit of step {step} found no majority among {', '.join(names)}, so the step is skipped:"
+                    " if their kernels are not deterministic, raise audit_tolerance"
+                )
+                self._out.emit("warning", text=text)
+            if verdict.is_doubtful:
+                self._doubt_audit()
+        if verdict.has_majority and member.rank in verdict.distrusted:
+            ranks = suspect_ranks(audited, verdict, member.rank, rules)
+            member.end_fatally(
+                f"in the audit of step {step}, ranks {ranks} of {member.names[member.rank]} (leader at"
+                f" {self._group.address}) computed a gradient that differs from the majority's: test their hosts",
+                exit_status.FAILED_AUDIT,
+            )
+        untried = self._try_canaries(blocks, work, verdict.distrusted) if canaries else set[int]()
+        compared = self._compared_members(blocks, verdict.distrusted)
+        findings = proof.judge_proofs(compared, rules)
+        own = findings.get(member.rank)
+        if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
+            member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
+        takers = [entry for entry in work if entry.replica_rank not in member.succession.successors]
+        excluded = [entry.replica_rank for entry in takers if entry.replica_rank in untried and entry.shards]
+        by_speed = all(block.balances for block in blocks)
+        coverage = cover(policy, takers, verdict.distrusted + excluded, by_speed, proof.kept_out(findings))
+        if findings:
+            order = proof.order_proof(policy, compared, findings, coverage.next_step)
+            if order is not None:
+                order = proof.with_second_witness(order, policy, compared, rules)
+            assignment = coverage.next_step if order is None else order.assignment
+            coverage = replace(coverage, next_step=assignment, proofs=findings, next_proof=order)
+        coverage = await_readers(policy, work, coverage)
+        return replace(coverage, audits_canary=True) if untried else coverage
+
+    def _rules(self) -> Rules:
+        return Rules(self._group.batch.audit_tolerance, self._group.exact_sums, self._member.check_revision)
+
+    def _doubt_audit(self) -> None:
+        if self._has_doubted_audit:
+            return
+        self._has_doubted_audit = True
+        text = (
+            f"in the audit of step {self.attempt.step}, the groups' gradients differ enough to hide an error. Test the"
+            " hosts, or set audit_tolerance if their kernels explain it"
+        )
+        reservation = Reservation(Code.AUDIT_DIFFERED, "the groups' gradients differed in an audit")
+        self._out.emit("warning", **warning_fields(text, reservation))
+
+    def _compared_members(self, blocks: list[pb.ControlBlock], distrusted: list[int]) -> list[proof.Member]:
+        """Return the in-sync members in rank order, or nothing if all are proven (rule M29)."""
+        if not any(block.unproven for block in blocks):
+            return []
+
+        def trust(block: pb.ControlBlock, entry: pb.ShardWork) -> proof.Trust:
+            if entry.replica_rank in distrusted:
+                return proof.Trust.DOUBTED
+            return proof.Trust.CANARY if block.canary else proof.Trust.FULL
+
+        missed = self._member.missed_steps
+        members = [
+            proof.Member(
+                entry,
+                block.version,
+                missed[entry.replica_rank],
+                trust(block, entry),
+            )
+            for block in blocks
+            for entry in block.work
+        ]
+        return sorted(members, key=lambda one: one.rank)
+
+    def _own_proof(self, finding: proof.Finding) -> tuple[pb.Proof, Sequence[str], str]:
+        """Return this group's results, the names of its parameters, and the name of its witness."""
+        attempt, member = self.attempt, self._member
+        witness = "" if finding.witness is None else member.names[finding.witness.replica_rank]
+        return attempt.heard.blocks[member.rank].work[0].proof, attempt.posted[0].proof_names, witness
+
+    def _try_canaries(
+        self, blocks: list[pb.ControlBlock], work: list[pb.ShardWork], distrusted: list[int]
+    ) -> set[int]:
+        """Return the canaries whose gradients do not count in this round. If this group is one, act on its result."""
+        step = self.attempt.step
+        returning = returning_canaries(blocks)
+        trials = try_canaries(work, canaries_of(blocks), returning, distrusted, self._rules())
+        own = trials.get(self._member.rank)
+        if own is Trial.DOUBTFUL:
+            self._doubt_audit()
+        if own is not None and own.admits:
+            self._is_canary, self._replica.proof_need = False, pb.Proof.NONE
+            self._out.emit(
+                "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
+            )
+        elif own is Trial.FAILED:
+            self._member.end_fatally(
+                explain_audit(step, self._member.rank in returning),
+                exit_status.FAILED_AUDIT,
+            )
+        elif own is Trial.ALONE:
+            self._member.end_fatally(
+                f"the canary cannot be audited, because no other group has the state of step {step - 1}",
+                exit_status.TRY_AGAIN,
+            )
+        return {rank for rank, trial in trials.items() if not trial.admits}
+
+    def _next_round(self) -> pb.Attempt:
+        audited = self.attempt.audited
+        self._begin(self.attempt.round + 1)
+        self.attempt.audited = audited
+        return pb.Attempt(quorum_id=self._member.quorum.id, step=self.attempt.step, round=self.attempt.round)
+
+    def _retry(
+        self,
+        keep_recorded: bool,
+        inspect: pb.SliceDigest | None = None,
+        coverage: Coverage | None = None,
+        rejected: bool = False,
+        withdraws: bool = False,
+    ) -> None:
+        """Reduce the gradients again, in the same step and quorum.
+
+        All recorded reductions have succeeded by now, and their inputs are unchanged. Scripts may have seen their
+        results, so these are kept (P1) unless a member withdraws its contribution.
+        """
+        abstains = withdraws or self.attempt.heard.blocks[self._member.rank].abstains
+        retry = pb.RetryCommand(
+            attempt=self._next_round(),
+            abstains=abstains,
+            scale_exponent=self.scale_exponent,
+            keep_recorded=keep_recorded,
+            inspect=inspect,
+            rejected=rejected,
+        )
+        self.attempt.inspects = inspect is not None
+        if coverage:
+            retry.abstains |= self._member.rank in coverage.excluded
+            retry.top_up.extend(coverage.top_ups.get(self._member.rank, ()))
+            if retry.top_up:
+                self._attendance.stalled_batches.taken_over(self.attempt.step, self.attempt.step)
+                self._out.emit("top_up", step=self.attempt.step, shards=retry.top_up[:])
+        self._out.tell(pb.Command(retry=retry))
+
+    def _compare_replicas(self, blocks: list[pb.ControlBlock]) -> Action:
+        """Get the sentinel's verdict on a complete round, and act on it (P11)."""
+        member, step = self._member, self._replica.head.step
+        finding, events = self._watch.examine(for_verdict(blocks), member.names, step, member.missed_steps)
+        for kind, fields in events:
+            self._out.emit(kind, **fields)
+        if finding.action is Action.INSPECT and must_yield(blocks, self.attempt.heard.blocks[member.rank]):
+            what = (
+                "state" if finding.inspect and finding.inspect.slices else "learning rate or another option"
+            )
+            member.end_fatally(
+                f"after step {step}, the {what} of version {self._group.version} differs from the old version's."
+                " An update cannot change the optimizer's step or its schedule",
+                exit_status.NOT_REPRODUCIBLE,
+            )
+        elif finding.action is Action.INSPECT:
+            self._out.note(
+                f"replicas differ at step {step}: repeating the round to find the tensors that differ"
+            )
+            self._retry(keep_recorded=True, inspect=finding.inspect)
+        elif finding.action is Action.EXPEL and member.rank in finding.condemned:
+            member.end_fatally(explain_expulsion(finding, member.rank, step), exit_status.NOT_REPRODUCIBLE)
+        elif finding.action is Action.EXPEL:
+            self._retry(keep_recorded=True)  # That round lasts until the expelled groups have fenced.
+        elif finding.action is Action.END:
+            member.end_fatally(self._watch.ends, exit_status.REPLICAS_DIFFER)
+        elif finding.action is Action.HEAL:
+            self._replica.take_verdict(member.rank in finding.condemned)
+            member.fence(f"replicas differ: {', '.join(self._watch.condemned)}")
+        return finding.action
+
+    def _finish(self, open_vote: OpenVote) -> None:
+        """Commit after every member has voted yes, and apply the changes deferred to this boundary (rules M3, M11)."""
+        heard = self.attempt.heard
+        leaves = heard.blocks[self._member.rank].leaves
+        others_stay = leaves and has_staying_holder(heard.complete or (), self._member.succession.successors)
+        self._attendance.others_stay = others_stay and open_vote.summary.change_wanted
+        if others_stay and self._attendance.drained:
+            self._attendance.staying_holder_committed(open_vote.summary.change_wanted)
+        self._member.succession.committed(heard.complete or (), self._attendance)
+        self._commit(open_vote)
+        member, summary, head = self._member, open_vote.summary, self._replica.head
+        if summary.hopeless:
+            reason = self._nonfinite_message(", ".join(member.names[rank] for rank in summary.nonfinite))
+            fix = "resume from a checkpoint with a lower learning rate or other data"
+            member.end_fatally(f"{reason}: {fix}", exit_status.NOT_FINITE)
+        elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
+            reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
+            member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
+        elif summary.contributors and self._gate.dropped_in_a_row >= spikes.MAX_IN_A_ROW:
+            reason = f"this group's gradient was a spike in {spikes.MAX_IN_A_ROW} steps in a row, up to step {head.step}"
+            member.end_fatally(
+                f"{reason}: check its host and data, or raise spike_factor", exit_status.TRY_AGAIN
+            )
+        elif summary.change_wanted:
+            member.fence("the membership changes after this step")
+        elif member.gone:
+            first = min(member.gone)
+            member.fail(f"{member.names[first]} left after its vote", first)
+        elif member.rank in summary.refetching:
+            self._join(head)
+            member.name_donors(head, Choice(False, "it starts over within a quorum"))
+
+    def _nonfinite_message(self, names: str) -> str:
+        return (
+            f"the gradients of {names} were not finite in {self._group.max_nonfinite_steps} steps in a row"
+            f" (max_nonfinite_steps), up to step {self._replica.head.step}"
+        )
+
+    def _commit(self, open_vote: OpenVote) -> None:
+        (vote, summary, coverage, norms), attempt = open_vote, self.attempt
+        assignment = coverage.next_step if coverage else {}
+        head = Head(vote.step, vote.quorum_id)
+        contributed = attempt.heard.blocks[self._member.rank].weight > 0
+        retries = self._retries + max(report.reposts for report in attempt.posted.values())
+        leaving = self._attendance.leaving
+        if leaving and (summary.contributors > contributed or assignment.keys() - {self._member.rank}):
+            self._attendance.change_wanted = True  # Another group holds the state now (F35).
+        if summary.skip and self._replica.returned_at == self._replica.head.step:
+            self._replica.returned_at = head.step  # There was no update to check.
+        self._replica.advance(head)
+        self._last_commit = (self._member.quorum, attempt.heard)
+        command = pb.CommitCommand(
+            head=from_head(head),
+            skip=summary.skip,
+            total_weight=summary.total_weight,
+            contributors=summary.contributors,
+            contributed=contributed,
+            scalars=summary.scalars,
+            positions=summary.positions,
+            leaving=leaving and summary.change_wanted,
+            retries=retries,
+            replaced=summary.replaced,
+            digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
+            trial=summary.trial and not summary.skip,
+            joiners=bool(summary.bases),
+            speeds=summary.speeds,
+            history=norms.history if norms else None,
+        )
+        sharing: dict[str, object] = {}
+        if coverage:
+            command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
+            command.shards.extend(assignment.get(self._member.rank, ()))
+            if not coverage.postponed.isdisjoint(command.shards):
+                self._attendance.stalled_batches.taken_over(head.step, head.step + 1)
+            self._follow_moves(coverage, command)
+            self._follow_proofs(coverage, command)
+            if self._replica.in_sync:
+                self._member.succession.inherit(attempt.heard.complete or (), assignment, command)
+            spare = assignment.get(self._member.rank) == [] and not command.coming
+            spare &= self._member.rank not in proof.kept_out(coverage.proofs)
+            sharing = {"micro_batches": coverage.covered, "spare": spare}
+            policy = self._group.batch
+            may_be_short = policy.max_micro_batches or not (policy.top_up or policy.wait)
+            if may_be_short and coverage.covered < policy.shards and not summary.skip:
+                sharing["short"] = True
+        if self._group.version:
+            on_trial = self._is_canary or self._replica.returned_at is not None or not self._replica.in_sync
+            on_trial |= self._group.batch.proves and self._replica.proof_need != pb.Proof.NONE
+            sharing |= {"version": self._group.version, "on_trial": on_trial}
+        self._follow_fetches(head, summary)
+        states, ranks = summary.reader_states, self._group.group_world_size
+        self._out.add(
+            TellEach(commits(command, states, ranks)) if states else Tell(pb.Command(commit=command))
+        )
+        self._count_nonfinite(summary, contributed)
+        self._gate.conclude(norms, attempt.heard.blocks[self._member.rank], self._member.rank)
+        self._gate.forget_step()
+        if summary.skip:
+            self._out.emit("skip", step=head.step, reason=summary.skip_reason)
+        self._out.emit(
+            "commit",
+            step=head.step,
+            quorum_id=head.quorum_id,
+            contributors=summary.contributors,
+            contributed=contributed,
+            skipped=summary.skip,
+            retries=retries,
+            scalars=script_scalars(summary.scalars),
+            **loss_field(summary.scalars),
+            **sharing,
+            **self._speed.fields,
+        )
+        self._retries = 0
+        for key in [key for key in self._rounds if key[0] <= head.step]:
+            del self._rounds[key]
+        self._begin()
+
+    def _follow_moves(self, coverage: Coverage, command: pb.CommitCommand) -> None:
+        """Announce the micro-batches that this group is about to read, and log those that it gets now because of its speed."""
+        rank, names = self._member.rank, self._member.names
+        command.coming.extend(move.shard for move in coverage.announced if move.target == rank)
+        if moves := [move for move in coverage.moved if move.target == rank]:
+            sources = sorted({names[move.source] for move in moves})
+            shards = sorted(move.shard for move in moves)
+            self._out.emit("shards_moved", step=command.head.step, shards=shards, source=sources)
+
+    def _follow_proofs(self, coverage: Coverage, command: pb.CommitCommand) -> None:
+        """Conclude this group's proof, and tell its ranks about their part in the next one."""
+        rank, order = self._member.rank, coverage.next_proof
+        if (finding := coverage.proofs.get(rank)) is not None:
+            self._proof.committed(finding, *self._own_proof(finding))
+        if order is not None and (rank == order.witness or rank in order.repeats):
+            command.proof.CopyFrom(pb.ProofOrder(shard=order.shard, repeats=order.repeats.get(rank, 0)))
+
+    def _follow_fetches(self, head: Head, summary: Summary) -> None:
+        """Update the pins before the commit, so that the ranks keep the new head from its boundary on (rule M6)."""
+        self._pins.keep_only(summary.bases)
+        if summary.refetching and self._replica.in_sync and not summary.change_wanted:
+            self._pins.keep(head, len(summary.refetching))
+        elif summary.refetching and self._replica.in_sync and self._member.can_carry:
+            self._pins.expect(head)  # They start over there in the next quorum (rule M32).
+        if self._member.rank in summary.refetching:
+            self._replica.sync = Sync.NEEDS_BASE
+
+    def _count_nonfinite(self, summary: Summary, contributed: bool) -> None:
+        self._nonfinite_skips = 0 if summary.contributors else self._nonfinite_skips + bool(summary.nonfinite)
+        if self._member.rank in summary.nonfinite:
+            self._nonfinite_steps += 1
+            self._out.emit("nonfinite", step=self._replica.head.step, in_a_row=self._nonfinite_steps)
+        elif contributed:
+            self._nonfinite_steps = 0

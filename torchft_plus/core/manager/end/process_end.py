@@ -1,0 +1,181 @@
+"""Cleans up a training process that exits without ``Manager.shutdown``, and resets that cleanup in forked children.
+
+On an exception, ``sys.exit`` or the end of the script, the group is abandoned before Python waits for any thread, so
+that the other groups continue immediately. The process then exits with Python's own status.
+
+Python ends daemon threads by unwinding them, and the C++ runtime aborts the process (SIGABRT) if one of them is in
+native code at that moment. So our own threads are stopped first. After an unhandled exception the status is known, so
+the process exits without unwinding the other threads.
+
+After an unhandled exception, exit handlers registered after ours still run, and the script's non-daemon threads get 5
+s. torch's calls that connect to a store or to gloo peers cannot be interrupted, so ``core/communicators/deadline.py`` parks
+a thread that returns from one during exit. A forked child closes nothing of its parent's.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, NoReturn, Protocol
+
+from lighthouse.common import exit_status
+from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.deadlines.service import LOG_CLOSE
+from lighthouse.common.formats import FormatError
+from lighthouse.common.spool import flush_all
+from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.core.manager.training.outcome import RegistrationError
+from torchft_plus.core.process import last_words, worker_signals
+from torchft_plus.core.state.errors import UnsupportedStateError
+
+logger = logging.getLogger(__name__)
+
+EXIT_EXCEPTION = 1
+"""Python's own status after an unhandled exception."""
+_LEAVE_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
+
+
+class Ending(Protocol):
+    """A component that must be shut down when the process exits."""
+
+    def end(self, reason: str | None) -> None:
+        """Shut down, leaving nothing for the exit to wait for. Must be repeatable and take bounded time.
+
+        Args:
+            reason: The unhandled exception in one line, or None if none is known.
+        """
+        ...
+
+
+_living: weakref.WeakSet[Ending] = weakref.WeakSet()
+_used = threading.Event()
+"""Set once a Manager has been created in this process."""
+_ended = threading.Event()
+_sigterm: list[Callable[[int, FrameType | None], Any]] = []
+"""The handler that was installed here."""
+
+
+def end_with_process(ending: Ending) -> None:
+    """Call ``ending.end`` on any exit of the process that still runs Python code."""
+    _used.set()
+    _living.add(ending)
+
+
+def handle_sigterm(handler: Callable[[int, FrameType | None], Any]) -> None:
+    """Install a handler of the signals to leave where there is none; forked children do not inherit it. Main thread only."""
+    worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
+    for number in _LEAVE_SIGNALS:
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, handler)
+            _sigterm[:] = [handler]
+
+
+def release_sigterm() -> None:
+    """Undo ``handle_sigterm``. Call only from the main thread."""
+    for number in _LEAVE_SIGNALS:
+        if signal.getsignal(number) in _sigterm:
+            signal.signal(number, signal.SIG_DFL)
+    _sigterm.clear()
+
+
+def unhandled_exception() -> BaseException | None:
+    """The exception that ends this process, once the interpreter has printed it."""
+    error: object = getattr(sys, "last_exc", None) or getattr(sys, "last_value", None)
+    return error if isinstance(error, BaseException) else None
+
+
+def is_refusal(error: BaseException | None) -> bool:
+    """Return whether ``error`` rejects the script, its settings or its checkpoint. A restart would not help."""
+    return isinstance(
+        error, SettingsError | RegistrationError | UnsupportedStateError | CheckpointMismatch | FormatError
+    )
+
+
+def end_managers(reason: str | None) -> None:
+    """Shut down everything registered with ``end_with_process``. ``reason`` is as for ``Ending.end``."""
+    for ending in list(_living):
+        try:
+            ending.end(reason)
+        except Exception:  # the exit status must remain the script's
+            logger.exception("a torchft_plus component failed to shut down")
+
+
+def _end_all() -> None:
+    error = unhandled_exception()
+    reason = None if error is None else f"{type(error).__name__}: {error}".splitlines()[0][:1_000]
+    end_managers(reason)
+    if error is not None and _used.is_set():
+        _end_later(error)
+    elif reason is not None:
+        last_words.report(exit_status.REFUSED if isinstance(error, SettingsError) else EXIT_EXCEPTION, reason)
+
+
+def _end_later(error: BaseException) -> None:
+    """Exit soon. The script's threads could keep the process alive, and so prevent its restart."""
+
+    def watch() -> None:
+        if not _ended.wait(deadlines.SCRIPT_THREADS.s):
+            threads = [
+                thread.name for thread in threading.enumerate() if not thread.daemon and thread.is_alive()
+            ]
+            logger.warning(
+                "exiting after an unhandled exception, although these threads of the script are still running: %s",
+                ", ".join(threads),
+            )
+            _exit(error)
+
+    threading.Thread(target=watch, name="torchft_plus-end", daemon=True).start()
+
+
+def _end_at_once() -> None:
+    """After an unhandled exception, exit immediately: all that is left is to unwind threads and free memory."""
+    _ended.set()
+    error = unhandled_exception()
+    if isinstance(error, SettingsError) or (error is not None and _used.is_set()):
+        _exit(error)
+
+
+def _exit(error: BaseException) -> NoReturn:
+    for child in multiprocessing.active_children():
+        if child.daemon:  # as multiprocessing would
+            child.terminate()
+    flush_all(LOG_CLOSE.s)
+    logging.shutdown()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    if isinstance(error, KeyboardInterrupt):  # as Python does, so that a shell sees the signal
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGINT)
+    os._exit(exit_status.REFUSED if is_refusal(error) else EXIT_EXCEPTION)
+
+
+def _forked() -> None:
+    """Reset this module in a forked child, such as a data loader worker, so that it leaves the parent's run alone."""
+    _living.clear()
+    _used.clear()
+    with contextlib.suppress(ValueError):  # the fork was not on the main thread
+        release_sigterm()
+
+
+def _install() -> None:
+    os.register_at_fork(after_in_child=_forked)
+    atexit.register(_end_at_once)  # among the first to be registered: runs among the last
+    before_threads: Callable[[Callable[[], None]], None] | None = getattr(threading, "_register_atexit", None)
+    if before_threads is not None:
+        before_threads(_end_all)  # before Python waits for the threads of the script
+    else:
+        atexit.register(_end_all)
+
+
+_install()

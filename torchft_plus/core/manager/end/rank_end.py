@@ -1,0 +1,89 @@
+"""Takes a rank out of the run: gracefully in ``shutdown``, or at once when its process exits."""
+
+from __future__ import annotations
+
+from lighthouse.common.messages import Finish
+from torchft_plus.core.device.usage import peak_usage
+from torchft_plus.core.manager.end import finish_report, process_end
+from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.runtime import Runtime
+from torchft_plus.core.manager.stepper import Stepper
+from torchft_plus.core.manager.training.publishing import Publishing
+
+
+class RankEnd:
+    """Implements the Manager's methods of the same names, which describe them."""
+
+    def __init__(self, job: JobServices, runtime: Runtime) -> None:
+        self._job = job
+        self._status = job.status
+        self._runtime = runtime
+        self._loop = runtime.loop
+
+    def shutdown(self, wait: bool) -> None:
+        """See ``Manager.shutdown``."""
+        if self._status.is_shut:
+            return
+        for observer in self._job.observers:
+            observer.between_steps()
+            observer.before_shutdown()
+        unsaved = self._job.before_leaving(wait)
+        self._status.is_shut = True
+        self._runtime.agent.shutting_down = True
+        self._log_end()
+        finish = None if self._job.is_unwinding or unsaved is not None else self._final_state()
+        timeout_ms = self._runtime.timeouts.current.shutdown_ms if wait else 0
+        self._job.get(Stepper).compare_last_state()
+        self._job.left()
+        self._runtime.leave(timeout_ms, confirmed=self._status.started and wait)
+        self._close(wait)
+        if self._status.started:
+            finish_report.send_at_exit(self._runtime.settings, finish)
+        if unsaved is not None:
+            raise unsaved
+
+    def end(self, reason: str | None) -> None:
+        """See ``Manager.end``."""
+        if self._status.is_shut:
+            return
+        if reason is None:  # A checkpoint in the background would be lost with the process.
+            self._job.checkpoints.complete(hold=False)
+        self._status.is_shut = True
+        self._log_end(reason, at_exit=True)
+        finish = self._final_state() if reason is None and self._job.script_writes_output else None
+        if process_end.is_refusal(process_end.unhandled_exception()):
+            # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
+            self._loop.core.end()
+            reason = None
+        self._runtime.abandon(reason)
+        self._job.left()
+        self._close(wait=False)
+        if finish is not None:
+            finish_report.send(self._runtime.settings, finish)
+
+    def _final_state(self) -> Finish | None:
+        """Return what to report if the script succeeds. None if this group was made to leave, or lacks the state."""
+        core = self._loop.core
+        if core.ended or core.catching_up or self._job.role.head is None or not self._job.role.holds_state:
+            return None
+        return Finish(core.head.step, self._job.final_writer)
+
+    def _close(self, wait: bool) -> None:
+        self._job.get(Publishing).close()
+        for observer in self._job.observers:
+            observer.close(wait)
+
+    def _log_end(self, exception: str | None = None, at_exit: bool = False) -> None:
+        if exception is not None:
+            self._runtime.events.emit("fatal", reason=exception, raised=True)
+        else:  # Exit status 0 does not tell a launcher whether the script was done, or was made to leave.
+            core = self._loop.core
+            self._runtime.events.emit(
+                "end",
+                step=core.head.step,
+                done=not core.ended,
+                writer=self._job.final_writer,
+                # As in ``finally: manager.shutdown()``, which also runs after a crash in the middle of training.
+                exiting=at_exit or self._job.is_unwinding,
+                **peak_usage(),
+            )

@@ -1,0 +1,65 @@
+"""What a rank does between leaving the run and raising ``GracefulExit``: if no group stays, the state is saved."""
+
+from __future__ import annotations
+
+import logging
+from enum import Enum, auto
+
+from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.runtime import Runtime
+from torchft_plus.core.manager.training.outcome import Left, ManagerError
+
+logger = logging.getLogger(__name__)
+
+
+class _Duty(Enum):
+    UNKNOWN = auto()
+    """The group has not left."""
+    NONE = auto()
+    """Another group stays with the state, or this one lacks it."""
+    TO_SAVE = auto()
+    DONE = auto()
+
+
+class Leaving:
+    """The same for every cause: an operator's stop, a signal or a notice. All ranks of a group make the same calls.
+
+    Args:
+        job, runtime: the Manager's.
+    """
+
+    def __init__(self, job: JobServices, runtime: Runtime) -> None:
+        self._job = job
+        self._runtime = runtime
+        self._duty = _Duty.UNKNOWN
+
+    def has_left(self, left: Left) -> None:
+        """Find out whether the run's state depends on the groups that leave. If so, set ``left.save``."""
+        if self._duty is _Duty.UNKNOWN:
+            self._duty = _Duty.NONE
+            if self._is_among_last():
+                self._duty = _Duty.TO_SAVE
+        left.save |= self._duty is not _Duty.NONE
+
+    def save(self, within_step: bool) -> None:
+        """Let the observers write their checkpoints, once, if the state depends on it. Then undo an unfinished step."""
+        if self._duty is not _Duty.TO_SAVE:
+            return
+        self._duty = _Duty.DONE
+        for observer in self._job.observers:
+            observer.save_last_state(within_step)
+        if within_step:
+            self._runtime.loop.drop_inputs()
+
+    def _is_among_last(self) -> bool:
+        job, runtime = self._job, self._runtime
+        if not (job.role.committed and job.role.holds_state):
+            return False
+        if runtime.mailbox.is_relieved and not runtime.mailbox.save_is_wanted:
+            return False
+        core = runtime.loop.core
+        try:
+            return job.meet_leavers(runtime.state.holds_state and not (core.catching_up or core.unverified))
+        except ManagerError as error:
+            logger.error("this group cannot save before it leaves: %s", error)
+            return False

@@ -1,0 +1,52 @@
+"""Lets a group leave between two inner steps, when its leader has given the window up (rule M10).
+
+The ranks do not communicate until then. They may learn of it in different inner steps, so they try a few times to meet.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+import torch.distributed as dist
+
+from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
+from torchft_plus.core.manager.runtime import Runtime
+from torchft_plus.core.manager.training.outcome import Left
+
+_ATTEMPTS = 4
+
+
+class WindowExit:
+    """The part of one rank. For the training thread."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._ranks = Rendezvous(runtime, "window")
+        self._attempts_left = _ATTEMPTS
+
+    def between_inner_steps(self, rest_s: float) -> None:
+        """Report that the sync should be committed in ``rest_s``. Raise ``Left`` on all ranks if the group has left."""
+        runtime = self._runtime
+        self._ranks.connect()
+        if isinstance(runtime.agent, LeaderAgent):
+            runtime.agent.expect_sync(round(1000 * rest_s))
+        if not (runtime.mailbox.was_asked_and_left and self._attempts_left):
+            return
+        if self._try_to_meet():
+            runtime.sentinel.before_update()  # This logs the digest of the last sync.
+            runtime.loop.core.end()
+            raise Left(runtime.mailbox.save_is_wanted)
+
+    def has_left(self) -> None:
+        """Keep slower ranks from waiting for this one, which may have learned at the sync that the group has left."""
+        with contextlib.suppress(dist.DistError):
+            self._ranks.excuse()
+
+    def _try_to_meet(self) -> bool:
+        self._attempts_left -= 1
+        try:
+            return self._ranks.try_to_meet(deadlines.RANKS_IN_WINDOW.s / 2**self._attempts_left)
+        except dist.DistError:
+            return True  # The store has ended with rank 0, which has left already.

@@ -1,0 +1,68 @@
+"""A barrier among the ranks of one group, from which a rank can withdraw."""
+
+from __future__ import annotations
+
+import time
+
+import torch
+
+from torchft_plus.core.manager.job.group.exchange import GroupExchange
+
+_POLL_S = 0.01
+
+
+class Rendezvous(GroupExchange):
+    """Unlike with an exchange, the ranks need not make the same calls."""
+
+    _meetings = 0
+
+    def connect(self) -> None:
+        """Connect while the store is certainly there. A client that comes after its end would wait for it. Idempotent."""
+        if self._runtime.settings.group_world_size > 1:
+            self._connect()
+
+    def try_to_meet(self, seconds: float) -> bool:
+        """Wait until all ranks are in this call at once, and return True on all. Otherwise return False after ``seconds``."""
+        _finish_kernels()
+        ranks = self._runtime.settings.group_world_size
+        if ranks == 1:
+            return True
+        store = self._connect()
+        key = self._meeting_key
+        end_s = time.monotonic() + seconds
+        # Each waiting rank has a bit. Once all are set, none is cleared.
+        own = 1 << self._runtime.settings.group_rank
+        waiting = int(store.compare_set(key, "", "0"))
+        while waiting.bit_count() < ranks:
+            is_late = time.monotonic() >= end_s
+            if is_late and not waiting & own:
+                return False
+            wanted = waiting & ~own if is_late else waiting | own
+            if wanted == waiting:
+                time.sleep(_POLL_S)
+            waiting = int(store.compare_set(key, str(waiting), str(wanted)))
+        self._meetings += 1
+        return True
+
+    def excuse(self) -> None:
+        """Let the other ranks hold the next meeting without this one. It has no effect before ``connect``."""
+        if (store := self._store) is None:
+            return
+        own = 1 << self._runtime.settings.group_rank
+        waiting = int(store.compare_set(self._meeting_key, "", "0"))
+        while not waiting & own:
+            waiting = int(store.compare_set(self._meeting_key, str(waiting), str(waiting | own)))
+
+    def is_meeting_wanted(self) -> bool:
+        """Return whether any rank has called ``try_to_meet`` since the last meeting. Not a collective."""
+        return self._runtime.settings.group_world_size > 1 and self._connect().check([self._meeting_key])
+
+    @property
+    def _meeting_key(self) -> str:
+        return f"{self._name} meeting {self._meetings}"
+
+
+def _finish_kernels() -> None:
+    """A rank whose collective is still queued on its GPU has not ended its batch."""
+    if torch.cuda.is_initialized():
+        torch.cuda.current_stream().synchronize()

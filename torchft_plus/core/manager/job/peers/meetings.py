@@ -1,0 +1,424 @@
+"""Waits for the other groups outside the steps, at the Lighthouse's board, and follows the writer's role as it moves."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any
+
+import xxhash
+
+from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.deadlines.ranks import OTHER_LOADS, SLOWEST_GROUP
+from lighthouse.common.messages import Head
+from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.core.board import (
+    BARRIER,
+    FINISHED,
+    LEAVING,
+    LOADING,
+    NO_STEP_LEFT,
+    OVERDUE,
+    RESUMED,
+    SCRIPT_ENDED,
+    START,
+    WRITER_BARRIER,
+    WRITER_SEEN,
+    Answer,
+    Verdict,
+)
+from lighthouse.core.shared_work import Work
+from torchft_plus.core.manager.end import process_end
+from torchft_plus.core.manager.job.peers.board import BoardLink
+from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.settings import Settings, SharedTimeouts
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = (0.005, 0.25)
+"""The shortest and the longest pause between two questions."""
+_BUSY_AFTER_MS = 1_000
+_KEPT_SAVES = 64
+_LONG_LOAD_S = 5.0
+"""After a shorter load, the Lighthouse's own wait for the other groups is enough."""
+
+
+def key_of_call(name: str, number: int) -> str:
+    """Return the board's key for a call. Those with the same name are numbered from 1 after each commit."""
+    return f"{xxhash.xxh3_64(name.encode(errors='replace')).hexdigest()} {number}"
+
+
+class Meetings:
+    """One rank's part in barriers and final saves. Only rank 0 talks to the board; ``share`` informs the others.
+
+    Args:
+        settings, timeouts: this rank's.
+        role: the election, which the board's answers update.
+        emit: logs an event.
+        busy: marks this rank as busy, so that a long wait does not look like a hang.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        timeouts: SharedTimeouts,
+        role: Role,
+        emit: Callable[..., None],
+        busy: Callable[[str], AbstractContextManager[object]],
+    ) -> None:
+        self._settings, self._timeouts, self._role, self._emit = settings, timeouts, role, emit
+        self._busy = busy
+        self._link = BoardLink(settings, self._report_failed_start) if settings.group_rank == 0 else None
+        self._head: Head | None = None
+        """The head to which ``_calls``, ``_marks`` and ``_barriers`` belong."""
+        self._calls: Counter[str] = Counter()
+        self._marks: dict[str, str] = {}
+        """For each save, "reached", "written" or "failed"."""
+        self._barriers = 0
+        self._writer_is_absent = False
+        self._passed: set[str] = set()
+        """The saves that the script has left behind, with any code after them that only the writer runs."""
+
+    @property
+    def is_writer_group(self) -> bool:
+        """See ``Role``."""
+        return self._role.is_writer_group
+
+    @property
+    def is_before_first_step(self) -> bool:
+        """Whether this rank talks to the board, and its group has neither begun a step nor finished."""
+        return self._link is not None and self._role.head is None and FINISHED not in self._marks
+
+    def continue_from(self, earlier: Meetings) -> None:
+        """Take the place of the object with which this process has passed barriers before it had a Manager."""
+        if earlier._link is not None:
+            earlier._link.close()
+        self._barriers = earlier._barriers
+        self._writer_is_absent = earlier._writer_is_absent
+        self.attend(wait=False)
+
+    def attend(self, wait: bool) -> None:
+        """Let the other groups see that this one is alive, and with ``wait`` make sure that they can."""
+        if self._link is not None and self._role.holds_state:
+            if wait:
+                self._link.ask(deadlines.WRITERS_REPORT.s, **self._state())
+            else:
+                self._link.update(**self._state())
+
+    @contextmanager
+    def loading(self) -> Generator[None]:
+        """Wrap the load of a checkpoint. Afterwards, wait for the groups that are still loading theirs (rule M31)."""
+        if (link := self._link) is None or not self.is_before_first_step:
+            yield
+            return
+        began_s = time.monotonic()
+        report = self._state() | {"reached": frozenset([*self._marks, LOADING])}
+        timer = threading.Timer(_LONG_LOAD_S, link.update, kwargs=report)
+        timer.start()
+        try:
+            yield
+            if LOADING in link.attendance.reached:
+                patience_s = min((SLOWEST_GROUP - 1) * (time.monotonic() - began_s), OTHER_LOADS.s)
+                logger.info("waiting up to %.0f s for the groups that are still loading", patience_s)
+                self._ask_until(LOADING, time.monotonic() + patience_s, _POLL_S[1])
+        finally:
+            timer.cancel()
+            timer.join(deadlines.BOARD_THREAD.s)
+            if link.is_open:
+                link.update(**self._state())
+
+    def key_of(self, name: str) -> str:
+        """Return the key of the next save called ``name``. All groups that make the same calls get the same keys."""
+        self._follow_head()
+        self._calls[name] += 1
+        return key_of_call(name, self._calls[name])
+
+    def mark(self, key: str, state: str) -> None:
+        """Tell the board that this group has "reached", "written" or "failed" a save. Does not wait."""
+        self._follow_head()
+        self._marks[key] = state
+        if len(self._marks) > _KEPT_SAVES:
+            del self._marks[next(iter(self._marks))]
+        self.attend(wait=False)
+
+    def mark_passed(self, key: str) -> None:
+        """Record that a takeover of this save would come too late for the code that follows it in the script."""
+        self._passed.add(key)
+
+    def await_save(self, key: str, on_settled: Callable[[], object]) -> Verdict:
+        """Wait until a final save is complete (CONTINUE), is this group's to WRITE, or has FAILED in all groups.
+
+        ``on_settled`` is called if the board says that the writer has written the save, or has gone on without wanting it.
+        """
+        self._follow_head()
+        state = self._marks.setdefault(key, "reached")
+        if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
+            if verdict is Verdict.CONTINUE and state == "reached":
+                # If this group becomes the writer later, nobody may wait for it to write this save.
+                del self._marks[key]
+                self.attend(wait=False)
+                on_settled()
+            return verdict
+        if state != "reached":
+            return Verdict.FAILED if state == "failed" else Verdict.CONTINUE
+        return Verdict.WRITE if self._role.is_writer_group else Verdict.CONTINUE
+
+    def is_missing(self, head: Head, key: str, wait: bool) -> bool:
+        """Return whether a save of the earlier ``head`` is neither complete nor being written. False if the board is silent.
+
+        With ``wait``, a group that is still writing it is waited for.
+        """
+        if (link := self._link) is None:
+            return False
+        question = self._state() | {"head": head, "writer": "", "waits_for": OVERDUE + key}
+        end_s = time.monotonic() + (self._settings.busy_timeout_ms / 1000 if wait else 0)
+        patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT.s,)
+        try:
+            while (answer := link.ask(*patience_s, **question)) is not None:
+                if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is Verdict.WRITE
+                time.sleep(_POLL_S[1])
+            return False
+        finally:
+            link.update(**self._state())
+
+    def is_left_to_leavers(self, key: str) -> bool:
+        """Return whether the groups that have left must see to a save of their head. False if the board is silent.
+
+        A group that is writing it, and has not left, is waited for.
+        """
+        link, role = self._link, self._role
+        if link is None:
+            return False
+        question = self._state() | {"head": role.head, "writer": "", "term": 0, "waits_for": OVERDUE + key}
+        end_s = time.monotonic() + self._settings.busy_timeout_ms / 1000
+        limit_s = deadlines.OTHER_LEAVERS.s
+        author = ""
+        try:
+            while (answer := link.ask(limit_s, limit_s, **question)) is not None:
+                if answer.verdict is Verdict.WRITE and author:
+                    # It may only have left, and still write in the background. So it gets back the role that it has
+                    # lost by leaving late. If it is dead, the role moves on.
+                    role.writer = author
+                    role.term += 1
+                if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is not Verdict.CONTINUE
+                author = answer.awaited[0]
+                among_leavers = self._ask_until(BARRIER, 0.0)
+                if among_leavers is not None and among_leavers.verdict is Verdict.RELIEVED:
+                    break
+                time.sleep(_POLL_S[1])
+            return False
+        finally:
+            link.update(**self._state())
+
+    def yield_to_holders(self, loaded: Head) -> None:
+        """In a first group that has found no step left, leave the output to the groups that have trained, if any live.
+
+        They take it for absent, so they would write the same files.
+        """
+        if (link := self._link) is None:
+            return
+        self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"
+        question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
+        answer = link.ask(deadlines.WRITERS_REPORT.s, **self._state(question))
+        if answer is not None and answer.verdict is Verdict.RELIEVED:
+            self._role.writer = answer.awaited[0]
+            logger.info("%s leaves the output to the groups that have trained", self._settings.replica_id)
+        link.update(**self._state())
+
+    def note_finished(self) -> None:
+        """Tell the board that training is over, and wait until the other groups can see that this one is alive."""
+        self._follow_head()
+        self._marks[FINISHED] = "reached"
+        self.attend(wait=True)
+
+    def barrier(self, only_writer: bool) -> None:
+        """Wait until the writer and the other live groups have reached this barrier.
+
+        Between steps, groups that lack the state make no report. So with ``only_writer``, the writer waits for nobody.
+        """
+        self._follow_head()
+        self._barriers += 1
+        if only_writer and self._role.is_writer_group:
+            self.attend(wait=False)
+            return
+        if self._role.head is None and (self._writer_is_absent or not self._role.has_index):
+            return
+        verdict = self._wait(WRITER_BARRIER if only_writer else BARRIER, "a barrier")
+        if verdict is Verdict.CONTINUE and self._role.head is None:
+            self._marks[WRITER_SEEN] = "reached"
+        elif verdict is Verdict.NO_WRITER:
+            self._writer_is_absent = True
+            self._warn(
+                "continues past a barrier although the group of index 0, which is the main process before the first"
+                " step, has not started: what that group prepares may be missing or out of date",
+                reservation=Reservation(
+                    Code.BARRIER_SKIPPED, "a group did not wait for what the main process prepares"
+                ),
+            )
+
+    def meet_leavers(self) -> bool:
+        """After leaving the run, return whether no group trains on. If so, one that has left is the writer afterwards.
+
+        The writer keeps its role if it leaves too. One that hangs or stays loses it only among those that have left.
+        """
+        role = self._role
+        role.is_leaving, role.term = True, 0
+        self._calls, self._marks, self._barriers = Counter(), {}, 1
+        answer = self._ask_until(BARRIER, time.monotonic() + deadlines.OTHER_LEAVERS.s)
+        if answer is None or (answer.verdict is Verdict.WAIT and role.writer in answer.awaited):
+            role.writer, role.term = self._settings.replica_id, role.term + 1
+            # If several groups do this at once, the board names the first.
+            answer = answer and self._ask_until(BARRIER, 0.0)
+        role.is_self_appointed = answer is None
+        self.attend(wait=False)
+        return answer is None or answer.verdict is not Verdict.RELIEVED
+
+    def _ask_until(self, what: str, end_s: float, pause_s: float = _POLL_S[1] / 10) -> Answer | None:
+        """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
+        assert self._link is not None
+        limit_s = deadlines.OTHER_LEAVERS.s
+        while (answer := self._link.ask(limit_s, limit_s, **self._state(what))) is not None:
+            self._adopt(answer)
+            if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
+                break
+            time.sleep(pause_s)
+        return answer
+
+    def report_work(self, work: Work | None) -> Answer | None:
+        """Return the board's answer about a shared computation, or None if there is none. None ends this group's part."""
+        if self._link is None or work is None:
+            self.attend(wait=False)
+            return None
+        question: dict[str, Any] = self._state() | {"work": work}
+        return self._link.ask(deadlines.WRITERS_REPORT.s, **question)
+
+    def count_barrier(self) -> None:
+        """Pass a barrier without waiting. The writer thereby releases groups from earlier saves that it has not made."""
+        self._follow_head()
+        self._barriers += 1
+        self.attend(wait=False)
+
+    def pass_barriers(self) -> None:
+        """Tell the board that this group reaches no further barrier before its next commit."""
+        self._follow_head()
+        self._barriers = SCRIPT_ENDED
+        self.attend(wait=False)
+
+    def close(self, script_ended: bool) -> None:
+        """Stop attending, once the board has the last marks. Later barriers and saves concern only this group."""
+        link = self._link
+        if link is not None and link.is_open:
+            self._follow_head()
+            if script_ended:
+                self._barriers = SCRIPT_ENDED
+            if script_ended and self._role.is_writer_group and self._marks:
+                # Otherwise the others would take a writer that has finished for dead.
+                link.ask(*self._patience_s(BARRIER), **self._state())
+            elif not self._report_failed_start():
+                self.attend(wait=True)
+        self._link = None
+        if link is not None:
+            link.close()
+
+    def _report_failed_start(self) -> bool:
+        """If an error ends the process before its first step, say so, and return True. Later groups then need not wait."""
+        failed = self._role.head is None and process_end.unhandled_exception() is not None
+        if failed:
+            self._marks[START] = "failed"
+            self.attend(wait=True)
+        return failed
+
+    def _wait(self, what: str, label: str) -> Verdict | None:
+        """Return the board's verdict, or None if there is none in time."""
+        link, role, timeouts = self._link, self._role, self._timeouts.current
+        if link is None or not role.holds_state:
+            return None
+        limit_ms = self._settings.busy_timeout_ms
+        if role.head is None:  # The board reports an absent writer first.
+            limit_ms = max(limit_ms, deadlines.FIRST_WRITER.ms + timeouts.timeout_ms)
+        began_s, told = time.monotonic(), False
+        is_busy = what != WRITER_BARRIER  # The other waits are in a save, or outside training.
+        with ExitStack() as stack:
+            stack.callback(lambda: link.update(**self._state()))
+            while True:
+                answer = link.ask(*self._patience_s(what), **self._state(what))
+                if answer is None:
+                    if not role.is_writer_group:
+                        self._warn(f"does not wait for {label}, because the Lighthouse does not answer")
+                    return None
+                self._adopt(answer)
+                if answer.verdict is not Verdict.WAIT:
+                    return answer.verdict
+                waited_ms, names = 1000 * (time.monotonic() - began_s), ", ".join(answer.awaited[:8])
+                if waited_ms >= limit_ms:
+                    self._warn(
+                        f"no longer waits for {names} in {label}: raise busy_timeout_ms to wait longer"
+                    )
+                    return None
+                if not is_busy and waited_ms >= _BUSY_AFTER_MS:
+                    is_busy = True
+                    stack.enter_context(self._busy("waiting for the writer"))
+                if not told and waited_ms >= timeouts.shutdown_ms:
+                    told = True
+                    logger.warning("%s is waiting for %s in %s", self._settings.replica_id, names, label)
+                time.sleep(min(max(_POLL_S[0], waited_ms / 5000), _POLL_S[1]))
+
+    def _patience_s(self, what: str) -> tuple[float, float]:
+        """Return how long to wait for a Lighthouse that refuses connections, and for one that is silent."""
+        timeouts, brief_s = self._timeouts.current, deadlines.WRITERS_REPORT.s
+        silence_s = deadlines.SILENCES * timeouts.timeout_ms / 1000
+        if self._role.is_writer_group and self._role.is_leaving:
+            # At worst another group repeats its save. Those others keep waiting, because they may have to write it.
+            silence_s = min(silence_s, deadlines.OTHER_LEAVERS.s)
+        if self._role.is_writer_group:
+            is_about_to_write = self._marks.get(what) == "reached"
+            return brief_s, brief_s if is_about_to_write else silence_s
+        if self._role.head is None:
+            return deadlines.FIRST_WRITER.s, deadlines.FIRST_WRITER.s
+        absence_s = max(timeouts.shutdown_ms / 1000, brief_s)
+        # Training continues during an outage.
+        return absence_s, absence_s if what == WRITER_BARRIER else silence_s
+
+    def _adopt(self, answer: Answer) -> None:
+        role = self._role
+        if role.head is None or not answer.writer:
+            return
+        moved, role.writer, role.term = answer.term > role.term, answer.writer, answer.term
+        if moved and role.is_writer_group and not role.is_leaving:
+            logger.warning("%s takes over as the writer from %s", answer.writer, answer.previous)
+            is_late = self._link is not None and self._link.attendance.waits_for in self._passed
+            complete = answer.complete and not is_late
+            self._emit("took_over", step=role.head.step, previous=answer.previous, complete=complete)
+
+    def _follow_head(self) -> None:
+        if self._head != self._role.head:
+            self._head, self._calls, self._marks, self._barriers = self._role.head, Counter(), {}, 0
+            self._passed = set()
+
+    def _state(self, waits_for: str = "") -> dict[str, Any]:
+        self._follow_head()
+        role, marks = self._role, self._marks
+        return {
+            "head": replace(role.head, digest=LEAVING) if role.head and role.is_leaving else role.head,
+            "committed": role.committed,
+            "work": None,
+            "writer": role.writer if role.head is not None or role.is_writer_group else "",
+            "term": role.term,
+            "members": role.members if waits_for else (),
+            "barriers": self._barriers,
+            "reached": frozenset(marks),
+            "written": frozenset(key for key, state in marks.items() if state == "written"),
+            "failed": frozenset(key for key, state in marks.items() if state == "failed"),
+            "waits_for": waits_for,
+        }
+
+    def _warn(self, text: str, reservation: Reservation | None = None) -> None:
+        logger.warning("%s %s", self._settings.replica_id, text)
+        self._emit("warning", **warning_fields(f"{self._settings.replica_id} {text}", reservation))

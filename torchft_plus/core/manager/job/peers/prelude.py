@@ -1,0 +1,80 @@
+"""Lets the job's first group prepare files before the others, also in a process that has no Manager yet."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import weakref
+from collections.abc import Generator
+from functools import partial
+
+from torchft_plus.core.manager.end import exit_report
+from torchft_plus.core.manager.job.peers.meetings import Meetings
+from torchft_plus.core.manager.job.peers.role import Role
+from torchft_plus.core.manager.settings import Settings, SharedTimeouts
+
+
+def meetings_without_manager(settings: Settings) -> Meetings:
+    """Return a rank's access to the board, for the time before it creates its Manager."""
+    emit = partial(exit_report.emit_after_shutdown, settings)
+    timeouts = SharedTimeouts(settings.timeouts)
+    return Meetings(settings, timeouts, Role(settings.replica_id), emit, contextlib.nullcontext)
+
+
+class Prelude:
+    """The barriers of one process before its first step. The board counts them together with those of the Manager."""
+
+    def __init__(self) -> None:
+        self._pid = 0
+        """The process that has used this object. Its forks, such as a dataset's workers, take no part."""
+        self._own: Meetings | None = None
+        """Set from the first barrier until there is a Manager."""
+        self._of_manager: weakref.ref[Meetings] | None = None
+        self._depth = 0
+
+    @contextlib.contextmanager
+    def first_group_first(self) -> Generator[None]:
+        """Let the group of index 0 run the block before the others. Only rank 0 waits, and only before the first step."""
+        meetings = None if self._depth else self._meetings()
+        goes_first = meetings is not None and meetings.is_writer_group
+        if meetings is not None and not goes_first:
+            meetings.barrier(only_writer=False)
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+        # The block may have created the Manager.
+        if goes_first and (meetings := self._meetings()) is not None:
+            meetings.barrier(only_writer=False)
+
+    def barrier(self) -> None:
+        """Wait for the other groups. Only rank 0 of a Manager waits, and only before the first step."""
+        if self._depth or self._of_manager is None:  # ``first_group_first`` has its own barrier.
+            return
+        if (meetings := self._meetings()) is not None:
+            meetings.barrier(only_writer=False)
+
+    def hand_over(self, meetings: Meetings) -> None:
+        """Make a new Manager's ``meetings`` continue the barriers."""
+        if self._own is not None and self._pid == os.getpid():
+            meetings.continue_from(self._own)
+        self._pid = os.getpid()
+        self._own = None
+        self._of_manager = weakref.ref(meetings)
+
+    def _meetings(self) -> Meetings | None:
+        if "TORCHFT_LIGHTHOUSE" not in os.environ or self._pid not in (0, os.getpid()):
+            return None
+        if self._of_manager is not None:  # Only the Manager knows the real rank while a loader is built.
+            meetings = self._of_manager()
+            return meetings if meetings is not None and meetings.is_before_first_step else None
+        if os.environ.get("RANK") != "0":
+            return None
+        if self._own is None:
+            self._own = meetings_without_manager(Settings.resolve(min_replica_size=1))
+            self._pid = os.getpid()
+        return self._own
+
+
+PRELUDE = Prelude()

@@ -1,0 +1,105 @@
+"""Which group writes the job's logs, checkpoints and final model. Pure.
+
+Group 0 may restart from the last checkpoint while the others are still finishing. It then counts as the writer until its
+first ``saving(last=True)``, or the end of a framework's training. From there it leaves the output to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from lighthouse.common.messages import Head
+from lighthouse.core.board import is_first_group
+from torchft_plus.core.pb import peer_pb2 as pb
+
+
+class Role:
+    """Elects the writer: the first member of the quorum that committed the last step.
+
+    Members keep their order from quorum to quorum, and a group that returns goes last. So the writer is the process that
+    has gone longest without missing a step, which matters for state that a script has not registered.
+
+    After a failed save, the groups *bid* for the role with their steps. A bid is the step of the group's last failed save,
+    or 0, and the lowest wins. The writer's bid tells the others of its failure, and those that can beat it bid in the next
+    step. So the role moves with the second commit, only to a group that holds the state, and goes round if all groups fail.
+
+    Args:
+        replica_id: the name of this group.
+    """
+
+    def __init__(self, replica_id: str) -> None:
+        self._own = replica_id
+        self.head: Head | None = None
+        """The commit from which the election follows; None until a step has begun."""
+        self.committed = False
+        """This process committed ``head`` itself."""
+        self.members: tuple[str, ...] = ()
+        """The groups of the quorum that elected ``writer``."""
+        self.writer = replica_id if is_first_group(replica_id) else ""
+        """The writer's name, or empty if this group does not know it. Before the first step it is the group of index 0."""
+        self.term = 0
+        """How often the role has moved since ``head``."""
+        self.holds_state = True
+        """Whether this group could write. If False, it is not the writer, whatever ``writer`` says."""
+        self.is_leaving = False
+        """The group has left the run, and no other stays. Those that have left then take over each other's saves."""
+        self.is_self_appointed = False
+        """The board has not answered this leaving group, so others may act as the writer too. Only rank 0 knows."""
+        self.was_outbid = False
+        """The writer before ``head`` has lost the role to a lower bid, so it was alive and has made its own saves."""
+        self._failed_step = 0
+        self._winning_bid = 0
+        self._last_bids: dict[str, int] = {}
+        """The newest bid of each of ``members`` that has made one."""
+
+    @property
+    def is_writer_group(self) -> bool:
+        """Whether this group is the writer."""
+        return self.holds_state and self.writer == self._own
+
+    @property
+    def has_index(self) -> bool:
+        """Whether the groups' names say which of them writes before the first step."""
+        return self._own[-1].isdigit()
+
+    @property
+    def bid(self) -> int | None:
+        """What this group bids in the next step. While no save has failed, no group bids."""
+        if not self.holds_state:
+            return None
+        if self.writer != self._own:
+            return self._failed_step if self._failed_step < self._winning_bid else None
+        is_elected_by_order = self.members[:1] == (self._own,) and not self._failed_step
+        return None if is_elected_by_order else self._failed_step
+
+    @property
+    def all_others_have_failed(self) -> bool:
+        """Whether the quorum has other groups, and each of them has told of a failed save."""
+        others = [name for name in self.members if name != self._own]
+        return bool(others) and all(map(self._last_bids.get, others))
+
+    def save_failed(self, step: int) -> None:
+        """Record that this group could not write a save of ``step``. Any thread may call this."""
+        self._failed_step = step
+
+    def elect(
+        self,
+        quorum: pb.ConfigureCommand | None,
+        head: Head,
+        holds_state: bool,
+        committed: bool,
+        bids: Mapping[str, int],
+    ) -> None:
+        """Take the writer of ``head`` from ``quorum`` and its ``bids``. All ranks of a group call this at the same points."""
+        self.members = () if quorum is None else tuple(quorum.members)
+        previous = self.writer
+        candidates = [name for name in self.members if name in bids] or self.members[:1]
+        self.writer = min(candidates, key=lambda name: bids.get(name, 0), default="")
+        self.was_outbid = previous in bids and previous != self.writer
+        self._winning_bid = bids.get(self.writer, 0)
+        self._last_bids = {
+            name: bid for name, bid in {**self._last_bids, **bids}.items() if name in self.members
+        }
+        self.head, self.committed, self.term = Head(head.step, head.quorum_id), committed, 0
+        # The board knows one process for each name, so a successor leaves all writing to the others.
+        self.holds_state = holds_state and not (quorum is not None and quorum.successor)

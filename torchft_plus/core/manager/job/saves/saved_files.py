@@ -1,0 +1,169 @@
+"""Defends the job's checkpoints against the start-up code of a restarted script.
+
+Under a launcher, ``core/process/shelter.py`` puts removed files back. In any run, the writer checks the newest checkpoint when
+the quorum changes. If one is lost, the groups agree on a step after which they save again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+
+from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.messages import Head
+from torchft_plus.core.manager.job.member import Member
+from torchft_plus.core.manager.job.notes import Notes
+from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.core.process.shelter import Damage, Shelter, shelter_of_run
+from torchft_plus.core.process.verify_orders import AUTOSAVE
+
+logger = logging.getLogger(__name__)
+
+_NOTE = "saved files"
+_LOST = (0, "")
+
+
+@dataclass(slots=True)
+class _Watched:
+    """The newest checkpoint. No save has been requested since, so the job has not pruned it."""
+
+    path: str
+    was_seen: Future[bool]
+    """False if the script has moved it, or this group has another disk."""
+    quorum_id: int
+    """That of the last check."""
+    exists: Future[bool] | None = None
+
+
+class SavedFiles:
+    """The part of one rank. Only rank 0 touches files, on threads that it waits for only briefly."""
+
+    def __init__(self, member: Member, notes: Notes) -> None:
+        self._member = member
+        self._notes = notes
+        self._is_leader = member.settings.group_rank == 0
+        self._shelter = shelter_of_run() if self._is_leader else None
+        self._overdue: Future[None] | None = None
+        """A call of the shelter that did not end in time. No other is made until it has."""
+        self._news: tuple[int, str] | None = None
+        """The step and path of a checkpoint that this group has written, or ``_LOST``, until the next step offers it."""
+        self._watched: _Watched | None = None
+        self._requested_step = 0
+        self._step = 0
+        self.must_save_again = False
+        """True on all ranks if a checkpoint was lost, so a new one is due before the next step. The saving code resets it."""
+
+    def restore(self) -> None:
+        """Put back what a starting script has removed. Call before checkpoints are read or written."""
+        self._ask(Shelter.restore)
+
+    def start_is_over(self) -> None:
+        """Call when this group has begun its first step. Does not wait."""
+        if (shelter := self._shelter) is not None:
+            start_reading(lambda: self._report(shelter.close(self._member.settings.incarnation)))
+
+    def save_requested(self, name: str, step: int) -> None:
+        """Call in every group."""
+        if name != AUTOSAVE:
+            self._requested_step = step
+            self._watched = None
+
+    def saved(self, name: str, paths: Sequence[str], step: int) -> None:
+        """Call with ``RunningSave.paths`` when a save is complete, before older ones are removed. On any thread."""
+        self.keep(paths, step)
+        if paths and self._is_leader and name != AUTOSAVE:
+            self._news = step, paths[-1]
+
+    def keep(self, paths: Sequence[str], step: int) -> None:
+        """Add absolute paths to the shelter."""
+
+        def note(shelter: Shelter) -> None:
+            for path in paths:
+                shelter.note(path, step)
+
+        if paths:
+            self._ask(note)
+
+    def pruned(self, path: str) -> None:
+        """Call if the framework would not remove this checkpoint a second time."""
+        self._ask(lambda shelter: shelter.forget(os.path.abspath(path)))
+
+    def step_began(self, head: Head) -> None:
+        """Call on all ranks."""
+        if head.step != self._step + 1:  # This group may have missed a save.
+            self._watched = None
+        self._step = head.step
+        self.must_save_again = False
+        for step, path in self._notes.offered(_NOTE):
+            if not path:
+                self.must_save_again = True
+            elif self._is_leader and step >= self._requested_step:
+                self._watched = _Watched(path, start_reading(partial(_exists, path)), head.quorum_id)
+        watched = self._watched
+        if watched is not None and (watched.exists is not None or watched.quorum_id != head.quorum_id):
+            self._check(watched, head.quorum_id)
+        if self._news is not None:
+            self._notes.offer(_NOTE, self._news)
+            self._news = None
+
+    def _check(self, watched: _Watched, quorum_id: int) -> None:
+        def exists() -> bool:
+            if not _exists(watched.path):
+                self.restore()
+            return _exists(watched.path)
+
+        if watched.exists is None:
+            watched.quorum_id = quorum_id
+            if self._member.is_writer_group:
+                watched.exists = start_reading(exists)
+        elif watched.exists.done() and watched.was_seen.done():
+            if watched.was_seen.result() and not watched.exists.result():
+                self._report(Damage(lost={watched.path}))
+            watched.exists = None
+
+    def _ask(self, call: Callable[[Shelter], Damage | None]) -> None:
+        shelter = self._shelter
+        if shelter is None or (self._overdue is not None and not self._overdue.done()):
+            return
+
+        def run() -> None:
+            try:
+                self._report(call(shelter) or Damage())
+            except OSError as error:
+                logger.warning("the checkpoints are not protected from a restarted script: %s", error)
+
+        with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
+            if not ends_within(running := start_reading(run), deadlines.SHELTER.s):
+                self._overdue = running
+
+    def _report(self, damage: Damage) -> None:
+        for fields in damage.warnings():
+            logger.warning("%s", fields["text"])
+            self._member.emit("warning", **fields)
+        if damage.lost:
+            self._watched = None
+            self._news = _LOST
+
+
+def restore_without_manager() -> list[str]:
+    """Like ``SavedFiles.restore``, on rank 0 of a front end that loads before it has a Manager. Return warnings."""
+    if (shelter := shelter_of_run()) is None:
+        return []
+    restoring = start_reading(shelter.restore)
+    if not ends_within(restoring, deadlines.SHELTER.s) or restoring.exception():
+        return []
+    return [fields["text"] for fields in restoring.result().warnings()]
+
+
+def _exists(path: str) -> bool:
+    """A failure of the storage is no proof of a loss."""
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+    return True

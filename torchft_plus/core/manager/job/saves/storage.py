@@ -1,0 +1,255 @@
+"""Files on a disk or behind an fsspec URL, which are first staged and then committed. Every failure is an ``OSError``."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import uuid
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any, BinaryIO, Protocol
+
+import torch
+
+from lighthouse.common import ownership
+from torchft_plus.core.config.urls import PACKAGES, local_path, protocol_problem, without_password
+from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal
+
+MARKER = ".committed"
+"""Behind a URL, a file counts once an empty file of its name with this suffix exists."""
+_READ_BYTES = 64 << 20
+
+
+class Storage(Protocol):
+    """A file system. Paths use ``/``."""
+
+    def describe(self, path: str) -> str:
+        """Return ``path`` for messages."""
+        ...
+
+    def names(self, folder: str) -> list[str]:
+        """Return the names in ``folder``, or none if it is not a folder."""
+        ...
+
+    def is_file(self, path: str) -> bool: ...
+
+    def is_committed(self, name: str, beside: list[str]) -> bool:
+        """Return whether the file ``name`` was committed. ``beside`` has the names in its folder."""
+        ...
+
+    def stage(self, path: str, write: Callable[[BinaryIO], object]) -> str:
+        """Write the data of ``path``, and return where it is. If that fails, an earlier file of this path remains."""
+        ...
+
+    def commit(self, staged: str, path: str) -> None: ...
+
+    def discard(self, staged: str) -> None:
+        """Give up a result of ``stage``. Never raises."""
+        ...
+
+    def read(self, path: str) -> torch.Tensor:
+        """Return the bytes of a file as a uint8 tensor on the host."""
+        ...
+
+    def opened(self, path: str) -> AbstractContextManager[BinaryIO]:
+        """Open a file for reading."""
+        ...
+
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
+        """Remove these files in order, and then the folder if it is empty, unless it is kept.
+
+        Outside our own folders, ``by`` must be the file that supersedes them.
+        """
+        ...
+
+
+def open_storage(location: str | os.PathLike[str]) -> tuple[Storage, str]:
+    """Return the storage of a path or URL, and the path within it.
+
+    Raises:
+        SettingsError: the location is not valid, or the library for its protocol is not installed.
+    """
+    text = os.fspath(location)
+    if not isinstance(text, str) or "\0" in text:  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise SettingsError(f"folder is {text!r:.100}: give a path or a URL as text, without a NUL")
+    if not isinstance(location, str) and re.match(r"(s3a?|gc?s|abfs|az|hdfs|file):/", text):
+        raise SettingsError(
+            f"folder is the path {text!r}: pass a URL as a string, because Path removes one of its slashes"
+        )
+    if (path := local_path(text)) is not None:
+        return LocalStorage(), os.path.abspath(path)
+    if problem := protocol_problem(text):
+        raise SettingsError(f"folder {problem}")
+    if is_verifying():
+        raise SettingsError(remote_refusal(f"the checkpoints at {without_password(text)}"))
+    from fsspec.core import url_to_fs  # torch depends on fsspec.
+
+    with _as_os_error():
+        files, path = url_to_fs(text)
+    if not path.strip("/"):
+        raise SettingsError(f"folder is {without_password(text)!r}: add a bucket and a folder")
+    return RemoteStorage(files), path.rstrip("/")
+
+
+class LocalStorage:
+    """See ``Storage``. A file is written under a temporary name, and committed by renaming it."""
+
+    def describe(self, path: str) -> str:
+        return path
+
+    def names(self, folder: str) -> list[str]:
+        try:
+            return os.listdir(folder)
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+
+    def is_file(self, path: str) -> bool:
+        return os.path.isfile(path)
+
+    def is_committed(self, name: str, beside: list[str]) -> bool:
+        return name in beside
+
+    def stage(self, path: str, write: Callable[[BinaryIO], object]) -> str:
+        staged = f"{path}.{uuid.uuid4().hex}.tmp"
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        try:
+            with open(staged, "wb") as file:
+                write(file)
+                file.flush()
+                os.fsync(file.fileno())
+        except BaseException:
+            self.discard(staged)
+            raise
+        return staged
+
+    def commit(self, staged: str, path: str) -> None:
+        ownership.put_in_place(staged, path)
+        for folder in Path(path).parents[:2]:
+            with contextlib.suppress(OSError):  # Some network file systems cannot sync a folder.
+                descriptor = os.open(folder, os.O_RDONLY)
+                try:
+                    os.fsync(descriptor)
+                finally:
+                    os.close(descriptor)
+
+    def discard(self, staged: str) -> None:
+        with contextlib.suppress(OSError):
+            self.remove(os.path.dirname(staged), [os.path.basename(staged)])
+
+    def opened(self, path: str) -> AbstractContextManager[BinaryIO]:
+        return open(path, "rb")
+
+    def read(self, path: str) -> torch.Tensor:
+        return torch.from_file(path, size=os.stat(path).st_size, dtype=torch.uint8, device="cpu")
+
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
+        for name in names:
+            _remove(f"{folder}/{name}", by)
+        if not keeps_folder:
+            ownership.remove_if_empty(folder)
+
+
+class RemoteStorage:
+    """See ``Storage``. Object stores cannot rename, so a file is written in place, and committed by a marker.
+
+    If a folder has no markers at all, its files count without them.
+
+    Args:
+        files: an fsspec file system.
+    """
+
+    def __init__(self, files: Any) -> None:
+        self._files = files
+        protocols = {files.protocol} if isinstance(files.protocol, str) else set(files.protocol)
+        self._has_folders = protocols.isdisjoint(PACKAGES)
+        """False for an object store, where making a folder would create a bucket."""
+
+    def describe(self, path: str) -> str:
+        return self._files.unstrip_protocol(path)
+
+    def names(self, folder: str) -> list[str]:
+        with _as_os_error():
+            self._files.invalidate_cache()  # Other processes write too.
+            try:
+                paths: list[str] = self._files.ls(folder, detail=False)
+            except (FileNotFoundError, NotADirectoryError):
+                return []
+        return [path.rstrip("/").rpartition("/")[2] for path in paths if path.rstrip("/") != folder]
+
+    def is_file(self, path: str) -> bool:
+        with _as_os_error():
+            self._files.invalidate_cache()
+            try:  # fsspec's isfile would hide an outage.
+                return self._files.info(path)["type"] == "file"
+            except FileNotFoundError:
+                return False
+
+    def is_committed(self, name: str, beside: list[str]) -> bool:
+        return name + MARKER in beside
+
+    def stage(self, path: str, write: Callable[[BinaryIO], object]) -> str:
+        with _as_os_error():
+            if self._has_folders:
+                self._files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            file = self._files.open(path, "wb")
+            try:
+                write(file)
+                file.close()
+            except BaseException:
+                # Closing would complete the upload with a part of the data.
+                with contextlib.suppress(Exception):
+                    file.discard()
+                with contextlib.suppress(AttributeError):
+                    file.closed = True
+                raise
+        return path
+
+    def commit(self, staged: str, path: str) -> None:
+        with _as_os_error():
+            self._files.pipe_file(path + MARKER, b"")
+
+    def discard(self, staged: str) -> None:
+        """Leave the file until it is pruned. Another group, or an earlier save of this step, may have committed it."""
+
+    @contextlib.contextmanager
+    def opened(self, path: str) -> Generator[BinaryIO]:
+        with _as_os_error(), self._files.open(path, "rb") as file:
+            yield file
+
+    def read(self, path: str) -> torch.Tensor:
+        with _as_os_error():
+            self._files.invalidate_cache()
+            content = torch.empty(self._files.size(path), dtype=torch.uint8, device="cpu")
+            memory = content.numpy().data
+            for start in range(0, len(memory), _READ_BYTES):
+                end = min(start + _READ_BYTES, len(memory))
+                memory[start:end] = self._files.cat_file(path, start=start, end=end)
+        return content
+
+    def remove(self, folder: str, names: list[str], keeps_folder: bool = False, by: str = "") -> None:
+        with _as_os_error():
+            for name in names:
+                _remove(f"{folder}/{name}", by, self._files)
+        if self._has_folders and not keeps_folder:
+            ownership.remove_if_empty(folder, self._files)
+
+
+def _remove(path: str, by: str, files: Any = None) -> None:
+    if by:
+        ownership.remove_superseded(path, by, files=files)
+    else:
+        ownership.remove_own(path, files=files)
+
+
+@contextlib.contextmanager
+def _as_os_error() -> Generator[None]:
+    """The libraries behind fsspec have exceptions of their own, for missing credentials for example."""
+    try:
+        yield
+    except OSError:
+        raise
+    except Exception as error:
+        raise OSError(f"{type(error).__name__}: {error}") from error

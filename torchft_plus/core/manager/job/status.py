@@ -1,0 +1,75 @@
+"""What the Manager has done so far. The Manager writes it, and the job's services read it."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+
+from lighthouse.common.messages import Head
+from torchft_plus.core.manager.agent.leader import LeaderAgent
+from torchft_plus.core.manager.runtime import Runtime
+from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.reduce.reduction import AttachedReduction
+
+
+class RankStatus:
+    """The progress of one rank, and what it reports between steps.
+
+    Args:
+        runtime: the rank's runtime.
+        attached: the Manager's reductions. The list grows until the first step.
+    """
+
+    def __init__(self, runtime: Runtime, attached: list[AttachedReduction]) -> None:
+        self._runtime = runtime
+        self.attached = attached
+        self.started = False
+        self.windowed = False
+        self.last_outcome: StepOutcome | None = None
+        self.is_unapplied = False
+        """The last step was committed, and ``record_or_step`` has not been called since."""
+        self.is_shut = False
+        """The Manager has begun to shut down."""
+        self.activity = ""
+        """The label of the innermost ``busy`` block, or an empty string."""
+
+    @property
+    def head(self) -> Head:
+        """This group's last committed step."""
+        return self._runtime.loop.core.head
+
+    @property
+    def quorum(self) -> pb.ConfigureCommand | None:
+        """The current quorum, or None before the first."""
+        return self._runtime.loop.core.quorum
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this group lacks the state of ``head``, and is fetching or replaying it."""
+        return self._runtime.loop.core.catching_up
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether this group takes no further step, because it has left or the run has ended."""
+        return self._runtime.loop.core.ended
+
+    @contextmanager
+    def busy(self, activity: str = "busy") -> Generator[None]:
+        """See ``Manager.busy``."""
+        outer = self.activity
+        self._enter(activity or "busy")
+        try:
+            yield
+        finally:
+            self._enter(outer)
+
+    def disk_saved(self, head: Head) -> None:
+        """See ``Manager.disk_saved``."""
+        if isinstance(self._runtime.agent, LeaderAgent):
+            self._runtime.agent.disk_saved(head)
+
+    def _enter(self, activity: str) -> None:
+        self.activity = activity
+        self._runtime.touch()
+        self._runtime.loop.busy(activity)

@@ -1,0 +1,263 @@
+"""A Manager's settings, resolved from its arguments first, and then from the environment of torchrun and torchft."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import multiprocessing
+import os
+import socket
+import sys
+import time
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
+from lighthouse.common.deadlines import ranks as deadlines
+from lighthouse.common.deadlines.launcher import STOP_GRACE
+from lighthouse.common.security import Security, SecurityError
+from lighthouse.common.timeouts import Timeouts
+from torchft_plus.compat.keys import warn_of_keywords
+from torchft_plus.core.communicators.bind import numeric
+from torchft_plus.core.config.autosave_location import expand_autosave
+from torchft_plus.core.config.options import (
+    DEFAULT_AUTOSAVE_VARIABLE,
+    STOP_GRACE_VARIABLE,
+    Options,
+    resolve_options,
+)
+from torchft_plus.core.config.paths import Expander
+from torchft_plus.core.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
+from torchft_plus.core.process import succession, version
+from torchft_plus.core.process.settings_error import SettingsError as SettingsError
+
+logger = logging.getLogger(__name__)
+
+_LOOK_UP_S = 0.5
+
+
+@dataclass(slots=True)
+class SharedTimeouts:
+    """The timeouts in force on one rank. Components keep this object and read ``current`` at each use.
+
+    The agent thread replaces ``current`` when the Lighthouse sends its own values.
+    """
+
+    current: Timeouts
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings(Options):
+    """A rank's options, its identity in the run, and the addresses that it uses."""
+
+    lighthouse_address: str
+    replica_id: str
+    incarnation: str
+    group_rank: int
+    group_world_size: int
+    store_address: str
+    """Store of the group's ranks (torchrun's), "host:port"; empty for a group of one."""
+    leader_key: str
+    """The key of the leader's address in that store."""
+    bind_host: str
+    bind_was_given: bool
+    min_replica_size: int
+    timeouts: Timeouts
+    """The configured timeouts. The Lighthouse's override them later: see ``SharedTimeouts``."""
+    security: Security
+    has_watchdog: bool = False
+    """Whether our launcher has started this rank."""
+    version: int = 0
+    canary: bool = False
+    """These two are set by a launcher that can update the run: see ``process.version``."""
+    predecessor: str = ""
+    """The running incarnation of this group that the launcher wants this one to replace, or empty."""
+    default_autosave: str = ""
+    """The launcher's folder for autosaves, which applies unless ``autosave`` is set."""
+    stop_grace_ms: int = round(1000 * STOP_GRACE.default_s)
+    """The launcher's ``stop_grace_s``, which decides whether a leaving group finishes its window."""
+
+    @classmethod
+    def resolve(
+        cls,
+        *,
+        min_replica_size: int,
+        replica_id: str | None = None,
+        lighthouse_address: str | None = None,
+        group_rank: int | None = None,
+        group_world_size: int | None = None,
+        store_host: str | None = None,
+        store_port: int | None = None,
+        bind_host: str | None = None,
+        security: Security | None = None,
+        environment: Mapping[str, str] | None = None,
+        may_run_alone: bool = False,
+        **options: Any,
+    ) -> Settings:
+        """Build the settings, taking missing arguments from the environment. ``options`` are fields of ``Options``.
+
+        With ``may_run_alone``, a job of one group needs no Lighthouse address. ``manager.start.alone`` then completes the settings.
+
+        Raises:
+            SettingsError: If a setting is missing or invalid, or conflicts with another.
+            ConnectionError: If the Lighthouse's host name does not resolve within 30 minutes.
+        """
+        env = os.environ if environment is None else environment
+        of_a_run = {
+            "lighthouse_addr": lighthouse_address,
+            "replica_id": replica_id,
+            "job_id": options.get("job_id"),
+            "min_replica_size": min_replica_size if min_replica_size > 1 else None,
+        }
+        lighthouse_address = lighthouse_address or env.get("TORCHFT_LIGHTHOUSE", "")
+        if not lighthouse_address and "RANK" not in env and (world := _torch_world()):
+            # Lightning and torch.multiprocessing start ranks without this variable.
+            env = {**env, "RANK": str(world[0]), "WORLD_SIZE": str(world[1])}
+        rank = _integer(env, "RANK", 0) if group_rank is None else group_rank
+        world_size = _integer(env, "WORLD_SIZE", 1) if group_world_size is None else group_world_size
+        if not lighthouse_address:
+            if (sign := _why_not_alone(env, world_size, of_a_run)) or not may_run_alone:
+                raise SettingsError(
+                    f"no Lighthouse address{sign and ', and the script cannot run alone because '}{sign}: start it with"
+                    " `torchft-plus run`, or start a `torchft-plus lighthouse` and set TORCHFT_LIGHTHOUSE=host:port"
+                )
+            replica_id = ONLY_GROUP
+        if not 0 <= rank < world_size:
+            raise SettingsError(
+                f"rank {rank} is out of range for WORLD_SIZE {world_size}: set RANK to a value from 0 to {world_size - 1}"
+            )
+        host = store_host or env.get("MASTER_ADDR", "")
+        port = _integer(env, "MASTER_PORT", 0) if store_port is None else store_port
+        if world_size > 1 and not (host and port):
+            raise SettingsError(
+                "MASTER_ADDR and MASTER_PORT are needed to find the other ranks of the group: launch the script with torchrun"
+            )
+        name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}"
+        warn_of_keywords(options)
+        try:
+            chosen = _with_expanded_paths(resolve_options(options, env), env)
+            timeouts = Timeouts(chosen.timeout_ms, chosen.outage_limit_ms)
+        except ValueError as error:
+            raise SettingsError(str(error)) from error
+        for field, value in (("replica_id", name), ("job_id", chosen.job_id)):
+            if not is_name(value):
+                raise SettingsError(f"{field} {value!r} is not {NAME_RULE}")
+        if min_replica_size < 1:
+            raise SettingsError(f"min_replica_size is {min_replica_size}: it must be at least 1")
+        try:
+            security = Security.resolve(env) if security is None else security
+        except SecurityError as error:
+            raise SettingsError(str(error)) from error
+        return cls(
+            lighthouse_address=lighthouse_address,
+            replica_id=name,
+            incarnation=env.get("TORCHFT_PLUS_INCARNATION") or uuid.uuid4().hex,
+            group_rank=rank,
+            group_world_size=world_size,
+            store_address=f"{host}:{port}" if world_size > 1 else "",
+            leader_key=f"torchft_plus/{name}/leader",
+            bind_host=_bind_host(bind_host or env.get("TORCHFT_PLUS_BIND"), lighthouse_address),
+            bind_was_given=bool(bind_host or env.get("TORCHFT_PLUS_BIND")),
+            min_replica_size=min_replica_size,
+            timeouts=timeouts,
+            security=security,
+            has_watchdog=bool(env.get("TORCHFT_PLUS_LAUNCHED")),
+            version=_integer(env, version.VARIABLE, 0),
+            canary=bool(env.get(version.CANARY_VARIABLE)),
+            predecessor=env.get(succession.VARIABLE, ""),
+            default_autosave=env.get(DEFAULT_AUTOSAVE_VARIABLE, ""),
+            stop_grace_ms=_integer(env, STOP_GRACE_VARIABLE, cls.stop_grace_ms),
+            **chosen.options(),
+        )
+
+
+def _with_expanded_paths(options: Options, env: Mapping[str, str]) -> Options:
+    """A script may have computed a name with a dollar sign, so an unknown variable is only a warning here."""
+    paths = Expander(env, elsewhere=True)
+    autosave = expand_autosave(options.autosave, paths, "autosave")
+    for warning in paths.warnings:
+        logger.warning("%s", warning)
+    return replace(options, autosave=autosave)
+
+
+def _torch_world() -> tuple[int, int] | None:
+    """Return this process's rank and the size of the default process group, if there is one."""
+    dist = sys.modules.get("torch.distributed")
+    is_made = dist is not None and dist.is_available() and dist.is_initialized()
+    return (dist.get_rank(), dist.get_world_size()) if dist and is_made else None
+
+
+def _why_not_alone(env: Mapping[str, str], world_size: int, arguments: Mapping[str, object]) -> str:
+    """Return the first sign that the job has further groups. ``arguments`` are None unless they are one."""
+    for name, value in arguments.items():
+        if value is not None:
+            return f"its Manager has {name}={value!r}"
+    for ranks in (_integer(env, "WORLD_SIZE", 0), (_torch_world() or (0, 0))[1]):
+        if ranks > world_size:
+            return f"its Manager covers {world_size} of the job's {ranks} ranks"
+    if (
+        world_size == 1
+        and multiprocessing.parent_process()
+        and not env.keys() & {"RANK", "NUM_REPLICA_GROUPS"}
+    ):
+        return "it may be one of several spawned workers (if not, set NUM_REPLICA_GROUPS=1)"
+    return sign_of_other_groups(env, world_size)
+
+
+def _integer(env: Mapping[str, str], name: str, default: int) -> int:
+    text = env.get(name)
+    if not text:
+        return default
+    try:
+        return int(text)
+    except ValueError:
+        raise SettingsError(f"{name} is {text!r}: it must be a whole number") from None
+
+
+def _bind_host(wanted: str | None, lighthouse_address: str) -> str:
+    if not wanted:
+        return lighthouse_address and _own_host(lighthouse_address, deadlines.NAME_RESOLVES.ms)
+    try:
+        return numeric(wanted)
+    except ValueError as error:
+        raise SettingsError(str(error)) from error
+
+
+def _own_host(lighthouse_address: str, timeout_ms: int) -> str:
+    """Return the numeric address of the interface that leads to the Lighthouse; loopback in a local run.
+
+    It is numeric because a name lookup occasionally costs seconds, when the resolver drops a query.
+    """
+    try:
+        return _route(lighthouse_address, timeout_ms)
+    except socket.gaierror as error:
+        raise ConnectionError(
+            f"the host name in the Lighthouse address {lighthouse_address!r} did not resolve within {timeout_ms} ms"
+            f" ({error.strerror}): correct TORCHFT_LIGHTHOUSE, or start the Lighthouse first"
+        ) from error
+    except (ValueError, OSError) as error:
+        raise SettingsError(f"Lighthouse address {lighthouse_address!r}: {error}; write host:port") from error
+
+
+def _route(address: str, timeout_ms: int) -> str:
+    """Find the local address that leads to ``address``, retrying a host name that does not resolve.
+
+    A scheduler registers a service's name when it starts the service, which may be after this process.
+    """
+    end_s = time.monotonic() + timeout_ms / 1000
+    for attempt in itertools.count():
+        choices = candidates(address)
+        host, port = parse_address(choices[attempt % len(choices)])
+        try:
+            return route_to(host, port)
+        except socket.gaierror:
+            if time.monotonic() >= end_s:
+                raise
+            if not attempt:
+                logger.warning(
+                    "the Lighthouse's host name %r does not resolve yet: retrying for %d ms", host, timeout_ms
+                )
+            time.sleep(_LOOK_UP_S / len(choices))
+    raise AssertionError("the loop has no end")

@@ -1,0 +1,143 @@
+"""Describes how this group was started, so that the Lighthouse can tell runs apart (rule L14).
+
+Only digests leave the process, because a command may contain secrets.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+
+from torch.optim import Optimizer
+
+from lighthouse.common.events import ENVIRONMENT_VARIABLE as EVENTS_VARIABLE
+from lighthouse.common.messages import Identity
+from lighthouse.core import kinship
+from torchft_plus.core.config.options import Options
+from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.process.launch_id import launch_id
+from torchft_plus.core.process.loaded_program import settings_in_files
+
+
+def _ending_in(words: str) -> re.Pattern[str]:
+    return re.compile(rf"(^|[-_.])({words})$", re.IGNORECASE)
+
+
+_SEED = _ending_in("seed")
+_RATE = _ending_in("lr|learning.rate")
+_PLACE = _ending_in(
+    "replica|group|(replica|group).(id|index|rank|size)|(num.)?(replicas|groups)|(local|node).rank"
+)
+_OPTIONS = ("lr", "betas", "eps", "weight_decay", "momentum")
+"""Others, such as ``fused``, may depend on a group's hardware."""
+
+
+def describe(
+    settings: Settings, optimizers: Iterable[Optimizer], groups: int | None, windowed: bool
+) -> Identity:
+    """Return this group's identity. ``groups`` is the number of groups that share the data, if it is known."""
+    given = _given()
+    traits = _traits_of_command(given)
+    traits[kinship.INNER_OPTIMIZER if windowed else kinship.OPTIMIZER] = _digest(
+        (traits[kinship.RATE], [*map(_options, optimizers)])
+    )
+    if groups is not None:
+        traits[kinship.GROUPS] = _digest(groups)
+    if settings.has_watchdog:
+        traits[kinship.LAUNCHER] = _digest(launch_id())
+    launch, attempt = _torchrun()
+    command = "" if settings.has_watchdog else _command()
+    return Identity(traits, launch, attempt, is_named=settings.job_id != Options().job_id, command=command)
+
+
+def is_among(late: Sequence[str], replica_id: str) -> bool:
+    """Return whether this process restarts one of the groups that the Lighthouse lists as ``late``."""
+    if not late:
+        return False
+    launch, attempt = _torchrun()
+    return (attempt > 0 and launch in late) or kinship.restart_key(
+        replica_id, _traits_of_command(_given())
+    ) in late
+
+
+def _given() -> list[tuple[str, str]]:
+    """Return the names and values of the command's flags, of its files' keys, and of variables for seeds and rates."""
+    keys = [(name.partition(" in ")[0], value) for name, value in settings_in_files()]
+    return [*_flags(sys.argv[1:]), *keys, *_variables()]
+
+
+def _variables() -> list[tuple[str, str]]:
+    # Lightning sets this variable itself, possibly at random.
+    names = sorted(os.environ.keys() - {"PL_GLOBAL_SEED"})
+    return [(name, os.environ[name]) for name in names if _SEED.search(name) or _RATE.search(name)]
+
+
+def _command() -> str:
+    """Return ``Identity.command``. A rate counts, since it tells the tasks of a sweep apart. A restart may draw a new seed."""
+    given = [*_flags(sys.argv[1:]), *_variables()]
+    return _with_folders([(name, value) for name, value in given if not _is_named(name, _SEED, _PLACE)])
+
+
+def _is_named(name: str, *kinds: re.Pattern[str]) -> bool:
+    return any(kind.search(name) for kind in kinds)
+
+
+def _with_folders(command: list[tuple[str, str]]) -> str:
+    return _digest((sys.argv[:1], command, _working_folder(), os.environ.get(EVENTS_VARIABLE)))
+
+
+def _traits_of_command(given: Sequence[tuple[str, str]]) -> dict[str, str]:
+    command = [(name, value) for name, value in given if not _is_named(name, _SEED, _RATE, _PLACE)]
+    return {
+        kinship.RATE: _digest([value for name, value in given if _RATE.search(name)]),
+        kinship.SEED: _digest([value for name, value in given if _SEED.search(name)]),
+        kinship.COMMAND: _with_folders(command),
+    }
+
+
+def _flags(words: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each word with the flag that it belongs to. ``--name value`` and ``--name=value`` give the same."""
+    flag = ""
+    for word in words:
+        name, equals, value = word.partition("=")
+        if equals:
+            yield name, ""
+            yield name, value
+            flag = ""
+        elif word.startswith("--"):
+            yield word, ""
+            flag = word
+        else:
+            yield flag, word
+            flag = ""
+
+
+def _working_folder() -> str:
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return ""
+
+
+def _options(optimizer: Optimizer) -> list[str]:
+    """Return the constructor's numbers. Unlike those of ``param_groups``, no scheduler or checkpoint changes them."""
+    values = map(getattr(optimizer, "defaults", dict[str, object]()).get, _OPTIONS)
+    return [
+        type(optimizer).__name__,
+        *(repr(value) for value in values if type(value) in (int, float, tuple)),
+    ]
+
+
+def _torchrun() -> tuple[str, int]:
+    """Return ``launch`` and ``attempt``. Each torchrun creates a log folder with a random name; its run id may be fixed."""
+    found = re.fullmatch(
+        r"(.+)/attempt_(\d{1,9})/\d+/error\.json", os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+    )
+    return (_digest(found[1]), int(found[2])) if found else ("", 0)
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(ascii(value).encode()).hexdigest()[:16]

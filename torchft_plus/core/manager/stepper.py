@@ -1,0 +1,422 @@
+"""Takes one rank through a step: from its start, over the vote, to the update. For the training thread."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, Protocol
+
+import torch
+
+from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.core.manager.core.border import MAX_WEIGHT
+from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE
+from torchft_plus.core.manager.job.exits.exits import Exits
+from torchft_plus.core.manager.job.notes import with_loss
+from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.runtime import Runtime
+from torchft_plus.core.manager.training.generators import GlobalGenerators
+from torchft_plus.core.manager.training.outcome import (
+    Ended,
+    Left,
+    ManagerError,
+    StepOutcome,
+    StepPlan,
+)
+from torchft_plus.core.manager.training.pace import Pace
+from torchft_plus.core.manager.training.publishing import Publishing
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.process import imported
+from torchft_plus.core.state.joiner.fetch import FetchReport
+from torchft_plus.core.state.model.registry import attributes_of
+
+logger = logging.getLogger(__name__)
+
+
+class _Manager(Protocol):
+    """What a step reads and sets among the Manager's public members."""
+
+    in_step: bool
+    warming_up: bool
+    scalar_averages: dict[str, float]
+
+    def quorum_size(self) -> int: ...
+
+
+class Stepper:
+    """Implements the Manager's methods of the same names, which describe them.
+
+    Args:
+        manager, job, runtime, generators: this rank's.
+        first_start: reports that the rank is ready, and returns whether an observer has replaced its state.
+    """
+
+    def __init__(
+        self,
+        manager: _Manager,
+        job: JobServices,
+        runtime: Runtime,
+        generators: GlobalGenerators,
+        first_start: Callable[[], bool],
+    ) -> None:
+        self._manager = manager
+        self._job = job
+        self._status = job.status
+        self._exits = job.get(Exits)
+        self._publishing = job.get(Publishing)
+        self._attributes = attributes_of(job.state)
+        self._runtime = runtime
+        self._loop = runtime.loop
+        self._generators = generators
+        self._first_start = first_start
+        self._pace = Pace()
+        self.refusals = 0
+        self.weight = 1.0
+        """This rank's weight from the next step on."""
+        self.step_weight = 1.0
+        """Its weight in the running step, or else in the last."""
+        self._warned_of_late_weight = False
+        self._error: Exception | None = None
+        self._early_abstention: str | None = None
+        """Why this group abstains from the step that the script has requested and not begun, or None."""
+        self._phase = ""
+
+    # --- the start of a step ---
+
+    def start_step(self, in_backward: bool = False, first_quorum_timeout_s: float | None = None) -> StepPlan:
+        """Start a step. Within a backward, fetched state is not loaded, because the autograd graph holds the old state."""
+        try:
+            return self._open_step(in_backward, first_quorum_timeout_s)
+        except Left as left:
+            if self._job.role.head is None:
+                self._job.role.holds_state = False  # It has never joined, so it must not write the output.
+            if self._status.windowed:
+                # The script finishes its inner step first, and then the outer loop calls ``Exits.leave``.
+                self._exits.note(left)
+            else:
+                self._exits.leave(left)
+            raise
+        except Ended as ended:
+            self._note_end(ended)
+            raise
+
+    def _open_step(self, in_backward: bool, first_quorum_timeout_s: float | None) -> StepPlan:
+        core = self._loop.core
+        self._end_pause()
+        is_restored = not self._status.started and self._start_training()
+        if core.quorum is None:
+            self._loop.wait_first_quorum(first_quorum_timeout_s)
+            if self._phase:
+                self._enter_phase(self._phase)  # The leader drops reports until all its ranks are ready.
+        elif self._manager.in_step:
+            self._loop.start_over()
+        # In a step that starts over, and within a backward, a forward may have changed this group's buffers.
+        is_at_boundary = not (self._manager.in_step or in_backward)
+        was_catching_up = core.catching_up
+        self._close_last_update(checks_state=is_at_boundary and not was_catching_up)
+        has_caught_up = was_catching_up and self._try_to_catch_up(in_backward)
+        catching_up = core.catching_up
+        if is_at_boundary and not catching_up:
+            self._digest_boundary(was_catching_up)
+        if not self._status.windowed:
+            self._job.state.movement.begin(catching_up=catching_up, replayed=was_catching_up)
+        if not self._manager.in_step:
+            self._attributes.step_begins(
+                core.head.step,
+                in_sync=not catching_up,
+                begins_iteration=not (self._status.windowed or in_backward or self._job.data.loop_phase()),
+            )
+        self._begin_computing()
+        plan = StepPlan(core.head.step + 1, core.catching_up, has_caught_up or is_restored, core.shards)
+        for observer in self._job.observers:
+            observer.step_begins(plan, at_boundary=not in_backward)
+        # Only errors reported since the step was requested make it fail.
+        if self._early_abstention is None:
+            self._error = None
+        else:
+            core.abstain(self._early_abstention)
+            self._early_abstention = None
+        return plan
+
+    def _end_pause(self) -> None:
+        """End the time between two steps. Raise if no further step may begin."""
+        if self._manager.warming_up:
+            raise ManagerError(
+                "a step was started inside warm_up(): run only the forward and backward pass there, without the "
+                "optimizer, the Manager's data loader or allreduce"
+            )
+        for observer in self._job.observers:
+            observer.between_steps()
+        self._runtime.touch("start")
+        if not self._job.state.holds_state and not self._loop.core.catching_up and self._status.started:
+            raise ManagerError(
+                "the previous step left the state partly updated: restart this group, so that it fetches the state from its peers"
+            )
+        self._runtime.healing.raise_if_failing_repeatedly()
+        self._pace.step_begins(time.monotonic())
+        if self._loop.core.leaving and self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms):
+            self.compare_last_state()
+            raise Left(self._runtime.mailbox.save_is_wanted)
+
+    def _start_training(self) -> bool:
+        """Return whether the state was replaced."""
+        if not self._first_start():
+            return False
+        # A prepared loader begins the step before it draws, so its batch is that of the loaded step.
+        if not self._job.data and any(observer.opens_step_unasked() for observer in self._job.observers):
+            self._job.warn(
+                "the autosave was loaded only when the first step began, so any batch, seed or learning rate that the script"
+                " chose before that is of an earlier step: call manager.start_quorum() at the top of the loop",
+                reservation=Reservation(
+                    Code.AUTOSAVE_LOADED_LATE,
+                    "the first step after an autosave may have had the batch of an earlier one",
+                ),
+            )
+        return True
+
+    def _close_last_update(self, checks_state: bool) -> None:
+        """Note what has changed since the last vote, because a joiner must be able to repeat that."""
+        core, healing = self._loop.core, self._runtime.healing
+        if checks_state:
+            self._job.state.check(core.head.step)
+        if not self._status.windowed:
+            last = self._status.last_outcome
+            healing.add_obstacles(
+                self._job.state.movement.boundary(applied=last is not None and last.applied)
+            )
+        if self._status.is_unapplied and core.catching_up:
+            # The script skipped the update, as it did on all groups (a GradScaler's skip, for example).
+            healing.record([], averaged=True)
+
+    def _try_to_catch_up(self, in_backward: bool) -> bool:
+        """Load the fetched state if it has arrived, and return whether this group is in sync."""
+        if in_backward:
+            if self._runtime.fetcher.report is not None:
+                raise ManagerError(
+                    "this group cannot load the state that it fetched, because its steps begin inside a backward pass: "
+                    "call the DistributedDataParallel itself, not its .module"
+                )
+            return False
+        report = self._runtime.healing.wait_at_boundary(self._pace.spare_ms)
+        if report is not None:
+            self._caught_up(report)
+        return report is not None
+
+    def _caught_up(self, report: FetchReport) -> None:
+        """Finish catching up, after the fetch in ``report`` has brought this group in sync."""
+        steps, size_bytes = self._runtime.catch_up.peak
+        for observer in self._job.observers:
+            observer.caught_up(report, steps)
+        for reduction in self._status.attached:
+            reduction.caught_up()
+        self._generators.caught_up(self._loop.core.head.step)
+        lost = self._job.lost_on_return if self._loop.core.head.step else []
+        self._job.report_lost_state([*lost, *self._attributes.take_unrestored()])
+        self._runtime.events.emit(
+            "caught_up", step=self._loop.core.head.step, recorded_steps=steps, size_bytes=size_bytes
+        )
+        self._runtime.healing.caught_up()
+        self._publishing.caught_up()
+
+    def _digest_boundary(self, was_catching_up: bool) -> None:
+        """Take what the groups compare or share of the state, while it is that of the last commit."""
+        core = self._loop.core
+        self._runtime.sentinel.step_begins(core.head, core.digest_slices)
+        self._generators.step_begins(core.head.step)
+        if core.compares_moves and not (was_catching_up or self._status.windowed):
+            self._runtime.sentinel.digest_moves()
+
+    def _begin_computing(self) -> None:
+        last = self._status.last_outcome
+        self._status.is_unapplied = False
+        self._publishing.step_begins(last is not None and last.skipped)
+        self.step_weight = self.weight
+        self._job.data.begin(self._loop, self.weight)
+        self._manager.in_step = True
+        self._runtime.touch("compute")
+        self._pace.compute_begins(time.monotonic())
+        self._job.step_began(first_of_run=self._loop.core.head.step == 0)
+
+    # --- within a step ---
+
+    def set_weight(self, weight: float) -> None:
+        """See ``Manager.set_weight``."""
+        weight = float(weight)
+        if not 0 <= weight <= MAX_WEIGHT:
+            raise ValueError(f"weight is {weight}: it must be a finite number from 0 to {MAX_WEIGHT}")
+        self.weight = weight
+        self._runtime.agent.weight = weight
+        if (
+            self._status.windowed
+            or not (self._manager.in_step or self._status.is_unapplied)
+            or weight == self.step_weight
+        ):
+            return
+        has_gradient = any(attachment.has_inputs() for attachment in self._status.attached)
+        if (
+            self._manager.in_step
+            and not has_gradient
+            and not any(reduction.has_posted() for reduction in self._loop.reductions)
+        ):
+            self.step_weight = weight
+            self._loop.weigh(weight, at_once=True)
+        elif self._status.attached and not self._warned_of_late_weight:
+            self._warned_of_late_weight = True
+            logger.warning(
+                "set_weight() after the first gradient of a step counts from the next step on. If it is meant for this "
+                "step, call it before the first backward"
+            )
+
+    def report_error(self, e: Exception) -> None:
+        """See ``Manager.report_error``."""
+        self._error = self._error or e
+        if not self._manager.in_step and any(
+            observer.has_requested_step() for observer in self._job.observers
+        ):
+            self._early_abstention = self._early_abstention or str(e)
+        else:
+            self._loop.core.abstain(str(e), finite=not isinstance(e, FloatingPointError))
+
+    def forget_early_error(self) -> None:
+        """Let the requested step count although an error has been reported for it."""
+        self._early_abstention = None
+
+    def errored(self) -> Exception | None:
+        """See ``Manager.errored``."""
+        reason = self._loop.core.abstention
+        return None if reason is None else self._error or ManagerError(reason)
+
+    @contextmanager
+    def phase(self, name: str) -> Generator[None]:
+        """See ``Manager.phase``."""
+        outer = self._phase
+        self._enter_phase(name)
+        try:
+            yield
+        finally:
+            self._enter_phase(outer)
+
+    def _enter_phase(self, name: str) -> None:
+        self._phase = name
+        self._runtime.touch()
+        if not self._status.is_shut:
+            self._runtime.agent.report(pb.RankFrame(busy=pb.RankBusy(phase=name)))
+
+    # --- the end of a step ---
+
+    def finish_step(
+        self, scalars: Mapping[str, float] | None, positions: Mapping[str, int] | None
+    ) -> StepOutcome:
+        """See ``Manager.finish_step``."""
+        if not self._manager.in_step:
+            raise ManagerError("finish_step() was called without start_step()")
+        observed = {name: number for source in self._job.observers for name, number in source.notes().items()}
+        try:
+            outcome = self._decide_step(
+                with_loss({**(scalars or {}), **self._job.notes.encode(observed)}), positions or {}
+            )
+        except Left as left:
+            self._exits.leave(left)
+            raise
+        except Ended as ended:
+            self._note_end(ended)
+            raise
+        if outcome.top_up:
+            return outcome
+        self._attributes.step_finished(in_sync=not outcome.catching_up)
+        if not outcome.catching_up:
+            self._job.report_lost_state(self._attributes.take_unrestored())
+        sums, notes = self._job.notes.receive(outcome.scalars)
+        self._manager.scalar_averages = self._job.notes.averages()
+        if notes:
+            outcome = self._status.last_outcome = replace(outcome, scalars=sums)
+        for observer in self._job.observers:
+            observer.step_finished(outcome)
+        if outcome.applied:
+            for observer in self._job.observers:
+                observer.step_committed(outcome, notes)
+        if outcome.contributed:
+            imported.report()
+        return outcome
+
+    def _decide_step(self, scalars: Mapping[str, float], positions: Mapping[str, int]) -> StepOutcome:
+        self._runtime.touch("reduce")
+        self._pace.compute_ends(time.monotonic())
+        senders = DEFAULT_SHAPE.ranks_in_a_frame(
+            self._runtime.settings.group_world_size, self._manager.quorum_size()
+        )
+        reader_states = [] if self._loop.core.catching_up else self._runtime.readers.unsent_states(senders)
+        self._attributes.step_computed()
+        outcome = self._job.data.finish(self._loop, scalars, positions, reader_states)
+        if outcome.top_up:
+            return outcome
+        self._manager.in_step = False
+        self._status.last_outcome = outcome
+        self._job.step_finished(outcome)
+        self._runtime.touch("apply")
+        self._status.is_unapplied = outcome.applied
+        if outcome.refused:
+            self.refusals += 1
+            return outcome
+        if outcome.catching_up:
+            # Load the base state's plain values before recording anything: they are never loaded again.
+            self._runtime.healing.begin_recording()
+            if outcome.skipped:
+                self._runtime.healing.record([])
+        elif outcome.applied and not self._status.windowed:
+            self._generators.update_begins()
+        self._job.data.commit(outcome)
+        self._runtime.readers.committed(outcome.reader_states)
+        if outcome.replaced:
+            self.refusals += 1
+        return outcome
+
+    def record_or_step(
+        self,
+        optimizers: list[torch.optim.Optimizer],
+        step: Callable[[], Any],
+        container: torch.optim.Optimizer | None,
+    ) -> Any:
+        """See ``Manager.record_or_step``."""
+        for observer in self._job.observers:
+            observer.before_update()
+        movement = self._job.state.movement
+        if not self._status.windowed:
+            self._runtime.healing.add_obstacles(movement.before_step())
+        if self._loop.core.catching_up:
+            result = None
+            self._runtime.healing.record(optimizers, container)
+        else:
+            try:
+                with self._runtime.sentinel.applying():
+                    result = step()
+            except BaseException as error:
+                self._job.state.tear(
+                    f"optimizer step {self._loop.core.head.step} was interrupted by {type(error).__name__}"
+                )
+                self._runtime.server.withdraw()
+                raise
+            self._generators.optimizer_stepped()
+        self._status.is_unapplied = False
+        if not self._status.windowed:
+            movement.after_step()
+        return result
+
+    def compare_last_state(self) -> None:
+        """Log a digest of the whole state, unless that is not the state of a commit."""
+        lags = self._status.is_unapplied and any(one.applies_updates() for one in self._job.observers)
+        if self._status.started and not (self._loop.core.catching_up or self._manager.in_step or lags):
+            self._runtime.sentinel.whole(self._loop.core.head)
+
+    def digest_after_sync(self) -> None:
+        """Like ``compare_last_state``, right after a sync of DiLoCo, whose next window is open already."""
+        core = self._loop.core
+        if self._status.started and not (self._status.is_shut or core.catching_up or core.unverified):
+            self._runtime.sentinel.whole(core.head)
+
+    def _note_end(self, ended: Ended) -> None:
+        for observer in self._job.observers:
+            observer.run_has_ended(ended)

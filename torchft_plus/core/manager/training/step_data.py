@@ -1,0 +1,140 @@
+"""The data sources whose positions are committed with a Manager's steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
+from lighthouse.common.events import EventLog
+from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.core.manager.core.control_blocks import NOT_DATA as NOT_DATA
+from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.core.manager.training.step_loop import StepLoop
+from torchft_plus.core.pb import peer_pb2 as pb
+
+SAME_DATA = Reservation(Code.SAME_DATA, "groups trained on the same data")
+OTHER_ORDER = Reservation(Code.OTHER_ORDER, "the order of the samples may differ from the stock job's")
+OTHER_SCALE = Reservation(Code.OTHER_LOSS_SCALE, "the loss may be scaled differently than in the stock job")
+"""Reservations of the verdict."""
+HIDDEN = 2 * NOT_DATA
+"""``Manager.positions`` leaves out the names that begin with this, because loops over ``ConstantBatch`` expect only indices."""
+MAX_LOOP_PHASE = 256
+"""A loop that has taken this many steps since its last draw is taken to have left its loader."""
+
+
+class LoopPhase:
+    """Counts the steps since a loop has drawn a batch. A group joins only at a step that begins with a draw (rule M22)."""
+
+    def __init__(self) -> None:
+        self.steps: int | None = None
+        """None outside the loop. The loop sets it to 0 when it draws, and ``StepData`` counts."""
+
+
+class DataOfSteps(Protocol):
+    """Data whose position is committed with the steps that trained on it (``Manager.follow``). For the training thread."""
+
+    def abstention(self) -> str | None:
+        """Return why this step's batch must not count, or None. Called at the start and the end of the step."""
+        ...
+
+    def positions(self) -> Mapping[str, int]:
+        """Return the positions, by name, that apply if the running step is committed."""
+        ...
+
+    def step_ended(self) -> None:
+        """Handle the end of a step, whatever its outcome. ``Manager.positions`` has the committed positions."""
+        ...
+
+
+class StepData:
+    """All data sources of a Manager, and their committed positions.
+
+    Args:
+        events: The event log, which records the samples of skipped steps.
+    """
+
+    def __init__(self, events: EventLog) -> None:
+        self._events = events
+        self.batches = 0
+        """Sum of contributors over all committed steps."""
+        self.positions: dict[str, int] = {}
+        """The positions of all groups that have ever contributed, as of the last committed step."""
+        self._all: list[DataOfSteps] = []
+        self.iteration = LoopPhase()
+        """The phase of a loop over ``Manager.steps``."""
+        self._phases = [self.iteration]
+        self._own: dict[str, int] = {}
+        """Positions after the running step."""
+        self._is_spare = False
+        """A spare's loader follows the positions of the others, but it has no samples to skip."""
+
+    def add(self, data: DataOfSteps) -> None:
+        """Add a data source."""
+        self._all.append(data)
+        if isinstance(phase := getattr(data, "_phase", None), LoopPhase):
+            self._phases.append(phase)
+
+    def __bool__(self) -> bool:
+        return bool(self._all)
+
+    def begin(self, loop: StepLoop, weight: float) -> None:
+        """Begin the step, with weight 0 if a data source says that its batch must not count."""
+        abstention = self._abstention()
+        loop.begin(weight if abstention is None else 0.0)
+        if abstention is not None:
+            loop.core.abstain(abstention)
+
+    def finish(
+        self,
+        loop: StepLoop,
+        scalars: Mapping[str, float],
+        positions: Mapping[str, int],
+        reader_states: Sequence[pb.ReaderState],
+    ) -> StepOutcome:
+        """Finish the step with ``positions`` and the positions of all data sources."""
+        abstention = self._abstention()
+        if abstention is not None:
+            loop.core.abstain(abstention)
+        self._own = dict(positions)
+        for data in self._all:
+            self._own.update(data.positions())
+        self._is_spare = loop.core.is_spare
+        outcome = loop.finish(scalars, self._own, reader_states, self.loop_phase())
+        for data_phase in self._phases:
+            if data_phase.steps is not None and not outcome.top_up:
+                data_phase.steps += 1
+        if not outcome.top_up:
+            for data in self._all:
+                data.step_ended()
+        return outcome
+
+    def loop_phase(self) -> int:
+        """Return how many steps the loop has finished since it drew its batch."""
+        phase = min((one.steps for one in self._phases if one.steps is not None), default=0)
+        return phase if phase < MAX_LOOP_PHASE else 0
+
+    def commit(self, outcome: StepOutcome) -> None:
+        """Advance the positions by a committed step. Log the samples whose gradients were not applied."""
+        for name, end in self._own.items():
+            is_skipped = outcome.positions.get(name) == end and (outcome.skipped or not outcome.contributed)
+            if is_skipped and not self._is_spare and not name.startswith(NOT_DATA):
+                start = self.positions.get(name, 0)
+                self._events.emit("samples_skipped", step=outcome.head.step, data=name, start=start, end=end)
+        self.positions.update(outcome.positions)
+        if not outcome.replaced:
+            self.batches += outcome.contributors
+
+    def get_values(self) -> dict[str, Any]:
+        """Return the values that a joiner receives."""
+        return {"batches": self.batches, "positions": dict(sorted(self.positions.items()))}
+
+    def set_values(self, values: dict[str, Any]) -> None:
+        """Inverse of ``get_values``."""
+        self.batches = int(values["batches"])
+        self.positions = {str(name): int(position) for name, position in values["positions"].items()}
+
+    def _abstention(self) -> str | None:
+        for data in self._all:
+            if (reason := data.abstention()) is not None:
+                return reason
+        return None

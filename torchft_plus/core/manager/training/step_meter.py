@@ -1,0 +1,58 @@
+"""Measures a rank's own time in each step: the time since the last commit, without ``busy`` blocks and waits for other groups.
+
+The clock is the host's. Kernels that are still queued when a script waits for an ``allreduce`` count as waiting. So does
+the time until a result arrives for which the script polls or holds a future.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torchft_plus.core.pb import peer_pb2 as pb
+
+
+class StepMeter:
+    """The measurements of one rank, which its leader combines (``core/speeds.py``). Training thread only.
+
+    Args:
+        now_s: Returns monotonic seconds.
+    """
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self.now_s = now_s
+        self.waited_s = 0.0
+        """Time since the last commit that was not this rank's own work."""
+        self.compute_s = 0.0
+        """With a constant batch, the time spent on this step's micro-batches."""
+        self.inner_steps = 0
+        self._since_s: float | None = None
+        self._paused_s: float | None = None
+
+    def restart(self, script_waited_s: float) -> None:
+        """Start measuring at a commit. ``script_waited_s`` is the script's total wait for ``allreduce`` results."""
+        now_s = self.now_s()
+        self._since_s = now_s - script_waited_s
+        if self._paused_s is not None:
+            self._paused_s = now_s
+        self.waited_s, self.compute_s, self.inner_steps = 0.0, 0.0, 0
+
+    def discard(self) -> None:
+        """Do not report the running step, because it includes a recovery."""
+        self._since_s = None
+
+    def pause(self, paused: bool) -> None:
+        """Stop or resume the clock around an activity other than training."""
+        now_s = self.now_s()
+        if self._paused_s is not None:
+            self.waited_s += now_s - self._paused_s
+        self._paused_s = now_s if paused else None
+
+    def fill(self, report: pb.RankPosted, script_waited_s: float) -> None:
+        """Add the measurements to ``report``. Call after posting, which has waited for the device."""
+        if self._since_s is None or self._paused_s is not None:
+            return
+        report.own_us = max(1, round(1e6 * (self.now_s() - self._since_s - self.waited_s - script_waited_s)))
+        if self.compute_s:
+            report.compute_us = max(1, round(1e6 * self.compute_s))
+        if self.inner_steps:
+            report.inner_steps = self.inner_steps

@@ -1,0 +1,26 @@
+"""Tells the launcher why a rank ends, if no Manager can."""
+
+from __future__ import annotations
+
+import os
+
+from lighthouse.common.events import EventLog
+from torchft_plus.core.process import standby, succession
+
+_speaker: list[int] = []
+
+
+def speak_for_rank() -> None:
+    """Let this process report, although it is only a descendant of the rank."""
+    _speaker[:] = [os.getpid()]
+
+
+def report(status: int, reason: str) -> None:
+    """Log the event ``crashed`` if this process is a rank that our launcher has started. Never raises."""
+    replica_id, rank = os.environ.get("REPLICA_ID"), os.environ.get("RANK")
+    # A rank leads its session, unlike the processes that inherit its variables. A standby shares its group's log.
+    is_rank = os.environ.get("TORCHFT_PLUS_LAUNCHED") and os.getpid() in (os.getsid(0), *_speaker)
+    if is_rank and replica_id and rank and not (standby.is_waiting() or succession.overlaps()):
+        events = EventLog.from_environment(f"{replica_id}.{rank}", f"{replica_id}.{rank}")
+        events.emit("crashed", status=status, reason=reason)
+        events.close()

@@ -1,0 +1,911 @@
+"""Reduces the gradients of a step over the replicas, overlapped with the backward.
+
+A gradient's hook usually only appends to a list. Counting, checking and copying are done for a whole bucket at a time.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import logging
+import math
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from enum import Enum, auto
+from typing import Any, Literal, TypedDict
+
+import torch
+from torch import nn
+from torch.nn import Parameter
+
+from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.core.communicators.base import Communicator, Operation
+from torchft_plus.core.config import conflicts
+from torchft_plus.core.process.allocator import keep_freed_blocks
+from torchft_plus.core.reduce.backward import current_task
+from torchft_plus.core.reduce.bucket_order import BucketOrder
+from torchft_plus.core.reduce.codec import Codec
+from torchft_plus.core.reduce.contribution import BufferRole, Contribution, Intake
+from torchft_plus.core.reduce.exact import ExactBucket
+from torchft_plus.core.reduce.finite import examine, examine_and_read, extremes, norm_of
+from torchft_plus.core.reduce.late_changes import LateChanges
+from torchft_plus.core.reduce.launch_gate import AfterBackward, LaunchGate
+from torchft_plus.core.reduce.layout import (
+    DEFAULT_BUCKET_BYTES,
+    FIRST_BUCKET_BYTES,
+    Bucket,
+    plan,
+    with_sleeping,
+)
+from torchft_plus.core.reduce.local_tensors import (
+    GradientList,
+    gradient_entry,
+    local_part,
+    may_be_averaged,
+    set_gradient,
+)
+from torchft_plus.core.reduce.model_buffers import BufferPlace, ModelBuffers
+from torchft_plus.core.reduce.readiness import Readiness
+from torchft_plus.core.reduce.reduction import AttachedReduction, Posted
+from torchft_plus.core.reduce.scale import average_factor, contribution_factor
+from torchft_plus.core.reduce.sharded import GroupShards, ShardedBucket
+from torchft_plus.core.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
+from torchft_plus.core.reduce.streams import streams_for
+from torchft_plus.core.reduce.written_buffers import WrittenBuffers
+
+logger = logging.getLogger(__name__)
+
+
+class WireOptions(TypedDict):
+    """The arguments of ``GradientReducer`` that a run file can set (``Manager.wire_options``)."""
+
+    bucket_bytes: int
+    codec: Codec | None
+    after_backward: AfterBackward
+    exact: bool
+
+
+class Round(Enum):
+    """Whether what was posted in this step still stands. ``_restart`` returns to ``CURRENT``."""
+
+    CURRENT = auto()
+    STALE = auto()
+    """A gradient changed after its bucket was posted."""
+    WITHDRAWN = auto()
+    """The next ``post`` starts again at the first bucket, even on the same communicator."""
+
+
+@with_old_names
+class GradientReducer:
+    """The ``Reduction`` of a model's gradients.
+
+    Local gradients (local shards, for DTensors) are packed into flat buckets and summed over the replicas. Hooks count
+    the gradients, and launch full buckets in a fixed order. ``post`` launches the rest. ``.grad`` keeps the local
+    gradient until the step is committed, so that everything can be posted again after a failure. Most hooks only append
+    to a list, which is counted once it is long enough to fill the next bucket.
+
+    A presence flag is reduced with each gradient. A gradient that no replica had stays None everywhere; one that any
+    replica had exists everywhere afterwards. Frozen parameters cost nothing until they are unfrozen (see
+    ``BucketOrder``).
+
+    Args:
+        parameters: names and parameters in registration order, the same on every replica. Repeated (tied) parameters
+            are skipped, as are frozen ones whose gradient dtype cannot be averaged.
+        bucket_bytes: size of a bucket.
+        first_bucket_bytes: size of the first bucket.
+        check_finite: check the local gradients for infinities and NaNs. True costs one pass over them, "sample" almost
+            nothing.
+        buffers: buffers that a forward changes and that are reduced with the step.
+        local_buffers: buffers that a forward changes and that stay local. They are only rolled back if the step is
+            refused.
+        module: the module that owns ``buffers``. Pass it to detect persistent buffers that are added later.
+        before_gradient: called with the index and the parameter before a gradient is counted, on the thread that
+            accumulates it. Its exceptions propagate out of the backward. If it returns True, it may be skipped until a
+            gradient of another graph task arrives.
+        codec: compress the gradients, for example with ``codec.codec("int8")``. Staging is then float32. Counts,
+            weights and buffers stay exact. A lone replica sends nothing, so its gradient is unchanged.
+        error_feedback: add the codec's rounding error from the last committed step to each step's gradients. Needs
+            memory for one float32 copy of the gradients, and for two while a step is reduced.
+        late_changes: detect code that changes a gradient after its hook, and from then on post only at the end of the
+            backward. Always on with ``module``. Without either, the caller must call ``hold`` if such code may exist.
+        after_backward: with "always", hooks only count, and buckets are posted at the end of the backward. "auto" does so
+            on a communicator that shares GPU queues with the trainer, or if the ranks could not launch in one order
+            (see ``launch_gate``).
+        exact: reduce the sums that ``add_exactly`` has collected, in place of ``.grad``. Their bits do not depend on
+            which replica has added what. Nothing is posted before ``post``.
+
+    Raises:
+        ValueError: there is nothing to reduce, a tensor's dtype cannot be reduced, ``error_feedback`` is set without
+            a codec, or ``exact`` with a codec or with local buffers.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[tuple[str, Parameter]],
+        *,
+        bucket_bytes: int = DEFAULT_BUCKET_BYTES,
+        first_bucket_bytes: int = FIRST_BUCKET_BYTES,
+        check_finite: bool | Literal["sample"] = False,
+        buffers: Sequence[BufferPlace] = (),
+        local_buffers: Sequence[BufferPlace] = (),
+        module: nn.Module | None = None,
+        codec: Codec | None = None,
+        error_feedback: bool = False,
+        before_gradient: Callable[[int, torch.Tensor], bool | None] | None = None,
+        late_changes: bool = False,
+        after_backward: AfterBackward = "auto",
+        exact: bool = False,
+    ) -> None:
+        if exact and codec is not None:
+            raise ValueError(conflicts.CODEC.message)
+        if exact and local_buffers:
+            raise ValueError(
+                f"with exact_sums, buffer {local_buffers[0].name} cannot stay local, because it would depend on which group "
+                'computes a batch: wrap with buffers="reduce"'
+            )
+        if error_feedback and codec is None:
+            raise ValueError(
+                "error_feedback is set without a codec: pass a codec, or leave error_feedback out"
+            )
+        distinct = _distinct(parameters)
+        trainable = [named for named in distinct if named[1].requires_grad]
+        frozen = [named for named in distinct if not named[1].requires_grad and may_be_averaged(named[1])]
+        if not trainable:
+            raise ValueError("no trainable parameter was given: pass the same parameters as to the optimizer")
+        self._parameters = trainable + frozen
+        entries = [gradient_entry(name, parameter) for name, parameter in self._parameters]
+        self._dtypes = [entry.dtype for entry in entries]
+        if codec is not None:
+            entries = [replace(entry, dtype=torch.float32) for entry in entries]
+        self._layout = with_sleeping(
+            plan(entries[: len(trainable)], bucket_bytes, first_bucket_bytes),
+            plan(entries[len(trainable) :], bucket_bytes, bucket_bytes),
+        )
+        self._codec, self._exact = codec, exact
+        self._error_feedback = error_feedback
+        self.check_finite = check_finite
+        self._after_backward: AfterBackward = after_backward
+        self.contribution = Contribution()
+        """What the training loop has decided about this rank's part."""
+        self._lock = threading.Lock()
+        device = local_part(self._parameters[0][1].detach()).device
+        if device.type == "cpu":
+            keep_freed_blocks()
+        self._streams = streams_for(device)
+        self._gate = LaunchGate(device, after_backward, has_stages=codec is not None)
+        self._buckets = [self._staged(bucket) for bucket in self._layout.buckets]
+        own = [
+            [slot for slot in planned.slots if slot.index < len(entries)] for planned in self._layout.buckets
+        ]
+        self._members = [[slot.index for slot in slots] for slots in own]
+        """The parameters of each bucket, by index."""
+        self._lists = [
+            GradientList([self._parameters[slot.index] for slot in slots], [slot.shape for slot in slots])
+            for slots in own
+        ]
+        self._readiness = Readiness(self._layout.bucket_of, len(self._buckets))
+        self._buffers = ModelBuffers(buffers, local_buffers, module)
+        self._written = WrittenBuffers((), device)
+        """The non-persistent buffers. A wrapper that stands for DDP names them before the first step."""
+        self._buffer_operations: tuple[Operation, ...] | None = None
+        self._predecessor: AttachedReduction | None = None
+        self._communicator: Communicator | None = None
+        self._weight = 1.0
+        self._scale_exponent = 0
+        self._before_gradient = before_gradient
+        self._order = BucketOrder(self._layout)
+        self._current_stream = self._streams.current
+        self._task: int | None = None
+        self._stream = 0
+        """With ``_task``, where the last gradient came from. Further ones from there need no checks of their own."""
+        self._for_each = before_gradient
+        self._arrived: list[int] = []
+        """Parameters whose hooks have fired and are not counted yet. Hooks append without the lock."""
+        self._due = 0
+        """The length of ``_arrived`` at which a hook must count."""
+        self._in_step = False
+        """True from ``begin`` until ``write_back`` or ``discard``. The buffers' values from before the step are saved."""
+        self._held = False
+        """More micro-batches follow, so neither hooks nor ``flush`` post. ``post`` still does. Only ``hold`` changes it."""
+        self._round = Round.CURRENT
+        self._hook_failure: Exception | None = None
+        self._examined: tuple[bool, float] | None = None
+        """Whether the posted gradients are finite, and their norm."""
+        self._norms: Literal["all", "sample"] | None = None
+        self.module = module
+        self.share = 1.0
+        """The factor that the last step's results still need. A lone group skips weighting, but its ranks' weights may differ."""
+        self._replaced: set[int] = set()
+        self._shards: GroupShards | None = None
+        """Set if the buckets that every step posts are summed within the group first. Sleeping buckets never are."""
+        self._gathered_scale: float | None = None
+        """Turns the gathered sums of the committed step into averages. None for a lone group."""
+        self._total_weight = 1.0
+        hooks = [
+            _add_hook(parameter, functools.partial(self._fired, index))
+            for index, (_, parameter) in enumerate(self._parameters)
+        ]
+        watched = late_changes or module is not None
+        self._late = LateChanges([parameter for _, parameter in self._parameters], hooks) if watched else None
+        logger.info(
+            "gradients are averaged in %d buckets; their staging buffers take %d bytes on %s",
+            len(self._buckets),
+            self._layout.size_bytes + self._buffers.layout.size_bytes,
+            device,
+        )
+
+    @property
+    def weight(self) -> float:
+        """The weight of this rank's gradients in the running step."""
+        return self._weight
+
+    @property
+    def staging_bytes(self) -> int:
+        """Memory used for staging, in addition to the local gradients."""
+        return self._layout.size_bytes + self._buffers.layout.size_bytes
+
+    def memory_bytes(self) -> dict[str, int]:
+        """See ``AttachedReduction``."""
+        values_bytes = self._layout.size_bytes
+        encoded_bytes = 0 if self._codec is None else self._codec.payload_bytes(values_bytes // 4)
+        exact = [
+            bucket.size_bytes
+            for bucket in self._buckets[: self._layout.always]
+            if isinstance(bucket, ExactBucket)
+        ]
+        shards = sum(bucket.shard_bytes for bucket in self._buckets if isinstance(bucket, ShardedBucket))
+        return {
+            **({"device, always: this rank's shard of the buckets": shards} if shards else {}),
+            "device, always: buckets": self._buffers.layout.size_bytes if exact else self.staging_bytes,
+            **({"device: exact sums, half of it only within a step": 2 * sum(exact)} if exact else {}),
+            "device, always: copies of the model's buffers from before the step": sum(
+                buffer.nbytes for buffer in self._buffers.all()
+            ),
+            "device, within a step: encoded parts, at most": 3 * encoded_bytes,
+            "device: error feedback, half of it only within a step": 2 * values_bytes * self._error_feedback,
+        }
+
+    # --- Reduction -----------------------------------------------------------------------------------------------------
+
+    def digest(self) -> str:
+        """Return a digest of the layout and the codec, which must be equal on all replicas."""
+        both = f"{self._layout.digest} {self._buffers.layout.digest}"
+        if self._exact:
+            both = f"{both} exact"
+        if self._shards is not None:
+            both = f"{both} sharded"
+        if self._codec is not None:
+            dtypes = " ".join(map(str, self._dtypes))
+            both = f"{both} {self._codec.name} {self._codec.block} {self._error_feedback} {dtypes}"
+        return hashlib.sha256(both.encode()).hexdigest()[:16]
+
+    def set_scale(self, exponent: int) -> None:
+        """See ``Reduction``."""
+        with self._lock:
+            self._scale_exponent = exponent
+
+    def begin(self, communicator: Communicator | None, weight: float) -> None:
+        """Start a step. Within a step, change the weight, so that everything is posted again."""
+        with self._lock:
+            if not self._in_step:
+                self._gate.cancel()
+                self._buffers.save()
+                self._written.step_begins()
+                self._drop_exact_sums()
+            self._in_step = True
+            self._weight = weight
+            self._invalidate_shards()
+            self._forget_gradients()
+            self._streams.produced()
+            self._restart(communicator)
+
+    def post(self, communicator: Communicator) -> Posted:
+        """Post what the hooks have not posted on ``communicator``. Post everything if it is new, or after ``retry``.
+
+        Raises:
+            ValueError: a gradient cannot be reduced (sparse, or in another layout than its parameter).
+        """
+        with self._lock:
+            if self._hook_failure is not None:
+                raise self._hook_failure
+            if self._predecessor is not None:
+                self._predecessor.post(communicator)
+            self._count()
+            if self._shards is not None:
+                self._shards.raise_if_failed()
+                self._check_late_changes()  # What was scattered outlasts the restart below.
+            if communicator is not self._communicator or self._round is Round.WITHDRAWN:
+                self._restart(communicator)
+            self._check_late_changes()
+            self._readiness.learn()
+            self._gate.learn()
+            self._streams.produced()
+            if self._sends_nothing(communicator):
+                if self._shards is None:
+                    return Posted((), False, *self._examine_locally())
+                self._launch(len(self._order.buckets))
+                within = tuple(staged.operation for staged in self._posted())
+                return Posted(within, self._shards.stale, *self._examine_locally())
+            self._launch(len(self._order.buckets))
+            if self._buffer_operations is None:
+                with self._streams.packing(self._streams.producers()):
+                    factor = self._buffer_factor(communicator)
+                    persistent = self._buffers.post(communicator, factor)
+                    written = self._written.post(communicator, factor, contributes=self._weight > 0)
+                    self._buffer_operations = persistent + written
+            operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
+            stale = self._round is Round.STALE or any(
+                self._is_asked_for(bucket) for bucket in self._order.asleep()
+            )
+            stale = stale or (self._shards is not None and self._shards.stale)
+            stale = stale or (self._weight > 0 and self._written.has_unsent())
+            return Posted(operations, stale, *self._examine())
+
+    def reweigh(self, weight: float) -> None:
+        """Change the weight for a new quorum. Unlike ``begin``, keep track of the gradients that have arrived."""
+        with self._lock:
+            self._weight = weight
+            self._round = Round.WITHDRAWN
+
+    def retry(self) -> None:
+        """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
+        with self._lock:
+            self._round = Round.WITHDRAWN
+            self._wake()
+            self._written.retry()
+            if self._shards is not None:
+                self._shards.next_round()
+
+    def has_inputs(self) -> bool:
+        """True if a gradient was accumulated in this step."""
+        return self._in_step and self._readiness.any_fired()
+
+    def has_posted(self) -> bool:
+        """True if something of this step was posted on its communicator."""
+        return self._in_step and (self._order.posted > 0 or self._buffer_operations is not None)
+
+    def inputs_changed(self) -> None:
+        """Mark what was posted as stale, because the script has dropped this step's gradients and computes new ones."""
+        with self._lock:
+            self._outdate_round()
+            self._invalidate_shards()
+            self._forget_gradients()
+
+    @torch.no_grad()
+    def write_back(self, total_weight: float) -> None:
+        """Replace local gradients and buffers by the averages. A parameter gets a gradient if any replica had one."""
+        self._in_step, self.share = False, 1.0
+        self._gate.committed(self._communicator)
+        self._gathered_scale, self._total_weight = None, total_weight
+        if self._communicator is None or self._sends_nothing(self._communicator):
+            if (unit := self.contribution.unit) is None:
+                self.share = self._weight / total_weight
+            else:
+                self.scale_gradients(unit / total_weight)
+            return
+        scale = average_factor(total_weight, self._communicator.spec.world_size, self._scale_exponent)
+        if self._exact:
+            scale = 1 / total_weight
+        self._gathered_scale = scale
+        self._write_gradients(
+            self._order.buckets if self._shards is None else sorted(self._order.awake), scale
+        )
+        buffer_scale = scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0
+        self._buffers.write_back(buffer_scale)
+        if self._weight == 0:  # Its forward has had a batch that does not count.
+            self._written.restore()
+        self._written.write_back(buffer_scale)
+        if self._exact:
+            self._drop_exact_sums()
+            for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
+                buffer.add_(0.0)  # The zeros of other replicas, if there are any, turn -0.0 into 0.0.
+
+    def _write_gradients(self, buckets: Sequence[int], scale: float) -> None:
+        self._streams.produced()
+        # The training stream may have much queued, which the host need not wait for.
+        with self._streams.packing([]):
+            all_absent = read_absent([self._buckets[bucket] for bucket in buckets])
+        parts: list[tuple[StagedBucket, list[torch.Tensor | None]]] = []
+        for bucket, absent in zip(buckets, all_absent, strict=True):
+            staged, listed = self._buckets[bucket], self._lists[bucket]
+            gradients = listed.read(again=self._weight > 0)
+            for place in absent:
+                if place < len(gradients):
+                    listed.named[place][1].grad = gradients[place] = None
+            for place in [
+                at for at, gradient in enumerate(gradients) if gradient is None and at not in absent
+            ]:
+                average = (staged.views()[place] * scale).to(self._dtypes[self._members[bucket][place]])
+                set_gradient(listed.named[place][1], average)
+            parts.append((staged, gradients + [None] * (len(staged.bucket.slots) - len(gradients))))
+            if isinstance(staged, CompressedBucket):
+                staged.commit()
+        unpack(parts, scale)
+
+    @torch.no_grad()
+    def discard(self) -> None:
+        """Zero the local gradients, and roll the buffers back to their values before the step.
+
+        Gradients are not set to None, because the script's code between the backward and the optimizer's step still
+        runs, and ``clip_grad_value_`` and ``GradScaler.step`` raise if no parameter has a gradient.
+        """
+        if self._in_step:
+            self.restore_buffers()
+        self._in_step = False
+        self._invalidate_shards()
+        self._drop_exact_sums()
+        for _, parameter in self._parameters:
+            if parameter.grad is not None:
+                parameter.grad.zero_()
+
+    # --- order on the communicator -------------------------------------------------------------------------------------------
+
+    def follow(self, predecessor: AttachedReduction) -> None:
+        """Post nothing of a step before ``predecessor`` has posted everything of it: see ``AttachedReduction``."""
+        self._predecessor = predecessor
+
+    def is_posted(self) -> bool:
+        """True if everything of this step has been posted."""
+        if self._communicator is not None and self._sends_nothing(self._communicator):
+            return True
+        return self._order.is_complete() and self._buffer_operations is not None
+
+    def may_post(self) -> bool:
+        """True once this step's inputs are ready: it has had a backward, or there will be none (weight 0)."""
+        return self._weight == 0 or self._readiness.any_fired()
+
+    # --- the sum within a group of replicated ranks: see the ``sharded`` module -----------------------------------------
+
+    def _shardable(self) -> list[Parameter]:
+        """Return the parameters whose gradients ``_shard`` would cover. Empty with a codec or exact sums."""
+        if self._exact or self._codec is not None:
+            return []
+        return [parameter for listed in self._lists[: self._layout.always] for _, parameter in listed.named]
+
+    def _shard(self, shards: GroupShards) -> None:
+        """Sum within the group first. Call before the first step. ``_write_gathered`` then completes ``write_back``."""
+        self._shards, always = shards, self._layout.always
+        self._buckets[:always] = map(shards.add, self._layout.buckets[:always])
+        self._gate = LaunchGate(self._device_of(0), self._after_backward, has_stages=True)
+        if self._after_backward == "always":
+            shards.serialize()
+
+    def _scatter_rest(self) -> None:
+        """Scatter the complete gradients although there is no communicator, because the other ranks may have done so."""
+        with self._lock:
+            self._count()
+            self._check_late_changes()
+            self._streams.produced()
+            for bucket in range(self._layout.always):
+                self._scatter(bucket)
+
+    @torch.no_grad()
+    def _write_gathered(self) -> None:
+        assert self._shards is not None
+        scale = self._gathered_scale or self._shards.heaviest / self._total_weight
+        self._write_gradients(range(self._layout.always), scale)
+
+    def _scatter(self, bucket: int) -> None:
+        shards, staged = self._shards, self._buckets[bucket]
+        assert shards is not None and isinstance(staged, ShardedBucket)
+        weight = self._gradient_weight()
+        if not shards.has_scattered(staged):
+            with torch.no_grad(), self._streams.packing(self._streams.producers()):
+                self._pack(bucket, float(weight > 0), weight)
+                shards.scatter(staged, weight)
+        shards.stale |= weight != shards.weight
+
+    def _invalidate_shards(self, buckets: Iterable[int] = (0,)) -> None:
+        """Mark the round as stale if one of ``buckets`` was scattered, by default the first."""
+        if self._shards is not None and any(
+            self._shards.has_scattered(self._buckets[bucket]) for bucket in buckets
+        ):
+            self._shards.stale = True
+
+    # --- for the owner -----------------------------------------------------------------------------------------------
+
+    def check_buffers(self) -> None:
+        """Check the buffers once the step's inputs are complete. See ``ModelBuffers.check``."""
+        self._buffers.check()
+
+    def restore_buffers(self) -> None:
+        """Give the buffers the values that they had when the step began."""
+        self._buffers.restore()
+        self._written.restore()
+
+    @torch.no_grad()
+    def scale_gradients(self, factor: float) -> None:
+        """Multiply the local gradients by ``factor``."""
+        present = [
+            local_part(parameter.grad) for _, parameter in self._parameters if parameter.grad is not None
+        ]
+        if factor != 1:
+            scaled_copy(list(zip(present, present, strict=True)), factor)
+
+    @torch.no_grad()
+    def add_exactly(self, factor: float) -> list[torch.Tensor]:
+        """With ``exact``, add ``factor`` times the local gradients to the step's sums, and zero the gradients.
+
+        Returns:
+            The norm of each gradient before that, on its device. Empty unless norms are measured.
+        """
+        norms: list[tuple[torch.Tensor, float]] = []
+        for staged, listed in zip(self._buckets, self._lists, strict=True):
+            assert isinstance(staged, ExactBucket)
+            gradients = listed.read()
+            if self._norms:
+                norms += [norm_of(one, self._norms == "sample") for one in gradients if one is not None]
+            staged.take(gradients, factor)
+        return [norm.double() * scale for norm, scale in norms]
+
+    def measure_norms(self, values: Literal["all", "sample"] | None) -> None:
+        """Post the gradient's norm from now on, computed from these values. See ``norm_of``.
+
+        On a GPU it is read together with the result of ``check_finite``. Without that, the host would have to wait.
+        """
+        self._norms = values if self.check_finite or self._device_of(0).type == "cpu" else None
+
+    def stop_finite_check(self) -> None:
+        """Let non-finite gradients through from now on, because the script handles them."""
+        self.check_finite = False
+        self._examined = None
+
+    def watch_gradients(self, before_gradient: Callable[[int, torch.Tensor], bool | None]) -> None:
+        """Replace the constructor's ``before_gradient``. Call outside a backward."""
+        self._before_gradient, self._task = before_gradient, None
+
+    def flush(self) -> None:
+        """Post all buckets at the end of a backward, unless more backwards are expected in this step."""
+        with self._lock:
+            self._count()
+            self._check_late_changes()
+            if not self._held and self._readiness.as_often_as_learned() and self._may_launch():
+                self._guarded_launch(len(self._order.buckets))
+
+    def hold(self, held: bool) -> None:
+        """While ``held``, hooks only count, because more micro-batches follow."""
+        self._held, self._due = held, 0
+
+    def note_replaced(self, module: nn.Module) -> None:
+        """Exempt from registration the parameters that ``module`` no longer holds, for example after weight tying."""
+        kept = set(map(id, module.parameters()))
+        # FSDP takes its sharded parameters out of the module while they are gathered.
+        self._replaced = {
+            id(parameter) for _, parameter in self._parameters if local_part(parameter) is parameter
+        } - kept
+
+    def reduced_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
+        """Return the named parameters, except repeated ones, replaced ones, and frozen ones whose bucket is asleep."""
+        return [
+            named
+            for named, bucket in zip(self._parameters, self._layout.bucket_of, strict=True)
+            if (named[1].requires_grad or bucket in self._order.places) and id(named[1]) not in self._replaced
+        ]
+
+    def held_parameters(self) -> Sequence[tuple[str, torch.Tensor]]:
+        """Return all named parameters whose gradients would be averaged, including currently frozen ones."""
+        return self._parameters
+
+    def kept_buffers(self) -> list[torch.Tensor]:
+        """See ``AttachedReduction``."""
+        return self._buffers.all()
+
+    def buffers_at_boundary(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """See ``AttachedReduction``."""
+        return self._buffers.saved()
+
+    def reduced_buffers(self) -> list[torch.Tensor]:
+        """See ``AttachedReduction``."""
+        return self._buffers.reduced()
+
+    def caught_up(self) -> None:
+        """Drop the error-feedback residuals, which belong to the state that was replaced."""
+        for staged in self._buckets:
+            if isinstance(staged, CompressedBucket):
+                staged.forget()
+
+    # --- internals ---------------------------------------------------------------------------------------------------
+
+    def _fired(self, index: int, parameter: torch.Tensor) -> None:
+        """Note an accumulated gradient, on any thread. The backward evicts Python from the caches, so every call counts."""
+        if current_task() != self._task or self._current_stream() != self._stream:
+            if not self._enter(index, parameter):
+                return
+        elif self._for_each is not None:
+            self._for_each(index, parameter)
+        self._arrived.append(index)
+        if len(self._arrived) >= self._due:
+            self._post_full(index)
+
+    def _enter(self, index: int, parameter: torch.Tensor) -> bool:
+        """Handle the first gradient from a graph task and stream, and return whether it belongs to a step."""
+        self._task = None
+        if self.contribution.intake is Intake.IGNORED or self._streams.capturing():
+            return False
+        is_informed = self._before_gradient is None or self._before_gradient(index, parameter) is True
+        with self._lock:
+            self._streams.produced()
+            self._for_each = None if is_informed else self._before_gradient
+            self._stream, self._due = self._current_stream(), 0
+            self._task = None if (task := current_task()) == -1 else task
+        return True
+
+    def _post_full(self, index: int) -> None:
+        """Count, and post the full buckets. Posting must not raise here, or the backward would lose gradients."""
+        with self._lock:
+            self._count()
+            order, missing, late = self._order, self._readiness.missing, self._late
+            if late is not None and late.thorough:
+                late.fired(index)
+            if not self._held:
+                self._gate.watch()
+            if self._overlaps() and self._may_launch() and not self._streams.capturing():
+                for place in range(order.posted, order.first_unready(missing)):
+                    if late is not None and not late.may_post(self._members[order.buckets[place]]):
+                        break
+                    if not self._guarded_launch(place + 1):
+                        break
+                self._gate.await_launches()
+            if late is not None and late.thorough:
+                self._due = 0
+            elif self._overlaps() and self._has_peers() and not order.is_complete():
+                self._due = missing[order.buckets[order.posted]]
+            else:
+                self._due = len(self._parameters)
+
+    def _count(self) -> None:
+        """Count the gradients that have arrived. Call before posting: one that is counted after its bucket makes it stale."""
+        if not (arrived := self._arrived[:]):
+            return
+        del self._arrived[: len(arrived)]
+        places, posted = self._order.places, self._order.posted
+        self._invalidate_shards(fired := self._readiness.fired(arrived))
+        # A bucket without a place is asleep, and ``post`` requests it.
+        if any(places.get(bucket, posted) < posted for bucket in fired):
+            self._outdate_round()
+            if self._late is not None:
+                self._late.forget_posted()
+
+    def _outdate_round(self) -> None:
+        if self._round is Round.CURRENT and self._order.posted > 0:
+            self._round = Round.STALE
+
+    def _forget_gradients(self) -> None:
+        self._arrived.clear()
+        self._due = 0
+        self._readiness.begin()
+        if self._late is not None:
+            self._late.forget()
+
+    def _overlaps(self) -> bool:
+        """Return whether a hook may post a bucket while the backward is still running."""
+        if self._held or self._after_backward == "always" or (self._late is not None and self._late.found):
+            return False
+        shares_queues = self._communicator is not None and self._communicator.shares_queues
+        if shares_queues and self._after_backward == "auto":
+            return False
+        return self._gate.is_open(self._communicator)
+
+    def _check_late_changes(self) -> None:
+        """At the end of a backward, mark what the hooks have posted as stale if a gradient has changed since its hook."""
+        if self._late is not None and self._late.check(counts=self._weight > 0):
+            self._outdate_round()
+            self._invalidate_shards()
+
+    def _has_peers(self) -> bool:
+        communicator = self._communicator
+        if communicator is None or communicator.error is not None:
+            return False
+        # A lone predecessor counts as posted, but the scatters of all reducers need one order.
+        return not _alone(communicator) or (self._shards is not None and self._predecessor is None)
+
+    def _may_launch(self) -> bool:
+        """Return whether there are peers to post to, and it is this reduction's turn."""
+        is_next = self._predecessor is None or self._predecessor.is_posted()
+        return is_next and self._hook_failure is None and self._has_peers() and not self._exact
+
+    def _guarded_launch(self, end: int) -> bool:
+        try:
+            self._launch(end)
+        except Exception as error:  # noqa: BLE001 - re-raised by post(), on the training thread
+            self._hook_failure = error
+        return self._hook_failure is None
+
+    def _launch(self, end: int) -> None:
+        """Pack and post the buckets up to ``end``, in their order."""
+        communicator = self._communicator
+        assert communicator is not None
+        while self._order.posted < end:
+            bucket = self._order.buckets[self._order.posted]
+            staged = self._buckets[bucket]
+            if self._shards is not None and isinstance(staged, ShardedBucket):
+                self._scatter(bucket)
+                self._shards.offer(staged, communicator, self._scale_exponent)
+            elif communicator.error is not None:
+                staged.refuse(communicator.error)
+            else:
+                with torch.no_grad(), self._streams.packing(self._streams.producers()):
+                    if isinstance(staged, CompressedBucket):
+                        staged.divide_by(
+                            1 / contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
+                        )
+                    scale = contribution_factor(1.0, communicator.spec.world_size, self._scale_exponent)
+                    self._pack(bucket, self._factor(communicator), 1 / scale)
+                    staged.post(communicator)
+            self._order.posted += 1
+
+    def _pack(self, bucket: int, factor: float, divisor: float) -> None:
+        """Pack ``factor`` times the gradients, which is the weighted gradients divided by ``divisor``."""
+        staged = self._buckets[bucket]
+        staged.pack(self._gradients(bucket), factor)
+        if self.check_finite:
+            staged.note_extremes(self.check_finite == "sample")
+        if self._norms and self._weight:
+            staged.note_norm(self._norms == "sample", divisor)
+
+    def _gradient_weight(self) -> float:
+        """Return the factor that turns ``.grad`` into this rank's weighted sum."""
+        unit = self.contribution.unit
+        return unit if unit is not None and self._weight else self._weight
+
+    def _factor(self, communicator: Communicator) -> float:
+        """Return this rank's weight, scaled down so that the sum cannot overflow if the average fits."""
+        return contribution_factor(
+            self._gradient_weight(), communicator.spec.world_size, self._scale_exponent
+        )
+
+    def _buffer_factor(self, communicator: Communicator) -> float:
+        if (role := self.contribution.buffers) is not BufferRole.AVERAGED:
+            return float(role is BufferRole.SENT and self._weight > 0)
+        return contribution_factor(self._weight, communicator.spec.world_size, self._scale_exponent)
+
+    def _gradients(self, bucket: int) -> list[torch.Tensor | None]:
+        if self._weight == 0:
+            return []
+        gradients, layout = self._lists[bucket].read(), self._layout
+        if bucket == layout.always - 1:
+            sleeping = range(layout.always, len(layout.buckets))
+            gradients += [
+                self._request(sleeping_bucket, self._buckets[bucket]) for sleeping_bucket in sleeping
+            ]
+        return gradients
+
+    def _request(self, bucket: int, staged: StagedBucket) -> torch.Tensor | None:
+        """Return the content of the slot that requests the sleeping ``bucket``, or None for no request."""
+        if bucket in self._order.awake or not self._is_asked_for(bucket):
+            return None
+        return torch.ones(1, dtype=staged.bucket.dtype, device=self._device_of(staged.bucket.slots[0].index))
+
+    def _wake(self) -> None:
+        """Wake the buckets that were requested in the finished round. All replicas read the same requests."""
+        communicator, last = self._communicator, self._buckets[self._layout.always - 1]
+        if (
+            not self._layout.sleeping
+            or communicator is None
+            or self._sends_nothing(communicator)
+            or not self._order.is_complete()
+        ):
+            return
+        if last.operation.poll() and last.operation.error is None:
+            self._order.wake(last.flags()[-self._layout.sleeping :].tolist())
+
+    def _is_asked_for(self, bucket: int) -> bool:
+        """Return whether this replica contributes a gradient in ``bucket``."""
+        return self._weight > 0 and self._lists[bucket].any()
+
+    def _posted(self) -> list[StagedBucket]:
+        """Return the buckets of this step."""
+        return [self._buckets[bucket] for bucket in self._order.buckets]
+
+    def _restart(self, communicator: Communicator | None) -> None:
+        self._order.restart(communicator)
+        self._communicator, self._due = communicator, 0
+        if self._late is not None:
+            self._late.forget_posted()
+        self._round = Round.CURRENT
+        self._buffer_operations = None
+        self._hook_failure = self._examined = None
+
+    def _examine(self) -> tuple[bool, float]:
+        """Return whether the posted gradients are finite, and the norm of their mean."""
+        if not (self.check_finite or self._norms) or self._weight == 0:
+            return True, 0.0
+        if self._examined is None:  # Reductions that follow this one ask again.
+            self._read_results((), marks=[])
+        assert self._examined is not None
+        return self._examined
+
+    def _examine_ahead(self, scalars: Sequence[torch.Tensor]) -> list[float] | None:
+        """Wait for the current stream and read ``scalars``, together with what ``post`` would have to wait for again.
+
+        Returns:
+            Their values. None, without a wait, unless the hooks have posted all buckets on a GPU.
+        """
+        with self._lock:
+            is_packed = self._has_peers() and self._order.is_complete() and self._weight > 0
+            if not (is_packed and self.check_finite and self._device_of(0).type == "cuda"):
+                return None
+            self._streams.produced()
+            return self._read_results(scalars, self._streams.producers())
+
+    def _read_results(self, scalars: Sequence[torch.Tensor], marks: list[Any]) -> list[float]:
+        """Set ``_examined`` from the posted buckets, and return the values that ``scalars`` have after ``marks``."""
+        posted = self._posted()
+        found = [value for staged in posted for value in staged.extremes] if self.check_finite else []
+        norms = [norm for staged in posted for norm in staged.norms]
+        with self._streams.packing(marks):
+            finite, norm, numbers = examine_and_read(found, norms, scalars)
+        self._examined = finite, self._reported(norm / self._weight)
+        return numbers
+
+    def _examine_locally(self) -> tuple[bool, float]:
+        """Like ``_examine``, if nothing is packed."""
+        if not (self.check_finite or self._norms):
+            return True, 0.0
+        gradients = [gradient for listed in self._lists for gradient in listed.read() if gradient is not None]
+        sample = self.check_finite == "sample"
+        norms = [norm_of(gradient, self._norms == "sample") for gradient in gradients] if self._norms else []
+        # A finite norm shows that its values are finite, which saves a second pass unless the check needs more values.
+        is_enough = bool(norms) and (sample or self._norms == "all") and gradients[0].is_cpu
+        finite, norm = examine([], norms) if is_enough else (True, math.inf)
+        if norm == math.inf:
+            found = (
+                [value for gradient in gradients for value in extremes(gradient, sample)]
+                if self.check_finite
+                else []
+            )
+            finite, norm = examine(found, norms)
+        return finite, self._reported(norm * self._gradient_weight() / self._weight) if self._weight else 0.0
+
+    def _reported(self, norm: float) -> float:
+        """Without ``check_finite``, an overflow is for a ``GradScaler`` to handle, and is no spike."""
+        return norm if self.check_finite or math.isfinite(norm) else 0.0
+
+    def _staged(self, bucket: Bucket) -> StagedBucket:
+        device = self._device_of(bucket.slots[0].index)
+        last = bucket is self._layout.buckets[self._layout.always - 1]
+        if self._exact:
+            return ExactBucket(bucket, device, last)
+        if self._codec is None:
+            return StagedBucket(bucket, device)
+        return CompressedBucket(bucket, device, self._codec, last, self._error_feedback)
+
+    def _sends_nothing(self, communicator: Communicator) -> bool:
+        """Return whether ``.grad`` is the result already. Exact sums take the same path with and without peers."""
+        return _alone(communicator) and not self._exact
+
+    def _drop_exact_sums(self) -> None:
+        if self._exact:
+            for staged in self._buckets:
+                assert isinstance(staged, ExactBucket)
+                staged.clear()
+
+    def _device_of(self, index: int) -> torch.device:
+        return local_part(self._parameters[index][1].detach()).device
+
+
+def _alone(communicator: Communicator) -> bool:
+    """Return whether this replica has no peers. Its average is then its own gradient, bit for bit."""
+    return communicator.spec.world_size == 1
+
+
+def _distinct(parameters: Sequence[tuple[str, Parameter]]) -> list[tuple[str, Parameter]]:
+    seen: set[int] = set()
+    distinct: list[tuple[str, Parameter]] = []
+    for name, parameter in parameters:
+        if id(parameter) not in seen:
+            seen.add(id(parameter))
+            distinct.append((name, parameter))
+    return distinct
+
+
+def _add_hook(parameter: Parameter, hook: Callable[[torch.Tensor], None]) -> int:
+    """Register a gradient hook, and return its id. torch rejects hooks on frozen parameters, so unfreeze temporarily."""
+    frozen = not parameter.requires_grad
+    if frozen:
+        parameter.requires_grad_(True)
+    handle: Any = parameter.register_post_accumulate_grad_hook(hook)
+    if frozen:
+        parameter.requires_grad_(False)
+    return handle.id

@@ -1,0 +1,58 @@
+"""Digests the tensors that a script changes outside the optimizer's step (rule M30).
+
+Such a change, as pruning is, often follows from scores or counters that a restarted process lacks, and may come long after
+its return. So these tensors are compared in every step, and not only when their slice is due.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import torch
+import xxhash
+
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.sentinel.shared import Bytes, SharedState
+from torchft_plus.core.state.model.digest import chunk_sums, digests_from_sums, host_digest
+
+
+def moved_digest(
+    shared: SharedState, known: Collection[str], latest: Collection[str]
+) -> pb.MovedDigest | None:
+    """Return the digests of the tensors ``known``, and of those among them that are ``latest``.
+
+    Tensors that a forward pass changes, or that each group has for itself, are left out. The result is None if the layout is
+    out of date.
+    """
+    pieces: list[Bytes] | None = []
+    if known:
+        layout = shared.layout or shared.lay_out()
+        pieces = shared.find(
+            tuple(part for unit in layout.units for part in unit if part.steady and part.name in known)
+        )
+        shared.forget_fresh()
+    if pieces is None:
+        return None
+    rows = [(piece.part.name, digest) for piece, digest in zip(pieces, _digests(pieces), strict=True)]
+    return pb.MovedDigest(
+        latest=_hash([row for row in rows if row[0] in latest]),
+        known_names=_hash([name for name, _ in rows]),
+        known=_hash(rows),
+    )
+
+
+def _digests(pieces: list[Bytes]) -> list[int]:
+    """Return a digest of each piece, with one wait for each accelerator."""
+    digests = [host_digest([piece.data]) if piece.data.is_cpu else 0 for piece in pieces]
+    queued: dict[torch.device, dict[int, torch.Tensor]] = {}
+    for place, piece in enumerate(pieces):
+        if not piece.data.is_cpu:
+            queued.setdefault(piece.data.device, {})[place] = chunk_sums(piece.data)
+    for sums in queued.values():
+        for place, digest in zip(sums, digests_from_sums(list(sums.values())), strict=True):
+            digests[place] = digest
+    return digests
+
+
+def _hash(value: object) -> int:
+    return xxhash.xxh3_64_intdigest(repr(value).encode())

@@ -1,0 +1,342 @@
+"""One rank's sentinel: digests its shard of the shared state, and adds the digests to the control blocks.
+
+Data positions are not digested. Large host tensors are digested in the background, and the digest is discarded if they
+change meanwhile. Each rank proposes a number of slices, and the largest proposal wins. Each block repeats the last four
+digests, so that a late one is still compared.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lighthouse.common.deadlines import state as deadlines
+from lighthouse.common.messages import Head
+from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.core.sentinel.cadence import Cadence
+from torchft_plus.core.sentinel.hasher import Hasher
+from torchft_plus.core.sentinel.moved import moved_digest
+from torchft_plus.core.sentinel.options import (
+    OptionsDigest,
+    compared_optimizers,
+    option_values,
+    options_digest,
+)
+from torchft_plus.core.sentinel.pending import Pending, part_digest
+from torchft_plus.core.sentinel.shared import Bytes, SharedState
+from torchft_plus.core.sentinel.slices import Layout, Part, slice_of, units_of
+from torchft_plus.core.sentinel.verdict import LAYOUT, WHOLE_STATE, label_of
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.model.registry import StateRegistry
+
+logger = logging.getLogger(__name__)
+
+KEPT_DIGESTS = 4
+"""Each block repeats this many digests, so that one that was ready late is still compared."""
+PROPOSE_EVERY = 16
+DRAIN_S = deadlines.DIGEST.s
+"""How long an update waits for a digest in progress. It is long, because a pause of the process counts too."""
+
+
+class Sentinel:
+    """Digests one rank's state at step boundaries. Training thread only.
+
+    Args:
+        registry: The state.
+        every: Digest the whole state within this many commits. 0 means never, and None as often as ``COST_SHARE`` allows.
+        warns: Whether this group continues when replicas differ.
+        emit: Writes an event.
+        refusal: The exception type for state that cannot be sent to another group.
+    """
+
+    def __init__(
+        self,
+        registry: StateRegistry,
+        every: int | None,
+        warns: bool,
+        emit: Callable[..., None],
+        refusal: type[Exception] = StateError,
+    ) -> None:
+        self._registry = registry
+        self._every = every
+        self._warns = warns
+        self._emit = emit
+        self._refusal = refusal
+        self._off = every == 0
+        self._shared = SharedState(registry)
+        self._cadence = Cadence(every)
+        self._hasher = Hasher()
+        self._slices = 0
+        """The number of slices of the last digest."""
+        self._last: Head | None = None
+        self._pending: list[Pending] = []
+        self._recent: deque[tuple[pb.SliceDigest, Pending]] = deque(maxlen=KEPT_DIGESTS)
+        self._whole: Head | None = None
+        """The head of the last whole-state digest in the event log."""
+        self._torn = False
+        """The optimizer is applying a step, or an exception has left it half applied."""
+        self._inspected: pb.RankEvidence | None = None
+        self._options = OptionsDigest()
+        self._moved: pb.MovedDigest | None = None
+        """Of the running step's head, if it was taken."""
+        self._proposal = 0
+        self._evidence: pb.RankEvidence | None = None
+        """Cached evidence for ``_recent``, which rarely changes."""
+
+    def digest_each_commit_by_default(self) -> None:
+        """Call before the first step if commits are so rare that a short run would end before its first digest."""
+        if self._every is None:
+            self._every = 1
+            self._cadence = Cadence(1)
+
+    # --- at the ends of a step -----------------------------------------------------------------------------------
+
+    def step_begins(self, head: Head, slices: int) -> None:
+        """Start the digest that is due. Call after hooks and schedulers have run, and before the forward pass.
+
+        Args:
+            head: The head whose state this group holds.
+            slices: The number of slices that the quorum agreed on, or 0 for no digest.
+        """
+        if self._off:
+            return
+        self._cadence.step_begins(time.monotonic(), head.step)
+        try:
+            if self._cadence.wants_measure:
+                self._measure()
+            if slices and head.step and head != self._last and not self._torn:
+                self._begin(head, slices)
+        except StateError as error:
+            raise self._refusal(str(error)) from error
+        except Exception as error:  # noqa: BLE001 - A user's callable failed: training continues without the sentinel.
+            self._disable(error)
+
+    def digest_moves(self) -> None:
+        """Digest the tensors that change outside the optimizer's step. Call at a boundary, after they were looked for."""
+        if self._off or self._torn:
+            return
+        movement = self._registry.movement
+        try:
+            self._moved = moved_digest(self._shared, movement.outside, movement.latest)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._disable(error)
+
+    def evidence(self) -> pb.RankEvidence:
+        """Return this rank's evidence for the round, valid until the next call. Never blocks."""
+        if self._off:
+            return pb.RankEvidence()
+        self._collect()
+        if self._inspected is not None:
+            return self._inspected
+        if self._evidence is None or not self._recent:
+            self._evidence = pb.RankEvidence(digests=[digest for digest, _ in self._recent])
+        self._evidence.options = self._options.of(self._optimizers())
+        return self._evidence
+
+    def fill(self, report: pb.RankPosted) -> None:
+        """Add this rank's evidence to its report."""
+        if self._off:
+            return
+        # Caches are cold after a backward pass, so even this much Python counts against the time budget.
+        if not self._proposal or self._cadence.step_seen % PROPOSE_EVERY == 0:
+            layout = self._shared.layout
+            size_bytes, units = (layout.size_bytes, len(layout.units)) if layout is not None else (0, 0)
+            self._proposal = self._cadence.proposal(size_bytes, units)
+        report.evidence.CopyFrom(self.evidence())
+        if self._moved is not None:
+            report.evidence.moved.CopyFrom(self._moved)
+        report.digest_slices = self._proposal
+        report.warns = self._warns
+
+    def retry(self, command: pb.RetryCommand) -> None:
+        """Prepare for a repeated round. If ``command.inspect`` is set, digest each part to find those that differ."""
+        self._inspected = (
+            self._inspect(command.inspect) if command.HasField("inspect") and not self._off else None
+        )
+
+    def before_update(self) -> None:
+        """Wait for the digests in progress, because the state is about to change."""
+        self._inspected = self._moved = None
+        if self._pending and not self._hasher.drain(DRAIN_S):
+            self._disable(TimeoutError(f"a digest did not finish within {DRAIN_S:g} s"))
+        self._collect()
+
+    @contextmanager
+    def applying(self) -> Generator[None]:
+        """Wrap an optimizer step. If it raises, the partly updated state is not digested."""
+        self._torn = True
+        yield
+        self._torn = False
+
+    def reset(self) -> None:
+        """Discard all digests, because this group no longer holds the state."""
+        self.before_update()
+        self._pending.clear()
+        self._recent.clear()
+        self._shared.layout = None
+        self._slices = 0
+
+    def whole(self, head: Head) -> None:
+        """Write a digest of the whole state of ``head`` to the event log. Call when training ends or pauses."""
+        unwinding = sys.exc_info()[0] is not None
+        if self._off or self._torn or unwinding or not head.step:
+            return
+        self.before_update()
+        if self._whole == head:
+            return
+        try:
+            pending = self._start(head, self._lay_out(), 0, 1)
+        except Exception as error:  # noqa: BLE001 - as above
+            self._disable(error)
+            return
+        if pending is not None and self._hasher.drain(DRAIN_S):
+            pending.synchronize()
+            self._log_digest(pending, pending.result())
+
+    def close(self) -> None:
+        """End the thread."""
+        self._hasher.close(deadlines.THREADS.s)
+
+    # --- internals-----------------------------------------------------------------------------------------------
+
+    def _optimizers(self) -> list[tuple[str, Optimizer]]:
+        return compared_optimizers(self._registry.sources)
+
+    def _begin(self, head: Head, slices: int) -> None:
+        self._last = head
+        slice_ = slice_of(head.step, slices)
+        layout = self._shared.layout
+        if layout is not None and slice_ and slices == self._slices and not units_of(layout, slice_, slices):
+            return
+        started = time.thread_time()
+        if layout is None or slice_ == 0 or slices != self._slices:
+            # All groups do this at the same heads, so added or removed state shows as a different layout.
+            layout = self._lay_out()
+            started = time.thread_time()
+        self._slices = slices
+        pending = self._start(head, layout, slice_, slices)
+        if pending is not None:
+            self._pending.append(pending)
+            self._cadence.began(time.thread_time() - started - pending.seconds)
+
+    def _lay_out(self) -> Layout:
+        started = time.thread_time()
+        layout = self._shared.lay_out()
+        self._cadence.laid_out(time.thread_time() - started)
+        return layout
+
+    def _start(self, head: Head, layout: Layout, slice_: int, slices: int) -> Pending | None:
+        """Start a digest. Return None if the slice is empty or the layout is out of date."""
+        units: list[list[Bytes]] = []
+        for number in units_of(layout, slice_, slices):
+            found = self._shared.find(layout.units[number])
+            if found is None:
+                return None
+            units.append(found)
+        self._shared.forget_fresh()
+        if not units:
+            return None
+        label = pb.SliceDigest(
+            step=head.step,
+            quorum_id=head.quorum_id,
+            slice=slice_,
+            slices=slices,
+            layout=layout.digest,
+            filled=min(slices, len(layout.units)),
+        )
+        return Pending(label, units, self._hasher)
+
+    def _collect(self) -> None:
+        """Collect the finished digests, in order."""
+        while self._pending and self._pending[0].ready:
+            pending = self._pending.pop(0)
+            digest = pending.result()
+            self._cadence.digested(pending.host_bytes, pending.seconds)
+            if digest is None:
+                continue
+            labelled = pb.SliceDigest()
+            labelled.CopyFrom(pending.label)
+            labelled.digest = digest
+            self._recent.append((labelled, pending))
+            self._evidence = None
+            if self._every is not None:
+                self._log_digest(pending, digest)
+
+    def _log_digest(self, pending: Pending, digest: int | None) -> None:
+        label = pending.label
+        if digest is None:
+            return
+        if label.slices == 1:
+            self._whole = Head(label.step, label.quorum_id)
+        fields = {"step": label.step, "quorum_id": label.quorum_id, "digest": f"{digest:016x}"}
+        cut = {} if label.slices == 1 else {"slice": label.slice, "slices": label.slices}
+        self._emit("digest", **fields, **cut)
+
+    def _inspect(self, label: pb.SliceDigest) -> pb.RankEvidence:
+        """Return a digest for each part of a slice, and all optimizer options."""
+        evidence = pb.RankEvidence(option_values=option_values(self._optimizers()))
+        self._hasher.drain(DRAIN_S)
+        self._collect()
+        kept = next(
+            (
+                pending.kept
+                for labelled, pending in reversed(self._recent)
+                if label_of(labelled) == label_of(label)
+            ),
+            {},
+        )
+        self._recent.clear()
+        evidence.options = options_digest(dict(evidence.option_values))
+        if label.slices == 0:
+            return evidence
+        # A layout of the whole state may be older in one group than in another.
+        layout = self._lay_out() if label == WHOLE_STATE else self._shared.layout or self._lay_out()
+        parts = {LAYOUT: layout.digest}
+        for number in units_of(layout, label.slice, label.slices):
+            parts |= self._digests_of(layout.units[number], kept)
+        self._shared.forget_fresh()
+        evidence.names.extend(parts)
+        evidence.parts.extend(parts.values())
+        return evidence
+
+    def _digests_of(self, unit: tuple[Part, ...], kept: dict[str, list[Tensor]]) -> dict[str, int]:
+        """Digest each part of a unit. Parts that a forward pass may change are read from ``kept``."""
+        if not unit[0].steady:
+            return {part.name: part_digest(kept[part.name]) for part in unit if part.name in kept}
+        found = self._shared.find(unit) or []
+        return {piece.part.place: part_digest([piece.data]) for piece in found}
+
+    def _measure(self) -> None:
+        """Time the digest of the largest unit, to estimate how much of the state fits into the time budget."""
+        layout = self._lay_out()
+        if not layout.units:
+            return
+        unit = max(layout.units, key=lambda parts: sum(part.size_bytes for part in parts))
+        found = self._shared.find(unit)
+        self._shared.forget_fresh()
+        if found is None:
+            return
+        self._time(found)  # Warm-up: builds the table and fills the caches.
+        self._cadence.digested(max(1, sum(len(piece.data) for piece in found)), self._time(found))
+
+    def _time(self, unit: list[Bytes]) -> float:
+        started = time.perf_counter()
+        pending = Pending(pb.SliceDigest(), [unit], self._hasher)
+        self._hasher.drain(DRAIN_S)
+        pending.synchronize()
+        return pending.seconds or time.perf_counter() - started
+
+    def _disable(self, error: Exception) -> None:
+        self._off = True
+        self._pending.clear()
+        self._recent.clear()
+        reason = f"the state cannot be digested: {type(error).__name__}: {error}"
+        logger.warning("%s; this group continues without divergence checks", reason)
+        self._emit("not_compared", reason=reason)

@@ -1,0 +1,234 @@
+"""Immutable versions of the state, and the pins and holds that keep them. No sockets.
+
+A version starts as references to live tensors. Just before the training thread modifies them (``before_update``),
+the version copies what its readers still need and releases the rest (``version_memory``). Training never waits for
+a reader.
+
+The copy starts in the background while ``finish_step`` waits for the other groups, and works backward, because readers
+start at the front. Copying in ``start_step`` would waste memory, since readers may finish during the backward pass.
+Huge pages were slower, and freeing the copies gradually did not shorten any step. A joiner with more than two donors
+begins by releasing what it will fetch from the others (``joiner.shares``), so each copies only a part.
+
+If a script modifies a tensor within the step, the version is dropped, and for the next minute the donor copies such
+tensors at every boundary. The manifest's digest catches writes that version counters miss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from threading import Condition, Lock
+
+import torch
+
+from lighthouse.common.messages import Head
+from torchft_plus.core.state.donor.ranges import RangeSet
+from torchft_plus.core.state.donor.version_memory import Piece, VersionMemory
+from torchft_plus.core.state.model.checksums import (
+    Hasher,
+    Range,
+    checksums_from,
+    for_each_range,
+    ranges_of,
+    shared_indices,
+    state_digest,
+    unshared_indices,
+)
+from torchft_plus.core.state.model.collection import collection_paused
+from torchft_plus.core.state.model.manifest import Manifest, head_name, safetensors_header
+from torchft_plus.core.state.model.segments import segments_of, with_batches_last
+from torchft_plus.core.state.model.snapshot import Snapshot
+
+_MAX_READERS = 256
+_NO_BYTES = torch.empty(0, dtype=torch.uint8, device="cpu")
+
+
+@dataclass(slots=True)
+class Pin:
+    """Keeps a version for readers that are expected, or that have connected and not yet released all of it."""
+
+    expected: int
+    deadline: float
+    """Time on the store's clock at which the pin expires, unless a reader makes a request first."""
+    released: dict[str, RangeSet] = field(default_factory=dict[str, RangeSet])
+    """What each reader has received and verified."""
+
+    def needs(self, start: int, end: int) -> bool:
+        """Return whether a reader may still request bytes ``[start, end)`` of the data."""
+        if len(self.released) < self.expected:
+            return True
+        return any(not ranges.covers(start, end) for ranges in self.released.values())
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """The range ``[start, end)`` that a response in progress still needs. Holds are compared by identity."""
+
+    start: int
+    end: int
+
+
+class Version:
+    """The state at one head. The methods for readers require the lock ``changed``, except for ``hold``.
+
+    Args:
+        head: The head that the state belongs to.
+        snapshot: A snapshot just taken on the training thread.
+        signature: The registry's signature.
+        changed: The store's lock.
+        block: Preallocated memory for the copies, if any.
+        moves: Tensors that change outside optimizer steps, for the manifest.
+    """
+
+    def __init__(
+        self,
+        head: Head,
+        snapshot: Snapshot,
+        signature: dict[str, str],
+        changed: Condition,
+        block: torch.Tensor | None = None,
+        moves: Mapping[str, str] | None = None,
+    ) -> None:
+        self.head = head
+        self.pin: Pin | None = None
+        self.copies_ahead = False
+        """Whether the store has started a thread for ``copy_ahead``."""
+        self._changed = changed
+        snapshot = with_batches_last(snapshot)
+        self.specs = snapshot.specs()
+        self._segments = segments_of(self.specs)
+        self.memory = VersionMemory(
+            head_name(head), self._segments, snapshot.entries, self.needs, changed, block
+        )
+        self._holds: list[Hold] = []
+        self._values, self._trees, self._signature = snapshot.values, snapshot.trees, signature
+        self._moves = dict(moves or {})
+        self._attributes = snapshot.attributes
+        self._header: bytes | None = None
+        self._manifest: bytes | None = None
+        self._manifest_lock = Lock()
+
+    @property
+    def size_bytes(self) -> int:
+        """Size of the data."""
+        return self.specs[-1].end if self.specs else 0
+
+    def header(self) -> bytes:
+        """Header of the safetensors file; made on first use, any thread."""
+        if self._header is None:
+            self._header = safetensors_header(self.head, self.specs)
+        return self._header
+
+    def manifest(self) -> bytes:
+        """Return the manifest as JSON, computing it on first use.
+
+        Do not call this on the training thread, which would block on the digest.
+
+        Raises:
+            StateError: Part of the version was already released.
+        """
+        with self._manifest_lock:
+            if self._manifest is None:
+                self._manifest = self._describe(self._checksums(shared_indices(self._segments)))
+            return self._manifest
+
+    @collection_paused()
+    def _describe(self, checksums: dict[int, str]) -> bytes:
+        return Manifest(
+            self.head,
+            self._signature,
+            self.specs,
+            len(self.header()),
+            self._values,
+            self._trees,
+            state_digest(checksums),
+            self._moves,
+            tuple(checksums.get(index, "") for index in range(len(self._segments))),
+            self._attributes,
+        ).to_bytes()
+
+    def unshared_digest(self) -> bytes:
+        """Return the digest of the segments that the manifest's digest leaves out. Not for the training thread."""
+        return bytes.fromhex(state_digest(self._checksums(unshared_indices(self._segments))))
+
+    def bytes_between(self, start: int, end: int) -> torch.Tensor:
+        """Return bytes of one segment without a copy, for use on this thread's stream. Acquires the lock itself.
+
+        Raises:
+            StateError: The bytes were released or lost.
+        """
+        with self._changed:
+            piece = self.memory.read(start, end, copy=False)
+        for event in piece.written:
+            event.wait()
+        ((memory, first, last),) = piece.spans
+        return memory.tensor[first:last]
+
+    def _checksums(self, indices: Sequence[int]) -> dict[int, str]:
+        """Return the checksums of some segments, read in place with one wait for the accelerator.
+
+        A range that training took back while it was read is read again. By then it is a copy, which cannot change.
+        """
+        hasher = Hasher()
+        ranges = unread = ranges_of(self._segments, indices)
+        queued: dict[Range, Piece] = {}
+        again: list[Range] = []
+
+        def add(key: Range) -> None:
+            segment = self._segments[key[0]]
+            with self._changed:
+                piece = self.memory.read(segment.offset + key[1], segment.offset + key[2], copy=False)
+            for event in piece.written:
+                event.wait()
+            data = next((memory.tensor[a:b] for memory, a, b in piece.spans), _NO_BYTES)
+            if not hasher.add(key, data, segment.device):
+                queued[key] = piece
+            elif not self._is_intact(piece):
+                again.append(key)
+
+        while unread:
+            for_each_range(add, unread, lambda index: self._segments[index].device == "cpu")
+            hasher.finish()
+            unread = again + [key for key, piece in queued.items() if not self._is_intact(piece)]
+            queued.clear()
+            again.clear()
+        return checksums_from(ranges, hasher.finish())
+
+    def _is_intact(self, piece: Piece) -> bool:
+        with self._changed:
+            return self.memory.is_intact(piece)
+
+    # --- readers ---
+
+    def add_reader(self, reader: str) -> None:
+        """Add a reader. The version is kept until the reader has released everything or the pin expires."""
+        if self.pin is not None and len(self.pin.released) < _MAX_READERS:
+            self.pin.released.setdefault(reader, RangeSet())
+
+    def release(self, reader: str, start: int, end: int) -> None:
+        """Record that ``reader`` has verified data bytes ``[start, end)`` and will not request them again."""
+        if self.pin is not None and reader in self.pin.released:
+            self.pin.released[reader].add(start, end)
+
+    @contextmanager
+    def hold(self, start: int, end: int) -> Generator[Hold]:
+        """Keep the unsent part of a response while it is being sent. Acquires the lock itself."""
+        hold = Hold(start, end)
+        with self._changed:
+            self._holds.append(hold)
+        try:
+            yield hold
+        finally:
+            with self._changed:
+                self._holds.remove(hold)
+
+    def is_held(self) -> bool:
+        """True while a response is being sent."""
+        return bool(self._holds)
+
+    def needs(self, start: int, end: int) -> bool:
+        """True if a reader may still need data bytes ``[start, end)``."""
+        if self.pin is not None and self.pin.needs(start, end):
+            return True
+        return any(hold.start < end and start < hold.end for hold in self._holds)

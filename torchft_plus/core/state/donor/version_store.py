@@ -1,0 +1,447 @@
+"""The lifecycle of versions: publishing, pinning, capturing and dropping them. Thread-safe; no sockets."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+
+import torch
+
+from lighthouse.common.deadlines import state as deadlines
+from lighthouse.common.messages import Head
+from torchft_plus.core.device.threads import become_helper
+from torchft_plus.core.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
+from torchft_plus.core.state.donor.version import Pin, Version
+from torchft_plus.core.state.errors import DisplacedError, StateError
+from torchft_plus.core.state.model.collection import collection_paused
+from torchft_plus.core.state.model.manifest import head_name
+from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.core.state.model.transient_source import with_transient_buffers
+
+_MAX_PINS = 16
+_MAX_COPIES = 2
+_KEEPING_S = 60.0
+"""After a version was lost because tensors changed within the step, every boundary is captured for this long."""
+_log = logging.getLogger(__name__)
+
+
+class NotServed(StateError):
+    """The version is not served and will not be."""
+
+
+class NotYetServed(StateError):
+    """The version may still be served, at the next boundary."""
+
+
+class VersionStore:
+    """The versions of one rank's state.
+
+    Capturing a version takes milliseconds, so it is done only on demand: ``publish`` records the head, and captures
+    it if it is pinned or requested. A head that is pinned later is captured by the next ``publish`` of the same
+    head, or at the latest by ``before_update``.
+
+    Helper threads prefault memory for the copies after a ``pin``, copy ahead, and free memory. Each thread exits
+    when its task is done, and ``close`` joins them.
+
+    Args:
+        registry: The state to serve.
+        linger_ms: A pin expires after this long without reader activity.
+        clock: Returns monotonic time in seconds.
+    """
+
+    def __init__(
+        self, registry: StateRegistry, linger_ms: int, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.changed = threading.Condition()
+        self._registry = registry
+        self._linger = linger_ms / 1000
+        self._clock = clock
+        self._published: Head | None = None
+        self._changing = False
+        self._pending_pins: deque[tuple[Head, int | None]] = deque()
+        """Queued (head, number of readers) to pin, or (head, None) to unpin. Applied by the next thread that holds the lock."""
+        self._pins: dict[Head, Pin] = {}
+        self._versions: dict[Head, Version] = {}
+        self._dropped: OrderedDict[Head, str] = OrderedDict()
+        self._helpers: set[threading.Thread] = set()
+        self._layout: DataLayout | None = None
+        """Layout of the state after an update, since an optimizer creates its state in the first one. None until known."""
+        self._updated = False
+        self._prefaulted: PrefaultedMemory | None = None
+        """Memory for the copies of a head that is pinned and not captured yet."""
+        self._keeping_until = float("-inf")
+        self._told_of_moves = False
+        self._closed = False
+
+    # --- training side ---
+
+    def publish(self, head: Head, *, update_follows: bool = False) -> None:
+        """Declare that the registered state is that of ``head``, until ``before_update``.
+
+        Call on the training thread. Another thread may call it if it knows that the training thread is blocked
+        within a step.
+
+        Args:
+            head: The head that the state belongs to.
+            update_follows: Whether ``before_update`` comes next. Any wait before it is then used to copy what
+                readers need.
+
+        Raises:
+            StateError: A fetch has begun and has not been applied, so there is no state to publish.
+        """
+        if not self._registry.holds_state:
+            raise StateError(
+                f"version {head_name(head)} cannot be published: this group is still fetching the state"
+            )
+        with self.changed:
+            self._published = head
+            self._changing = False
+            if self._layout is None and self._updated:
+                self._layout = self._lay_out()
+            if not update_follows and self._clock() < self._keeping_until and head not in self._versions:
+                self._capture(head)
+            if self._is_asked:
+                self._dropped.pop(head, None)
+                self._serve_point()
+            if update_follows:
+                self._copy_ahead()
+
+    def is_asked_for(self, head: Head) -> bool:
+        """Return whether readers are expected or waiting for ``head`` and it is not captured yet. Thread-safe."""
+        with self.changed:
+            pending = [readers is not None for pinned, readers in self._pending_pins.copy() if pinned == head]
+            is_pinned = pending[-1] if pending else head in self._pins
+            return is_pinned and head not in self._versions
+
+    def before_update(self) -> int:
+        """Preserve what readers need before the registered state changes. Training thread only; never waits for a reader.
+
+        Returns:
+            The number of bytes copied for readers, in this call or since ``publish``.
+        """
+        with self.changed:
+            self._updated = True
+            if self._changing or not self._is_asked:
+                self._changing = True
+                return 0
+            self._serve_point()
+            versions = [version for version in self._versions.values() if version.memory.live]
+        copied_bytes = sum(self._detach(version) for version in versions)
+        with self.changed:
+            self._changing = True
+            self._sweep()
+            self.changed.notify_all()
+            return copied_bytes
+
+    def pin(self, head: Head, readers: int = 1) -> None:
+        """Keep ``head`` for ``readers`` readers. Never blocks, because it is called by agents that must answer heartbeats.
+
+        With 0 readers, the version is served from its boundary on, but kept across an update only if a reader has
+        connected.
+        """
+        self._pending_pins.append((head, readers))
+        layout = self._layout
+        if readers and layout is not None and layout.host_bytes >= LEAST_BYTES and not self._closed:
+            self._help(
+                lambda: self._prefault(head, layout), f"prefaulting memory for version {head_name(head)}"
+            )
+
+    def unpin(self, head: Head) -> None:
+        """Stop keeping ``head``. Responses in progress are completed. Thread-safe and never blocks."""
+        self._pending_pins.append((head, None))
+
+    def withdraw(self) -> None:
+        """Stop serving until the next ``publish``, and abort responses in progress. Thread-safe."""
+        with self.changed:
+            for version in self._versions.values():
+                self._forget_memory(version.memory.drop())
+            self._pending_pins.clear()
+            self._versions.clear()
+            self._pins.clear()
+            self._dropped.clear()
+            self._let_go_of_prefaulted()
+            self._published = None
+            self.changed.notify_all()
+
+    def close(self) -> None:
+        """Stop serving and join the helper threads. Thread-safe."""
+        self._closed = True
+        self.withdraw()
+        with self.changed:
+            helpers = list(self._helpers)
+        deadline = time.monotonic() + deadlines.THREADS.s
+        for helper in helpers:
+            helper.join(max(0.0, deadline - time.monotonic()))
+
+    def _copy_ahead(self) -> None:
+        for version in self._versions.values():
+            if version.memory.live and not version.copies_ahead:
+                version.copies_ahead = True
+                self._help(version.memory.copy_ahead, f"copying version {head_name(version.head)} ahead")
+
+    def _prefault(self, head: Head, layout: DataLayout) -> None:
+        with self.changed:
+            waited_for = head not in self._versions and self._why_never(head) is None
+            if self._closed or self._prefaulted is not None or not waited_for:
+                return
+            prefaulted = self._prefaulted = PrefaultedMemory(layout)
+        prefaulted.make()
+
+    def _forget_memory(self, kept: list[object]) -> None:
+        if kept:
+            self._help(kept.clear, "freeing a version")
+
+    def _help(self, call: Callable[[], object], what: str) -> None:
+        """Run ``call`` on a new helper thread. Never blocks."""
+        helper = threading.Thread(
+            target=self._run_helper, args=(call, what), name="state-helper", daemon=True
+        )
+        self._helpers.add(helper)
+        try:
+            helper.start()
+        except RuntimeError as error:  # out of threads: the training thread does the work when it has to
+            self._helpers.discard(helper)
+            _log.warning("%s failed: %s", what, error)
+
+    def _run_helper(self, call: Callable[[], object], what: str) -> None:
+        try:
+            become_helper("state")
+            call()
+        except Exception as error:  # noqa: BLE001 - before_update copies the rest and handles its own errors
+            _log.warning("%s failed: %s: %s", what, type(error).__name__, error)
+        finally:
+            with self.changed:
+                self._helpers.discard(threading.current_thread())
+
+    def _detach(self, version: Version) -> int:
+        with self.changed:
+            self._expire(version.head)
+            if not version.is_held() and (
+                version.pin is None or not version.pin.needs(0, version.size_bytes)
+            ):
+                self._drop(version, "its readers have finished, or none connected in time")
+                return 0
+        try:
+            copied_bytes = version.memory.detach()
+        except (MemoryError, RuntimeError, TimeoutError) as error:  # torch's allocator raises RuntimeError.
+            _log.warning("version %s cannot be kept: %s", head_name(version.head), error)
+            self._drop(version, f"it could not be copied before the next update: {error}")
+            return 0
+        if version.memory.lost:
+            self._drop(
+                version,
+                f"tensor {version.memory.lost[0]!r} was changed within the step, before it was copied",
+            )
+            return copied_bytes
+        with self.changed:
+            copies = [other for other in self._versions.values() if not other.memory.live]
+            for other in copies[:-_MAX_COPIES]:
+                self._drop(other, f"{_MAX_COPIES} newer versions are kept")
+        return copied_bytes
+
+    def _keep_from_now_on(self, names: Iterable[str]) -> None:
+        """Start capturing every boundary before any request, because the loop modifies its tensors within the step."""
+        known = self._registry.movement.within_step
+        new = set(names) - known
+        known |= new
+        self._keeping_until = self._clock() + _KEEPING_S
+        if new or not self._told_of_moves:
+            self._told_of_moves = True
+            _log.warning(
+                "the training loop modifies tensors within the step (%d tensors, including %r): while a joiner is expected, they "
+                "are copied at the start of each step",
+                len(known),
+                min(known, default=""),
+            )
+
+    # --- reader side ---
+
+    def acquire(self, head: Head, wait_ms: int, reader: str | None) -> Version:
+        """Return the version of ``head``, waiting for the training thread to reach that boundary if it still can.
+
+        Args:
+            head: The requested head. Requesting it pins it for ``linger_ms``.
+            wait_ms: Maximum time to wait.
+            reader: The name of a reader that will release what it has received, or None.
+
+        Raises:
+            NotServed: The version is gone, or too many other heads are pinned.
+            NotYetServed: ``wait_ms`` expired.
+        """
+        deadline = time.monotonic() + wait_ms / 1000
+        with self.changed:
+            while True:
+                self._apply_pending_pins()
+                reason = self._why_never(head)
+                if reason is not None:
+                    raise NotServed(f"version {head_name(head)} is not served: {reason}")
+                pin = self._pins.get(head)
+                version = self._versions.get(head)
+                if pin is None:
+                    if len(self._pins) >= _MAX_PINS:
+                        raise NotServed(
+                            f"version {head_name(head)} is not served: {_MAX_PINS} other versions are already requested"
+                        )
+                    pin = self._add_pin(head)
+                pin.deadline = self._clock() + self._linger
+                if version is not None:
+                    if reader is not None:
+                        version.add_reader(reader)
+                    return version
+                left = deadline - time.monotonic()
+                if left <= 0:
+                    raise NotYetServed(f"version {head_name(head)} is not served yet: {self._describe()}")
+                self.changed.wait(left)
+
+    def served(self) -> tuple[Head | None, tuple[Head, ...]]:
+        """The head that was published last, and the heads of the versions that can be read at once."""
+        with self.changed:
+            self._apply_pending_pins()
+            return self._published, tuple(self._versions)
+
+    # --- called with the lock held ---
+
+    @property
+    def _is_asked(self) -> bool:
+        return bool(self._pending_pins or self._pins or self._versions or self._prefaulted)
+
+    def _lay_out(self) -> DataLayout:
+        # Avoid an expensive snapshot that no reader requested: a user's save function may take seconds. With such a
+        # function, the other groups wait for a joiner's download anyway.
+        if self._registry.obstacles_to_catch_up():
+            return DataLayout(0, ())
+        try:
+            return DataLayout.of(with_transient_buffers(self._registry.snapshot(), self._registry).specs())
+        except Exception as error:  # noqa: BLE001 - a user's save function; readers get the error later
+            _log.debug("no memory is prefaulted for copies of the state: %s", error)
+            return DataLayout(0, ())
+
+    def _take_prefaulted(self) -> torch.Tensor | None:
+        """Stop prefaulting and return the block, because the readers and the step now need the CPU."""
+        prefaulted, self._prefaulted = self._prefaulted, None
+        if prefaulted is None:
+            return None
+        prefaulted.stop()
+        return prefaulted.block
+
+    def _let_go_of_prefaulted(self) -> None:
+        block = self._take_prefaulted()
+        if block is not None:
+            self._forget_memory([block])
+
+    def _why_never(self, head: Head) -> str | None:
+        if head in self._versions:
+            return None
+        if head in self._dropped:
+            return self._dropped[head]
+        published = self._published
+        if published is None or (head == published and not self._changing):
+            return None
+        if head == published or head.order <= published.order:
+            return f"no joiner had requested it before the next update; {self._describe()}"
+        return None
+
+    def _describe(self) -> str:
+        names = ", ".join(head_name(head) for head in self._versions) or "no version"
+        published = "none" if self._published is None else head_name(self._published)
+        return f"this replica serves {names} and published {published} last"
+
+    def _apply_pending_pins(self) -> None:
+        while self._pending_pins:
+            head, readers = self._pending_pins.popleft()
+            if readers is not None:
+                pin = self._pins.get(head) or self._add_pin(head)
+                pin.expected = max(pin.expected, readers)
+                continue
+            self._pins.pop(head, None)
+            version = self._versions.get(head)
+            if version is not None:
+                version.pin = None
+            self._sweep()
+
+    def _add_pin(self, head: Head) -> Pin:
+        pin = self._pins[head] = Pin(0, self._clock() + self._linger)
+        self._dropped.pop(head, None)
+        version = self._versions.get(head)
+        if version is not None:
+            version.pin = pin
+        return pin
+
+    def _serve_point(self) -> None:
+        self._apply_pending_pins()
+        self._sweep()
+        self.changed.notify_all()
+        head = self._published
+        if head is None or head in self._versions or head not in self._pins:
+            return
+        self._capture(head)
+
+    @collection_paused()
+    def _capture(self, head: Head) -> None:
+        try:
+            snapshot = with_transient_buffers(self._registry.snapshot_of_boundary(), self._registry)
+            moves = self._registry.movement.outside
+            version = Version(
+                head, snapshot, self._registry.signature(), self.changed, self._take_prefaulted(), moves
+            )
+        except DisplacedError as error:
+            _log.warning("version %s cannot be served: %s", head_name(head), error)
+            self._keep_from_now_on(())
+            self._pins.pop(head, None)
+            self._forget(head, str(error))
+            return
+        except Exception as error:  # noqa: BLE001 - a user's save function; a joiner must not crash its donor
+            _log.exception("the state of version %s cannot be served", head_name(head))
+            self._pins.pop(head, None)
+            self._forget(head, f"its state could not be read: {type(error).__name__}: {error}")
+            return
+        optimizers = self._registry.optimizers()
+        version.memory.may_grow = not (
+            optimizers and all(getattr(optimizer, "state", None) for optimizer in optimizers)
+        )
+        self._layout = DataLayout.of(version.specs)
+        version.pin = self._pins.get(head)
+        self._versions[head] = version
+
+    def _sweep(self) -> None:
+        for head in list(self._pins):
+            self._expire(head)
+            if head not in self._versions and self._why_never(head) is not None:
+                self._pins.pop(head, None)
+        if not self._pending_pins and not self._pins.keys() - self._versions.keys():
+            self._let_go_of_prefaulted()
+        for version in list(self._versions.values()):
+            needed = version.pin is not None and version.pin.needs(0, version.size_bytes)
+            if not needed and not version.is_held() and version.head != self._published:
+                self._drop(version, "its readers have finished, or none connected in time")
+
+    def _expire(self, head: Head) -> None:
+        pin = self._pins.get(head)
+        version = self._versions.get(head)
+        if pin is None:
+            return
+        if version is not None and version.is_held():
+            pin.deadline = self._clock() + self._linger
+        elif pin.deadline < self._clock():
+            del self._pins[head]
+            if version is not None:
+                version.pin = None
+
+    def _drop(self, version: Version, reason: str) -> None:
+        with self.changed:
+            if version.memory.lost:
+                self._keep_from_now_on(version.memory.lost)
+            self._forget_memory(version.memory.drop())
+            if self._versions.get(version.head) is version:  # else it was withdrawn meanwhile
+                del self._versions[version.head]
+                self._pins.pop(version.head, None)
+                self._forget(version.head, reason)
+
+    def _forget(self, head: Head, reason: str) -> None:
+        self._dropped[head] = reason
+        while len(self._dropped) > _MAX_PINS:
+            self._dropped.popitem(last=False)
+        self.changed.notify_all()

@@ -1,0 +1,526 @@
+"""Catch-up: a joiner records its optimizer steps during the fetch, and replays them once the state has arrived."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import torch
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Placement
+from torch.optim import Optimizer
+
+from lighthouse.common.messages import Head
+from torchft_plus.compat.old_names import with_old_names
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.joiner.collective import may_be_collective
+from torchft_plus.core.state.joiner.fetch import FetchReport
+from torchft_plus.core.state.joiner.loaded import check_devices, check_loaded
+from torchft_plus.core.state.model.copies import spare_bytes, written
+from torchft_plus.core.state.model.load_plan import LoadPlan
+from torchft_plus.core.state.model.manifest import attributes_in, head_name
+from torchft_plus.core.state.model.memory import bytes_of, is_plain_memory, lies_on_host
+from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
+from torchft_plus.core.state.model.staging import copy_through_ring
+
+
+@dataclass(frozen=True, slots=True)
+class _Sharding:
+    """The sharding of a DTensor over its mesh."""
+
+    mesh: DeviceMesh
+    placements: tuple[Placement, ...]
+    shape: torch.Size
+    stride: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _Gradient:
+    """A copy of a gradient, or of a DTensor gradient's local shard."""
+
+    local: torch.Tensor
+    device: torch.device
+    layout: _Sharding | None
+
+    def restore(self) -> torch.Tensor:
+        """Return the gradient on its original device. Call on the stream on which it was copied."""
+        local = self.local.to(self.device, non_blocking=True)
+        layout = self.layout
+        if layout is None:
+            return local
+        return DTensor.from_local(
+            local, layout.mesh, layout.placements, run_check=False, shape=layout.shape, stride=layout.stride
+        )
+
+
+class _Copier:
+    """Copies the gradients of one recovery: on their GPU while it has room, and then to the host.
+
+    The room is measured once, at the first copy. By then the optimizer's state is allocated, and a script that computes
+    while it catches up has run a backward pass.
+
+    Args:
+        step_bytes: Returns the size of one step's gradients, which is left free for the replay.
+    """
+
+    def __init__(self, step_bytes: Callable[[], int]) -> None:
+        self._step_bytes = step_bytes
+        self._room: dict[torch.device, int] = {}
+        self._pending: list[tuple[torch.Tensor, torch.Tensor]] = []
+        """The (target, source) bytes that ``finish`` copies to the host."""
+
+    def copy(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a copy, which is valid after ``finish``."""
+        if tensor.is_cuda and tensor.layout is torch.strided:
+            if tensor.device not in self._room:
+                self._room[tensor.device] = spare_bytes(tensor.device) - self._step_bytes()
+            if tensor.nbytes <= self._room[tensor.device]:
+                self._room[tensor.device] -= tensor.nbytes
+                with suppress(torch.OutOfMemoryError):
+                    return tensor.clone()
+        if lies_on_host(tensor):
+            return tensor.clone()
+        is_dense = type(tensor) is torch.Tensor and tensor.layout is torch.strided
+        if not (tensor.is_cuda and is_dense and is_plain_memory(tensor)):
+            return tensor.to("cpu", copy=True)
+        host = torch.empty_like(tensor, device="cpu")
+        self._pending.append((bytes_of(host), bytes_of(tensor)))
+        return host
+
+    def finish(self) -> None:
+        """Complete the copies to the host."""
+        pending, self._pending = self._pending, []
+        if pending:
+            targets, sources = zip(*pending, strict=True)
+            copy_through_ring(targets, sources, written(sources))
+
+
+def _save_gradient(gradient: torch.Tensor | None, copier: _Copier) -> _Gradient | None:
+    if gradient is None:
+        return None
+    if not isinstance(gradient, DTensor):
+        return _Gradient(copier.copy(gradient.detach()), gradient.device, None)
+    layout = _Sharding(
+        gradient.device_mesh, tuple(gradient.placements), gradient.shape, tuple(gradient.stride())
+    )
+    with torch.no_grad():
+        local = gradient.to_local()
+    return _Gradient(copier.copy(local), local.device, layout)
+
+
+Options = dict[str, Any]
+LEAST_STEPS = 2
+"""Minimum number of steps replayed at a boundary, regardless of the time budget."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """The gradients and options that one optimizer would have used."""
+
+    optimizer: Optimizer
+    gradients: tuple[_Gradient | None, ...]
+    options: tuple[Options, ...]
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Update:
+    """One call of the step of an optimizer, or of a container of several."""
+
+    parts: tuple[_Part, ...]
+    container: Optimizer | None
+
+    def run(self) -> None:
+        """Run the real step. Stepping a container also runs the container's own hooks."""
+        if self.container is not None:
+            self.container.step()
+            return
+        for part in self.parts:
+            part.optimizer.step()
+
+
+@dataclass(slots=True)
+class _Step:
+    """A committed step. It has no updates if it was skipped."""
+
+    head: Head | None
+    updates: tuple[_Update, ...]
+    buffers: tuple[torch.Tensor, ...] = ()
+    """Values of the shared buffers after the reduction, which optimizer hooks may read."""
+
+    def size_bytes(self) -> int:
+        return sum(part.size_bytes for update in self.updates for part in update.parts)
+
+
+def _record_bytes(optimizer: Optimizer) -> int:
+    """Return the memory needed to copy an optimizer's gradients."""
+    gradients = [parameter.grad for parameter in _parameters(optimizer) if parameter.grad is not None]
+    locals_ = [gradient.to_local() if isinstance(gradient, DTensor) else gradient for gradient in gradients]
+    return sum(tensor.numel() * tensor.element_size() for tensor in locals_)
+
+
+def _save_part(optimizer: Optimizer, copier: _Copier) -> _Part:
+    # A scheduler warns if it steps before optimizer.step() was called. That call is only deferred here.
+    vars(optimizer)["_opt_called"] = True
+    gradients = tuple(_save_gradient(parameter.grad, copier) for parameter in _parameters(optimizer))
+    copier.finish()
+    return _Part(
+        optimizer,
+        gradients,
+        tuple(_copy_options(group) for group in optimizer.param_groups),
+        _record_bytes(optimizer),
+    )
+
+
+@with_old_names
+class CatchUp:
+    """Bring a joiner in sync, bit for bit, without making the other groups wait for it.
+
+    Call all methods on the training thread. A joiner that has adopted a quorum with base ``s`` proceeds as follows:
+
+    1. It calls ``begin(s)``, and a background thread runs ``fetch_state``.
+    2. *Plain values come first.* In ``start_step``, while the joiner's head is still ``s``, ``take_values`` waits
+       for the donor's manifest and applies its plain values. Optimizer options, schedulers, data positions and
+       everything else from ``register_values`` then match an in-sync replica at ``s``. From there on the joiner
+       runs the same training loop as every other replica (schedulers step), so its values are correct at every
+       later head. They are never loaded again, in particular not with the tensors.
+    3. For each commit it calls ``record(optimizers, head)`` instead of stepping the optimizers, after the user's
+       gradient clipping.
+    4. Once the tensors have arrived, ``replay`` loads them at a boundary and runs the real optimizers over the
+       recorded steps, with the recorded gradients and options. The current gradients and options are restored
+       afterwards. It returns True when the joiner is in sync.
+
+    Why this is correct: the options of step s+1 are a function of the values at ``s`` and of the gradients, and
+    both are the same as on an in-sync replica. The same holds for all later steps. The optimizer state and the
+    parameters come from one version, and only optimizer steps and their hooks change them. Other registered tensors
+    would stay at the fetched version, and ``StateRegistry.obstacles_to_catch_up`` reports them. Code that reads
+    parameters between the backward and the optimizer step sees partially fetched values. The result of a replay is
+    therefore compared with another group's state before it is accepted (rule M15).
+
+    Optimizer hooks run during the replay. They see the state, gradients, options and ``manager.current_step()`` of
+    the step being replayed. Everything else in the script (its batch, its own counters, registered values,
+    schedulers) is already several steps ahead, so a hook must not depend on it.
+
+    Args:
+        registry: The state to bring in sync.
+        max_bytes: Memory limit for the recorded steps. Each holds a copy of the gradients.
+        buffers: Returns the buffers that every committed step sets. They are recorded with the step.
+        checks_load: If True, reject a version after step 0 that a script's load function did not restore exactly.
+
+    Raises:
+        StateError: ``max_bytes`` is not positive.
+    """
+
+    def __init__(
+        self,
+        registry: StateRegistry,
+        max_bytes: int,
+        *,
+        buffers: Callable[[], Sequence[torch.Tensor]] = tuple,
+        checks_load: bool = False,
+    ) -> None:
+        if max_bytes < 1:
+            raise StateError(f"max_bytes is {max_bytes}: it must be at least 1")
+        self._registry = registry
+        self.max_bytes = max_bytes
+        self._advanced: set[tuple[int, int, str]] = set()
+        self._steps: deque[_Step] = deque()
+        self._size_bytes = self._peak_bytes = self._most_steps = 0
+        self.buffers = buffers
+        self.checks_load = checks_load
+        self.replaying: Head | None = None
+        """The head of the step being replayed, or None."""
+        self.reset()
+
+    def begin(self, base: Head) -> None:
+        """Start or restart catching up from ``base``, discarding all recorded steps."""
+        self.reset()
+        self._base = base
+
+    def reset(self) -> None:
+        """Discard all catch-up state, because this replica is in sync or will join at another base."""
+        self._base: Head | None = None
+        self._values_taken = False
+        self._loaded: Head | None = None
+        self._overflown = self._collective = False
+        self._applied = self._largest_bytes = 0
+        self._copier = _Copier(self._registry.gradient_bytes)
+        self._clear()
+        self._peak_bytes = self._most_steps = 0
+        self._advanced.clear()
+
+    def _clear(self) -> None:
+        self._steps.clear()
+        self._size_bytes = 0
+
+    @property
+    def values_taken(self) -> bool:
+        """Whether ``take_values`` has succeeded, so that steps can be recorded."""
+        return self._values_taken
+
+    @property
+    def base(self) -> Head | None:
+        """The head at which this replica joined, or None before ``begin``."""
+        return self._base
+
+    @property
+    def applied_steps(self) -> int:
+        """Number of steps with updates recorded since ``begin``."""
+        return self._applied
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether this catch-up was abandoned. Cleared by ``begin``."""
+        return self._overflown
+
+    def abandon(self) -> None:
+        """Discard the recorded steps and stop recording until the next ``begin``."""
+        self._overflown = True
+        self._clear()
+
+    @property
+    def recorded_steps(self) -> int:
+        """Number of steps waiting to be replayed."""
+        return len(self._steps)
+
+    @property
+    def size_bytes(self) -> int:
+        """Memory of the recorded gradients."""
+        return self._size_bytes
+
+    @property
+    def peak(self) -> tuple[int, int]:
+        """The largest number of steps queued at once since ``begin``, and their peak memory in bytes."""
+        return self._most_steps, self._peak_bytes
+
+    def take_values(self, timeout_ms: int) -> bool:
+        """Apply the base's plain values as soon as a manifest has arrived. Call only while this replica is at the base.
+
+        Args:
+            timeout_ms: How long to wait for the fetch to receive the manifest. 0 only polls.
+
+        Returns:
+            True if the values are applied, by this call or an earlier one.
+
+        Raises:
+            StateError: ``begin`` was not called, or the values are malformed.
+        """
+        if self._base is None:
+            raise StateError("take_values() was called before begin()")
+        if not self._values_taken:
+            manifest = self._registry.wait_for_manifest(self._base, timeout_ms)
+            if manifest is None:
+                return False
+            self._registry.apply_values(manifest.values)
+            attributes_of(self._registry).receive(attributes_in(manifest))
+            self._values_taken = True
+        return True
+
+    def record(
+        self,
+        optimizers: Sequence[Optimizer],
+        head: Head | None = None,
+        container: Optimizer | None = None,
+        *,
+        averaged: bool = False,
+    ) -> None:
+        """Record the current gradients and options instead of stepping the optimizers for a commit.
+
+        Args:
+            optimizers: The optimizers in the order in which they step. Empty for a skipped step.
+            head: The head that the step was committed as. If given, ``replay`` also accepts the version of that
+                head. If it equals the head of the last recorded step, this call is added to that step.
+            container: The object whose ``step`` steps ``optimizers``, if they are not called directly.
+            averaged: Whether the step set the shared buffers although no optimizer steps, as after a gradient
+                scaler's overflow.
+
+        Raises:
+            StateError: The base's values were not taken, so options and schedules would be wrong; or the queue is
+                full. The latter is raised once and abandons the catch-up: call ``begin`` with another base.
+        """
+        if not self._values_taken:
+            raise StateError(
+                "a step cannot be recorded before take_values: the optimizer's options have not been received yet"
+            )
+        if self._overflown:
+            return
+        if self._size_bytes + sum(map(_record_bytes, optimizers)) > self.max_bytes:
+            self._overflow()
+        update = _Update(tuple(_save_part(optimizer, self._copier) for optimizer in optimizers), container)
+        self._collective = self._collective or may_be_collective(optimizers, container)
+        last = self._steps[-1] if self._steps else None
+        if last is not None and head is not None and last.head == head:
+            before = last.size_bytes()
+            last.updates += (update,)
+        else:
+            before = 0
+            buffers = tuple(buffer.clone() for buffer in self.buffers()) if optimizers or averaged else ()
+            last = _Step(head, (update,) if optimizers else (), buffers)
+            self._steps.append(last)
+            self._applied += 1 if optimizers else 0
+        self._size_bytes += last.size_bytes() - before
+        self._largest_bytes = max(self._largest_bytes, last.size_bytes())
+        self._most_steps = max(self._most_steps, len(self._steps))
+        self._peak_bytes = max(self._peak_bytes, self._size_bytes)
+
+    def is_full(self) -> bool:
+        """Return whether another step as large as the largest so far would exceed ``max_bytes``."""
+        return self._size_bytes + self._largest_bytes > self.max_bytes
+
+    def _overflow(self) -> NoReturn:
+        steps = len(self._steps) + 1
+        self.abandon()
+        raise StateError(
+            f"the gradients of {steps} steps, which were committed while this replica fetched its state, take more than "
+            f"{self.max_bytes / 1e6:.1f} MB: raise catch_up_max_mb, or make the transfer faster"
+        )
+
+    @property
+    def nearly_in_sync(self) -> bool:
+        """Whether no more steps are left than every boundary replays anyway.
+
+        Always True if the steps may run collectives, because no rank can replay those ahead on its own.
+        """
+        return len(self._steps) <= LEAST_STEPS or self._collective or self._registry.steps_are_collective
+
+    def replay(
+        self,
+        received: FetchReport | LoadPlan,
+        budget_ms: float | None = None,
+        on_step: Callable[[], object] = lambda: None,
+    ) -> bool:
+        """Load the fetched version, on the first call, and replay recorded steps. Call at a step boundary.
+
+        Args:
+            received: The result of fetching the base or a recorded head.
+            budget_ms: Stop after the first step that exceeds this budget; call again at the next boundary. At least
+                ``LEAST_STEPS`` steps are replayed, because one more is recorded per boundary and replaying just one
+                would never finish.
+            on_step: Called before each replayed step.
+
+        Returns:
+            True if this replica is now in sync.
+
+        Raises:
+            StateError: The version is neither the base nor a recorded head, the catch-up was abandoned, the
+                version's trees are malformed, or an optimizer keeps counters among its options and the version is
+                not the base.
+        """
+        started = time.monotonic()
+        if self._loaded is None:
+            self._load(received if isinstance(received, LoadPlan) else received.plan)
+        for done in itertools.count(1):
+            if not self._steps:
+                break
+            on_step()
+            step = self._steps[0]
+            self.replaying = step.head
+            try:
+                with torch.no_grad():
+                    for buffer, value in zip(self.buffers(), step.buffers, strict=False):
+                        buffer.copy_(value)
+                for update in step.updates:
+                    self._run(update)
+            finally:
+                self.replaying = None
+            self._forget_first()
+            spent = budget_ms is not None and 1000 * (time.monotonic() - started) >= budget_ms
+            if self._steps and spent and done >= LEAST_STEPS:
+                return False
+        return True
+
+    def _load(self, plan: LoadPlan) -> None:
+        version = plan.manifest.head
+        if self._overflown or not self._values_taken:
+            raise StateError(
+                f"version {head_name(version)} cannot be caught up: "
+                + ("too many steps were committed" if self._overflown else "take_values() never succeeded")
+            )
+        contained = 0
+        if version != self._base:
+            heads = [step.head for step in self._steps]
+            if version not in heads:
+                raise StateError(f"version {head_name(version)} is neither the base nor a recorded head")
+            contained = heads.index(version) + 1
+        self._registry.apply_tensors(plan)
+        if self.checks_load and version.step:
+            check_devices(self._registry, plan.manifest)
+            check_loaded(self._registry, plan.manifest)
+        for _ in range(contained):
+            self._forget_first()
+        self._loaded = version
+
+    def _forget_first(self) -> None:
+        self._size_bytes -= self._steps.popleft().size_bytes()
+
+    def _run(self, update: _Update) -> None:
+        """Run the real step with the recorded gradients and options, then restore the current ones."""
+        kept = [
+            (
+                [parameter.grad for parameter in _parameters(part.optimizer)],
+                [_options(group) for group in part.optimizer.param_groups],
+            )
+            for part in update.parts
+        ]
+        for part in update.parts:
+            for parameter, gradient in zip(_parameters(part.optimizer), part.gradients, strict=True):
+                parameter.grad = None if gradient is None else gradient.restore()
+            self._set_options(part.optimizer, part.options)
+        update.run()
+        for part, (gradients, options) in zip(update.parts, kept, strict=True):
+            self._note_counters(part)
+            self._set_options(part.optimizer, options)
+            for parameter, gradient in zip(_parameters(part.optimizer), gradients, strict=True):
+                parameter.grad = gradient
+
+    def _note_counters(self, part: _Part) -> None:
+        optimizer = part.optimizer
+        for index, (group, recorded) in enumerate(zip(optimizer.param_groups, part.options, strict=True)):
+            for key in _changed_options(group, recorded):
+                # The step itself keeps this counter among the options, so it must carry over between replayed steps.
+                self._advanced.add((id(optimizer), index, key))
+        if self._advanced and self._loaded != self._base:
+            name = type(optimizer).__name__
+            raise StateError(
+                f"{name} keeps a counter among its options, so a version later than the base cannot be "
+                "caught up: fetch the base"
+            )
+
+    def _set_options(self, optimizer: Optimizer, options: Sequence[Options]) -> None:
+        for index, (group, wanted) in enumerate(zip(optimizer.param_groups, options, strict=True)):
+            kept = {key for key in group if (id(optimizer), index, key) in self._advanced} | {"params"}
+            for key in group.keys() - kept - wanted.keys():
+                del group[key]
+            group.update({key: option for key, option in wanted.items() if key not in kept})
+
+
+def _parameters(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _options(group: Options) -> Options:
+    return {key: option for key, option in group.items() if key != "params"}
+
+
+def _copy_options(group: Options) -> Options:
+    """Copy a group's options, including tensors (``lr``), which schedulers modify in place."""
+    return {
+        key: option.detach().clone() if isinstance(option, torch.Tensor) else copy.deepcopy(option)
+        for key, option in _options(group).items()
+    }
+
+
+def _changed_options(group: Options, recorded: Options) -> list[str]:
+    """Return the names of the options that the step changed. Tensors are compared by identity."""
+    return [
+        key
+        for key, option in _options(group).items()
+        if option is not recorded.get(key)
+        and (isinstance(option, torch.Tensor) or bool(option != recorded.get(key)))
+    ]

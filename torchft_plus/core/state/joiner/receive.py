@@ -1,0 +1,215 @@
+"""Receives a version over a communicator, straight into the joiner's tensors. ``transport.link`` has the messages.
+
+Unlike a download, it retries nothing. Every donor is a member of the communicator, so a failure ends the quorum.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import torch
+
+from lighthouse.common.messages import Head
+from lighthouse.common.security import Security
+from torchft_plus.core.device.threads import training_stream
+from torchft_plus.core.state.errors import DigestError, StateError
+from torchft_plus.core.state.joiner import kept
+from torchft_plus.core.state.joiner.donor_choice import largest_set
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal
+from torchft_plus.core.state.joiner.fetch import FetchReport
+from torchft_plus.core.state.joiner.fetch_worker import describe
+from torchft_plus.core.state.model.load_plan import LoadPlan
+from torchft_plus.core.state.model.manifest import Manifest, head_name, parse_manifest
+from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.core.state.model.segments import segments_of
+from torchft_plus.core.state.transport.link import DIGEST_BYTES, Link, Parcel, Request, Row, plan_orders
+
+_POLL_S = 0.02
+_NOT_YET = 503
+
+
+def receive_state(
+    registry: StateRegistry,
+    head: Head,
+    donors: Mapping[str, int],
+    connect: Callable[[], Link],
+    *,
+    transfer_stall_ms: int,
+    cancel: threading.Event,
+    on_progress: Callable[[int, int], None] = lambda done_bytes, size_bytes: None,
+    on_bytes: Callable[[int], None] = lambda count: None,
+    security: Security | None = None,
+) -> FetchReport:
+    """Receive version ``head`` from donors that call ``send_state``. The result is that of ``fetch_state``.
+
+    Args:
+        registry: The registry that receives the state.
+        head: The version.
+        donors: The rank of each donor in the communicator, by the address of its state server.
+        connect: Returns the communicator. It is called late, so that its build overlaps with the planning.
+        transfer_stall_ms, cancel, on_progress, on_bytes, security: See ``fetch_state``.
+
+    Raises:
+        StateError: No donor provides the version, it does not fit, or its digest is wrong. The donors may still be
+            waiting, so the caller must end the quorum.
+        CommunicatorError: The link has failed.
+    """
+    started_s = time.monotonic()
+    manifests, notes = _read_manifests(head, list(donors), transfer_stall_ms, security, cancel)
+    if cancel.is_set() or not manifests:
+        why = "it was cancelled" if cancel.is_set() else "; ".join(notes)
+        raise StateError(f"version {head_name(head)} could not be fetched: {why}")
+    agreeing = _agreeing(manifests)
+    notes += [
+        f"donor {address}: its state differs from that of {agreeing[0]} at the same step"
+        for address in manifests
+        if address not in agreeing
+    ]
+    manifest = manifests[agreeing[0]]
+    with training_stream():  # Memory allocated here becomes optimizer state.
+        plan = registry.plan_load(manifest)
+    registry.begin_load(manifest)
+    present = plan.reuse(kept.take(), on_bytes)
+    planned = plan_orders(segments_of(manifest.tensors), present, len(agreeing))
+    orders: dict[int, list[Row]] = {rank: [] for rank in donors.values()}
+    orders.update(zip([donors[address] for address in agreeing], planned, strict=True))
+    witness = donors[agreeing[0]] if not all(spec.shared for spec in manifest.tensors) else None
+
+    link = connect()
+    _send_orders(link, orders, witness)
+    size_bytes = _receive_rounds(link, plan, orders, on_bytes, on_progress)
+    unshared_digest = None if witness is None else _receive_digest(link, witness)
+    plan.finish()
+    is_intact = plan.state_digest(on_bytes) == manifest.state_digest
+    if not is_intact or (unshared_digest is not None and unshared_digest != plan.unshared_digest()):
+        raise DigestError(
+            f"version {head_name(head)} was received, but its digest differs from the donors': "
+            "a tensor was modified on a donor or on this rank, or was corrupted on its way"
+        )
+    return FetchReport(
+        head=head,
+        size_bytes=size_bytes,
+        seconds=time.monotonic() - started_s,
+        donors=tuple(address for address in agreeing if orders[donors[address]]),
+        refetched_bytes=0,
+        notes=tuple(notes),
+        plan=plan,
+    )
+
+
+# --- the manifest ---
+
+
+def _read_manifests(
+    head: Head, addresses: Sequence[str], stall_ms: int, security: Security | None, cancel: threading.Event
+) -> tuple[dict[str, Manifest], list[str]]:
+    """Return the manifests by address, and a note for each donor that has not provided one.
+
+    A donor that has not reached the boundary is waited for, since the step needs it too. The step's deadline ends the
+    quorum, and with it this wait.
+    """
+    connections: list[DonorConnection] = []
+
+    def read(address: str) -> bytes:
+        # For a reader with a name, the donor would copy its state.
+        connection = DonorConnection(address, head, None, stall_ms, security)
+        connections.append(connection)
+        try:
+            connection.open()
+            return bytes(connection.manifest(stall_ms // 2))
+        finally:
+            connections.remove(connection)
+            connection.close()
+
+    def read_when_served(address: str) -> bytes:
+        while True:
+            try:
+                return read(address)
+            except DonorRefusal as refusal:
+                if refusal.status != _NOT_YET or cancel.is_set():
+                    raise
+
+    with ThreadPoolExecutor(len(addresses), "state-manifest") as pool:
+        answers = {address: pool.submit(read_when_served, address) for address in addresses}
+        while wait(answers.values(), _POLL_S).not_done:
+            for connection in list(connections) if cancel.is_set() else ():
+                connection.abort()
+
+    manifests: dict[str, Manifest] = {}
+    notes: list[str] = []
+    parsed: dict[bytes, Manifest] = {}  # Donors usually send the same text, which may have megabytes.
+    for address, answer in answers.items():
+        try:
+            if (text := answer.result()) not in parsed:
+                parsed[text] = parse_manifest(text, head)
+            manifests[address] = parsed[text]
+        except (OSError, ValueError, StateError) as error:
+            notes.append(f"donor {address}: {describe(error)}")
+    return manifests, notes
+
+
+def _agreeing(manifests: Mapping[str, Manifest]) -> list[str]:
+    """Return the largest set of donors that have the same state in the same layout, by replica rank."""
+    digests = {address: manifest.state_digest for address, manifest in manifests.items()}
+    digest = largest_set(digests, list(manifests))
+    alike = [address for address in manifests if digests[address] == digest]
+    return [address for address in alike if manifests[address].tensors == manifests[alike[0]].tensors]
+
+
+# --- the bytes ---
+
+
+def _send_orders(link: Link, orders: Mapping[int, list[Row]], witness: int | None) -> None:
+    """Send every donor its request, so that one without rows continues too. ``witness`` is asked for its digest."""
+
+    def parcel(numbers: Sequence[object], rank: int) -> Parcel:
+        return torch.tensor(numbers, dtype=torch.int64, device=link.device).view(-1), rank
+
+    link.exchange(
+        [parcel(Request(len(rows), int(rank == witness)), rank) for rank, rows in orders.items()], []
+    )
+    if with_rows := [parcel(rows, rank) for rank, rows in orders.items() if rows]:
+        link.exchange(with_rows, [])
+
+
+def _receive_rounds(
+    link: Link,
+    plan: LoadPlan,
+    orders: Mapping[int, list[Row]],
+    on_bytes: Callable[[int], None],
+    on_progress: Callable[[int, int], None],
+) -> int:
+    """Receive all rows, and return their size."""
+    rounds: defaultdict[int, list[tuple[Row, int]]] = defaultdict(list)
+    for rank, rows in orders.items():
+        for row in rows:
+            rounds[row.round].append((row, rank))
+    size_bytes = sum(row.end - row.start for rows in orders.values() for row in rows)
+    done_bytes = 0
+    for number in sorted(rounds):
+        targets = [(plan.bytes_between(row.start, row.end), rank) for row, rank in rounds[number]]
+        parcels = [(_reachable(target, link.device), rank) for target, rank in targets]
+        link.exchange([], parcels)
+        for (target, _), (received, _) in zip(targets, parcels, strict=True):
+            if received is not target:
+                target.copy_(received)
+        round_bytes = sum(len(target) for target, _ in targets)
+        done_bytes += round_bytes
+        on_bytes(round_bytes)
+        on_progress(done_bytes, size_bytes)
+    return size_bytes
+
+
+def _reachable(target: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Return ``target``, or a buffer for it if the communicator cannot write to its device."""
+    return target if target.device == device else torch.empty_like(target, device=device)
+
+
+def _receive_digest(link: Link, rank: int) -> bytes:
+    digest = torch.empty(DIGEST_BYTES, dtype=torch.uint8, device=link.device)
+    link.exchange([], [(digest, rank)])
+    return digest.cpu().numpy().tobytes()

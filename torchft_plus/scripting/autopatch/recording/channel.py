@@ -1,0 +1,34 @@
+"""Sends a recorder's notes to the process that compares them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+from torch.distributed import TCPStore
+
+from torchft_plus.core.process.recorder_notes import NOTES, Brief
+from torchft_plus.core.process.verify_orders import VARIABLE
+
+
+def send(brief: Brief, **note: object) -> None:
+    """Deliver ``note`` before returning. Training continues if that fails, and the report names the gap."""
+    line = json.dumps(note, default=str) + "\n"
+    if not brief.port:
+        with Path(os.environ[VARIABLE], f"{NOTES}{os.getpid()}").open("a") as file:
+            file.write(line)
+    elif (store := _store(brief.host or os.environ["MASTER_ADDR"], brief.port, os.getpid())) is not None:
+        with contextlib.suppress(RuntimeError):
+            store.append(NOTES, line)
+            store.check([NOTES])  # append() waits for no answer.
+
+
+@functools.cache
+def _store(host: str, port: int, pid: int) -> Any:
+    """A loader's worker has another ``pid``, and needs a connection of its own."""
+    with contextlib.suppress(RuntimeError):
+        return TCPStore(host, port)

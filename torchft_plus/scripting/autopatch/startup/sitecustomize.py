@@ -1,0 +1,124 @@
+"""Patches the trainer classes when, and if, this process imports them. Then runs the user's own ``sitecustomize``.
+
+Any Python that a rank starts imports this, also one without torchft_plus. So it needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_PATCHES = {
+    "transformers.trainer": "hf_trainer",
+    "transformers.training_args": "going_first",
+    "accelerate.state": "accelerate_state",
+    "lightning.pytorch.trainer.trainer": "lightning_trainer",
+    "pytorch_lightning.trainer.trainer": "lightning_trainer",
+    "swift.trainers.arguments": "job_size",
+    "axolotl.utils.trainer": "job_size",
+    "torch.distributed.launcher.api": "nested_torchrun",
+    "torch.distributed.rendezvous": "nested_store",
+}
+"""For each module, the module of ``torchft_plus.scripting.autopatch`` whose ``patch`` receives it."""
+_NEEDED = ("hf_trainer", "lightning_trainer", "nested_torchrun")
+"""A Python without torchft_plus exits rather than go without these. The others also meet programs that do not train."""
+_RECORDED = {
+    "torch",
+    "torchft_plus.core.manager.manager",
+    "torchft_plus.core.reduce.accumulation_sums",
+    *(name for name, patch in _PATCHES.items() if patch.endswith("_trainer")),
+    *(f"torchtitan.{name}" for name in ("train", "trainer", "training_engine")),
+}
+"""The modules that ``verify`` watches."""
+_RECORDER = os.environ.get("TORCHFT_PLUS_RECORDER", "")
+_WATCHED = {*_PATCHES, *(_RECORDED if _RECORDER else ())}
+_FOR_PLAIN_TORCHRUN = ("nested_torchrun", "nested_store")
+"""In the stock job of ``verify``, only these apply, so that a tool that starts its own workers can run at all."""
+
+
+class _Finder:
+    """Lets the other finders find a module, and patches it once it has been executed."""
+
+    def __init__(self) -> None:
+        self._searching: set[str] = set()
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in _WATCHED or name in self._searching:
+            return None
+        self._searching.add(name)
+        try:
+            specs = (
+                finder.find_spec(name, path, target)
+                for finder in sys.meta_path
+                if hasattr(finder, "find_spec")
+            )
+            spec = next((candidate for candidate in specs if candidate is not None), None)
+        finally:
+            self._searching.discard(name)
+        if spec is not None and spec.loader is not None:
+            _patch_after(spec.loader, name)
+        return spec
+
+
+def _patch_after(loader: Any, name: str) -> None:
+    execute = loader.exec_module
+
+    def exec_module(module: ModuleType) -> None:
+        execute(module)
+        if module.__name__ == name:  # An archive's modules share one loader.
+            _patch(module)
+
+    loader.exec_module = exec_module
+
+
+def _patch(module: ModuleType) -> None:
+    name, is_stock = _PATCHES.get(module.__name__), os.environ.get("TORCHFT_PLUS_STOCK_JOB")
+    is_wanted = name in _FOR_PLAIN_TORCHRUN if is_stock else "patches_trainers=0" not in _RECORDER
+    if name and is_wanted:
+        _apply(name, module)
+    if module.__name__ in _RECORDED and _RECORDER:
+        _apply("recording", module)
+
+
+def _apply(name: str, module: ModuleType) -> None:
+    try:
+        patches = importlib.import_module(f"torchft_plus.scripting.autopatch.{name}")
+    except ImportError as error:
+        if name not in _NEEDED:
+            return
+        # An ImportError could be taken for a missing optional package, and training would go on unprotected.
+        print(
+            f"torchft-plus: --patch-trainers needs torchft-plus in {sys.executable}: install it there ({error})",
+            file=sys.stderr,
+        )
+        raise SystemExit(2) from error
+    if name != "recording":
+        from torchft_plus.core.internals.check import Feature, require
+
+        lightning = "pytorch_lightning" if module.__name__.startswith("pytorch_lightning.") else "lightning"
+        require(Feature.PATCH_TRAINERS, lightning, only_module=module.__name__)
+    patches.patch(module)
+
+
+def _install() -> None:
+    sys.meta_path.insert(0, _Finder())
+    for name in _WATCHED & sys.modules.keys():  # A .pth file has imported it.
+        _patch(sys.modules[name])
+    folder = os.path.dirname(__file__)
+    sys.path[:] = [entry for entry in sys.path if entry != folder]
+    this = sys.modules.pop(__name__)
+    try:
+        importlib.import_module(__name__)
+    except ModuleNotFoundError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, this)
+
+
+if __name__ == "sitecustomize":
+    _install()

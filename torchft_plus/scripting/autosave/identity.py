@@ -1,0 +1,303 @@
+"""What a job declares about itself: its command, files and optimizer settings. Pure.
+
+Only the settings are certain to matter. The rest is a guess, which decides where ``evidence.py`` cannot.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, cast
+
+import yaml
+
+from lighthouse.history.programs import changed_parts, some
+from torchft_plus.scripting.autosave.evidence import Answer, Finding
+
+SCRIPT = "the script's name"
+TO_CONTINUE = 'set fault_tolerance.on_program_change to "warn" (TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn)'
+_SETTINGS = (".toml", ".yaml", ".yml")
+_OWN_TABLES = ("launch", "chaos", "workers", "fault_tolerance")
+_PER_LAUNCH = ("--launch.", "--fault_tolerance.", "--local_rank", "--local-rank")
+_OPTION = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w.]*)=(.+)", re.DOTALL)
+_BOOKKEEPING = re.compile(
+    r"(?<![a-z])(o|out|output|outdir|log|logs|logdir|logging|save|eval|print|report|verbose|wandb|run|job|slurm|workers|port)(?![a-z])"
+)
+_COUNT = re.compile(
+    r"(steps?|epochs?|every|interval|freq|frequency|limit|level|verbose|workers|port|id|name|dir)$"
+)
+"""Tells ``--log_every 5`` from ``--log_lr 5``."""
+_SAVE_INTERVAL = re.compile(r"(checkpoint|ckpt|snapshot).*(every|interval|freq|period|steps|limit)")
+_LIMIT = re.compile(
+    r"(^-*((run|train|trainer|training)\.)?|\.(?=max|num|total))((max|num|n|total|train|training)[_-])*"
+    r"(steps|epochs?|iters|iterations|updates)$"
+    r"|(?<![a-z])(minutes|mins|hours|timeout|deadline|(wall|run|max)[_-]?time|time[_-]?limit)(?![a-z])"
+)
+"""How long a job trains. A job that gets more steps or less time is still the same, but a schedule may follow either."""
+_OF_TASK = re.compile(r"SEED|ARRAY_?(TASK_ID|INDEX|ID)|(^|SGE_)TASK_ID|(COMPLETION_|JOB|TASK_)INDEX|TRIAL")
+"""The variables that tell the tasks of a sweep apart."""
+_NOT_OF_TASK = re.compile(r"RESTART|RETRY|ATTEMPT|JOB_?ID|^(TORCHFT_|PL_|PYTHONHASHSEED)")
+"""These change with each launch, or a script sets them to the seed that it has drawn."""
+_STAMP = re.compile(
+    r"(?<!\d)(20\d\d[-_/.]?(0[1-9]|1[0-2])[-_/.]?(0[1-9]|[12]\d|3[01])([-_/.:T ]?\d+)*|(1[7-9]|2\d)(?!\d*0000)\d{8}(?!\d))"
+)
+"""A date with its time, or a Unix time."""
+_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
+_IS_NUMBER = "number "
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """Arguments and files are digests, so no secret reaches the disk."""
+
+    command: list[str]
+    program: dict[str, str]
+    """See ``loaded_program.fingerprint``."""
+    settings: dict[str, str]
+    """The values with which the optimizers and schedulers were built. An autosave would overwrite them."""
+    options: dict[str, str] | None = None
+    """A digest for each option. Release 0.4.0 has recorded only ``command``, and 0.5.0 none of the following."""
+    files: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """By the name of a TOML or YAML file, a digest for each key."""
+    paths: list[str] = field(default_factory=list[str])
+    """The options and keys whose values are paths."""
+    seed_sources: dict[str, str] = field(default_factory=dict[str, str])
+    """Digests of the variables of a sweep, and of the command's other files."""
+    seed_offsets: dict[str, str] = field(default_factory=dict[str, str], compare=False)
+    """By variable, a digest of its distance from the seed. That stays the same if the script derives its seed from it."""
+    slurm_job: list[str] = field(default_factory=list[str], compare=False)
+    """The job's ID, and how often it has been requeued."""
+
+
+class Changes(NamedTuple):
+    """The names of what differs between two identities."""
+
+    numbers: Sequence[str] = ()
+    """Numeric options and settings in files. One batch does not show a limit for clipping, for example."""
+    values: Sequence[str] = ()
+    """Options with another text."""
+    paths: Sequence[str] = ()
+    """Options and settings with another path."""
+    flags: Sequence[str] = ()
+    """Other options that were added or removed."""
+    limits: Sequence[str] = ()
+    """The job's length or time limit, and the seed of a requeued job. These never show another job."""
+    code: Sequence[str] = ()
+    """Source files and packages."""
+    seed_sources: Sequence[str] = ()
+    """Whatever may have given the script another seed. If there is nothing, the script has drawn it."""
+
+    @property
+    def names(self) -> list[str]:
+        """The changes that may affect the model."""
+        return [*self.numbers, *self.values, *self.paths, *self.flags, *self.limits, *self.code]
+
+    def settle(self, finding: Finding, has_same_data: bool = False) -> Finding:
+        """Return ``finding``, or a difference if it leaves one of these changes unanswered."""
+        unanswered = list(self.numbers)
+        if finding.answer >= Answer.UNCLEAR:
+            unanswered += self.values
+        if finding.answer >= Answer.UNCLEAR and not has_same_data:
+            unanswered += self.paths
+        if finding.answer is Answer.UNTESTED:
+            unanswered += self.flags
+        if finding.answer is Answer.DIFFERENT or not unanswered:
+            return finding
+        return Finding(Answer.DIFFERENT, f"it differs in {some(unanswered)}")
+
+
+def identity_of(
+    argv: Sequence[str],
+    cwd: str,
+    environment: Mapping[str, str],
+    contents: Mapping[str, bytes],
+    seed: int = 0,
+) -> Identity:
+    """Return the identity, without program and settings, of a rank that was started with ``argv`` in the folder ``cwd``.
+
+    ``contents`` are those of ``named_files``, and ``seed`` is torch's.
+    """
+    words = list(_kept([*map(os.path.basename, argv[:1]), *argv[1:]]))
+    options = {
+        name: text
+        for name, text in _options(words).items()
+        if not _is_bookkeeping(name, is_number=bool(_NUMBER.fullmatch(text)))
+    }
+    files = {os.path.basename(path): keys for path, data in contents.items() if (keys := _keys(path, data))}
+    in_files = {f"{key} in {name}": text for name, keys in files.items() for key, text in keys.items()}
+    variables = {name: text for name, text in environment.items() if not _NOT_OF_TASK.search(name)}
+    seed_sources = {name: _digest(text) for name, text in variables.items() if _OF_TASK.search(name)}
+    for name, path in options.items():
+        if path in contents and not path.endswith(_SETTINGS):
+            seed_sources[f"the file of {name}"] = _digest(contents[path])
+    slurm_id = environment.get("SLURM_JOB_ID")
+    return Identity(
+        command=list(map(_digest, words)),
+        program={},
+        settings={},
+        options=_values(options, cwd),
+        files={name: _values(keys, cwd) for name, keys in files.items()},
+        paths=[name for name, text in (options | in_files).items() if "/" in text],
+        seed_sources=seed_sources,
+        seed_offsets={
+            name: _digest(str(seed - int(text)))
+            for name, text in variables.items()
+            if re.fullmatch("[0-9]{1,4}", text)
+        },
+        slurm_job=[slurm_id, environment.get("SLURM_RESTART_COUNT", "0")] if slurm_id else [],
+    )
+
+
+def parse_identity(document: Mapping[str, Any]) -> Identity:
+    """Return the identity in a record of any release. Raises LookupError, TypeError or AttributeError."""
+    options = document.get("options")
+    return Identity(
+        command=list(document["command"]),
+        program=_texts(document["program"]),
+        settings=_texts(document["settings"]),
+        options=None if options is None else _texts(options),
+        files={name: _texts(keys) for name, keys in document.get("files", {}).items()},
+        paths=list(document.get("paths", ())),
+        seed_sources=_texts(document.get("seed_sources", {})),
+        seed_offsets=_texts(document.get("seed_offsets", {})),
+        slurm_job=list(document.get("slurm_job", ())),
+    )
+
+
+def _texts(table: Mapping[str, object]) -> dict[str, str]:
+    return {name: str(value) for name, value in table.items()}
+
+
+def _kept(words: Sequence[str]) -> Iterator[str]:
+    takes_value = False
+    for word in words:
+        is_value, takes_value = takes_value and not word.startswith("--"), False
+        if word.startswith(_PER_LAUNCH):
+            takes_value = "=" not in word
+        elif not is_value:
+            yield word
+
+
+def _options(words: Sequence[str]) -> dict[str, str]:
+    values: dict[str, str] = {}
+    waiting = ""
+    positionals = 0
+    for word in words:
+        if match := _OPTION.fullmatch(word):
+            name = match[1] or match[3]
+            values[name] = values.get(name, "") + (match[2] or match[4] or "")
+            waiting = "" if "=" in word else name
+        elif waiting:
+            values[waiting] += word
+            waiting = ""
+        else:
+            values[f"argument {positionals}" if positionals else SCRIPT] = word
+            positionals += 1
+    return values
+
+
+def _keys(path: str, data: bytes) -> dict[str, str]:
+    """Return the settings in a TOML or YAML file, or nothing if it is neither."""
+    if not path.endswith(_SETTINGS):
+        return {}
+    try:
+        text = data.decode("utf-8-sig")
+        tables = tomllib.loads(text) if path.endswith(".toml") else yaml.safe_load(text)
+        return dict(_flat({key: value for key, value in tables.items() if key not in _OWN_TABLES}))
+    except (ValueError, AttributeError, RecursionError, yaml.YAMLError):
+        return {}
+
+
+def _flat(table: Mapping[object, object], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in table.items():
+        if isinstance(value, dict) and value:
+            yield from _flat(cast("dict[object, object]", value), f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}", str(cast("object", value))
+
+
+def _values(texts: Mapping[str, str], cwd: str) -> dict[str, str]:
+    """Return a digest of each text, without dates and ``cwd``."""
+    return {name: _value(text, cwd) for name, text in texts.items()}
+
+
+def _value(text: str, cwd: str) -> str:
+    if text.endswith(_SETTINGS):
+        return _IS_NUMBER + _digest(_STAMP.sub("", os.path.basename(text)))
+    if _NUMBER.fullmatch(text) and not _STAMP.fullmatch(text):
+        return _IS_NUMBER + _digest(repr(float(text)))
+    return _digest(_STAMP.sub("", text.removeprefix(cwd)))
+
+
+def _digest(word: str | bytes) -> str:
+    return hashlib.sha256(os.fsencode(word)).hexdigest()[:12]
+
+
+def _is_bookkeeping(name: str, is_number: bool) -> bool:
+    """Return whether an option concerns only output, logging or the scheduler."""
+    name = name.lower()
+    if is_number and _SAVE_INTERVAL.search(name):
+        return True
+    return bool(_BOOKKEEPING.search(name) and (_COUNT.search(name) or not is_number))
+
+
+def _without_table(key: str) -> str:
+    """A table such as ``run`` says nothing about its keys, but ``interval`` means nothing without its table."""
+    last = key.rpartition(".")[2]
+    return key if _COUNT.fullmatch(last) else last
+
+
+def _differing(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries that were changed, added or removed."""
+    return {name: value for name, value in sorted({**old, **new}.items()) if old.get(name) != new.get(name)}
+
+
+def changes_between(old: Identity, new: Identity) -> Changes:
+    """Compare all but the ``settings``."""
+    parts = changed_parts(old.program, new.program)
+    code = [name for name in parts if name.endswith(".py") or name.startswith("package ")]
+    parsed = tuple(sorted(old.files.keys() & new.files.keys()))
+    numbers = [name for name in parts if name not in code and not name.endswith(parsed)]
+    if old.options is None or new.options is None:
+        return Changes(numbers, flags=[] if old.command == new.command else ["the command"], code=code)
+    # An equal ID alone proves nothing, as the tasks of a sweep may run in turn in one allocation.
+    is_requeued = old.slurm_job[:1] == new.slurm_job[:1] and old.slurm_job != new.slurm_job
+    values: list[str] = []
+    paths: list[str] = []
+    flags: list[str] = []
+    limits: list[str] = []
+
+    def is_limit(name: str) -> bool:
+        return bool(_LIMIT.search(name.lower())) or (is_requeued and "seed" in name.lower())
+
+    for name, digest in _differing(old.options, new.options).items():
+        if _is_bookkeeping(name, digest.startswith(_IS_NUMBER)):  # Release 0.5.0 has recorded some.
+            continue
+        if is_limit(name):
+            limits.append(name)
+        elif digest.startswith(_IS_NUMBER):
+            numbers.append(name)
+        elif name not in old.options or name not in new.options:
+            flags.append(name)
+        else:
+            (paths if name in old.paths + new.paths else values).append(name)
+    for file in parsed:
+        for key, digest in _differing(old.files[file], new.files[file]).items():
+            name = f"{key} in {file}"
+            is_number = digest.startswith(_IS_NUMBER)
+            if is_limit(key):
+                limits.append(name)
+            elif not _is_bookkeeping(_without_table(key), is_number):
+                (paths if name in old.paths + new.paths and not is_number else numbers).append(name)
+    seed_sources = {
+        *values,
+        *paths,
+        *(name for name in code if name.endswith(".py")),
+        *_differing(old.seed_sources, new.seed_sources),
+        *(name for name, offset in new.seed_offsets.items() if old.seed_offsets.get(name) == offset),
+    }
+    return Changes(numbers, values, paths, flags, limits, code, [] if is_requeued else sorted(seed_sources))

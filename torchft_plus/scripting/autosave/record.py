@@ -1,0 +1,109 @@
+"""``job.json`` in an autosave folder: which job has saved there, and which other checkpoints it has written."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+from lighthouse.common.formats import FormatError
+from torchft_plus.core.process.autosave_layout import FORMAT, MOST_BYTES, RECORD, Damaged, parse
+from torchft_plus.scripting.autosave.evidence import Batch, Result, Sample, Seeding, Start
+from torchft_plus.scripting.autosave.identity import Identity, parse_identity
+from torchft_plus.scripting.checkpoints.folder import RankFolder
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """The contents of ``job.json``. It is written before the job's first autosave, and removed after its last."""
+
+    identity: Identity
+    positions: dict[str, int]
+    """The data positions at some step. A loader takes its layout from them before the state can be loaded."""
+    checkpoints: list[tuple[int, int, str]] = field(default_factory=list[tuple[int, int, str]])
+    """The step, the quorum id and the path of the framework's last checkpoints, newest first."""
+    start: Start | None = None
+    samples: list[Sample] = field(default_factory=list[Sample])
+    """Those of the last autosaves, newest first."""
+    launch: str = ""
+    """Identifies the launch, or the chain of SLURM jobs, that wrote last. Empty without a launcher."""
+    continues_earlier: bool = False
+    """The job began in release 0.4.0, whose files are one folder up."""
+    new_settings: dict[str, int] = field(default_factory=dict[str, int])
+    """The settings that were changed on purpose, each with the last step whose saves have its old value."""
+
+
+def read_record(folder: RankFolder) -> Record | None:
+    """Return the folder's record, or None if it has none. Raises like ``read_json``."""
+    if (document := read_json(folder, RECORD)) is None:
+        return None
+    try:
+        return Record(
+            parse_identity(document["identity"]),
+            {name: int(position) for name, position in document["positions"].items()},
+            [(int(step), int(quorum), str(path)) for step, quorum, path in document["checkpoints"]],
+            _start(**document["start"]) if document.get("start") else None,
+            [_sample(**sample) for sample in document.get("samples", ())],
+            str(document.get("launch", "")),
+            bool(document.get("continues_earlier")),
+            {name: int(step) for name, step in document.get("new_settings", {}).items()},
+        )
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
+        raise Damaged(f"{folder.name}/{RECORD}") from error
+
+
+def read_earlier_record(folder: RankFolder) -> Record | None:
+    """Return the record that release 0.4.0 has left in the user's own folder. Any other file of that name is not ours."""
+    try:
+        record = read_record(folder)
+    except (Damaged, FormatError):
+        return None
+    if record is None or record.identity.options is not None:
+        return None
+    return replace(record, continues_earlier=True)
+
+
+def _start(group: Any, seed: Any, seeding: Any, weights: Any, generator: Any) -> Start:
+    return Start(
+        str(group), seed, Seeding(seeding), [list(map(float, values)) for values in weights], str(generator)
+    )
+
+
+def _sample(result: Any, shard: Any, batch: Any = None, **place: Any) -> Sample:
+    numbers = {name: float(result[name]) for name in ("loss", "resolution")}
+    checked: dict[str, Any] = {**result, **numbers, "sketch": list(map(float, result["sketch"]))}
+    if batch is not None:
+        batch = Batch(int(batch["labels"]), [list(map(float, sketch)) for sketch in batch["signals"]])
+    return Sample(result=Result(**checked), shard=int(shard), batch=batch, **place)
+
+
+def write_record(folder: RankFolder, record: Record) -> None:
+    """Replace the folder's record. Raises OSError."""
+    write_json(folder, RECORD, asdict(record))
+
+
+def read_json(folder: RankFolder, name: str) -> dict[str, Any] | None:
+    """Return a small file of the folder, or None if there is none.
+
+    Raises:
+        OSError: it cannot be read, or is ``Damaged``.
+        FormatError: a later release wrote it.
+    """
+    path = f"{folder.root}/{name}"
+    if not folder.storage.is_file(path):
+        return None
+    try:
+        with folder.storage.opened(path) as file:
+            return parse(file, f"{folder.name}/{name}")
+    except FileNotFoundError:
+        return None
+
+
+def write_json(folder: RankFolder, name: str, document: Mapping[str, object]) -> None:
+    """Replace a small file in the folder. Raises OSError."""
+    path = f"{folder.root}/{name}"
+    data = json.dumps({"format": FORMAT, **document}).encode()
+    if len(data) > MOST_BYTES:
+        raise OSError(f"{folder.name}/{name} would exceed {MOST_BYTES >> 20} MiB")
+    folder.storage.commit(folder.storage.stage(path, lambda file: file.write(data)), path)

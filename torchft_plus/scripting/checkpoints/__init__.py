@@ -1,0 +1,1 @@
+"""The checkpoint format of ``save_checkpoint`` and of autosaves."""

@@ -1,0 +1,138 @@
+"""The format of one rank's file in a checkpoint of ``Manager.save_checkpoint``.
+
+It is a safetensors file of the rank's registered tensors. Its metadata has the format's version, a description of the
+state, which includes all plain values, and a checksum of the description and the data.
+
+In version 2, the description also lists tensors that the file omits, after the others. A file that omits none has version 1.
+In both, the description may have the changed attributes of the modules, which release 0.3.0 and earlier ones ignore.
+
+The version is independent of the manifest that donors send. The two share the encoding of tensor entries and of plain
+values, so a change to either must keep the files in tests/compat loading.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, BinaryIO
+
+import torch
+import xxhash
+
+from lighthouse.common.formats import check_format
+from lighthouse.common.messages import Head
+from torchft_plus.core.manager.job.saves.omissions import Omissions
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.core.state.model.manifest import (
+    Manifest,
+    attributes_in,
+    parse_attributes,
+    parse_tensors,
+    safetensors_header,
+)
+from torchft_plus.core.state.model.memory import memory_of
+from torchft_plus.core.state.model.values import parse_json
+
+FORMAT = 2
+_KEY = "torchft_plus"
+_NO_CHECKSUM = "0" * 32
+_CONSTANT_FIELDS = {"format": 5, "header_bytes": 1, "piece_bytes": 4 << 20, "moves": {}, "state_digest": ""}
+"""Part of format 1. They mean nothing, but release 0.2.0 reads only files that have them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """What a file holds. ``data`` yields the bytes of the stored tensors, each part valid until the next."""
+
+    manifest: Manifest
+    data: Callable[[], Iterator[memoryview]]
+    omissions: Omissions = field(default_factory=Omissions)
+
+
+def write_file(contents: Contents, file: BinaryIO) -> None:
+    """Write ``contents``. If the file cannot seek, the data is read twice, because the checksum precedes it."""
+    manifest, omissions = contents.manifest, contents.omissions
+    text = _describe(manifest, omissions)
+    checksum = xxhash.xxh3_128(text)
+    stored = [spec for spec in manifest.tensors if spec.name not in omissions]
+    document = json.loads(safetensors_header(manifest.head, stored)[8:])
+    version = FORMAT if omissions else 1
+
+    def header(digest: str) -> bytes:
+        document["__metadata__"] |= {_KEY: str(version), "manifest": text.decode(), "checksum": digest}
+        encoded = json.dumps(document, separators=(",", ":")).encode()
+        encoded += b" " * (-len(encoded) % 8)
+        return len(encoded).to_bytes(8, "little") + encoded
+
+    if file.seekable():
+        file.write(header(_NO_CHECKSUM))
+        for part in contents.data():
+            checksum.update(part)
+            file.write(part)
+        file.seek(0)
+        file.write(header(checksum.hexdigest()))
+        return
+    for part in contents.data():
+        checksum.update(part)
+    file.write(header(checksum.hexdigest()))
+    for part in contents.data():
+        file.write(part)
+
+
+def read_file(content: torch.Tensor, name: str) -> tuple[Manifest, Omissions, torch.Tensor]:
+    """Verify the bytes of the file called ``name``, a uint8 tensor. Return its manifest, omissions and data.
+
+    Raises:
+        StateError: the file is damaged.
+        FormatError: a later release wrote the file.
+    """
+    data_start = 8 + int.from_bytes(content[:8].numpy().tobytes(), "little")
+    try:
+        header = content[8:data_start] if data_start <= len(content) else content[:0]
+        metadata = json.loads(header.numpy().tobytes())["__metadata__"]
+        version = int(metadata[_KEY])
+    except (ValueError, LookupError, TypeError) as error:
+        raise StateError("its header cannot be read") from error
+    check_format(f"the checkpoint {name}", max(version, 1), FORMAT)
+    text, data = str(metadata.get("manifest")).encode(), content[data_start:]
+    checksum = xxhash.xxh3_128(text)
+    checksum.update(memory_of(data))
+    if checksum.hexdigest() != metadata.get("checksum"):
+        raise StateError("its checksum does not match")
+    return *_parse(text, data_start), data
+
+
+def _describe(manifest: Manifest, omissions: Omissions) -> bytes:
+    document: dict[str, Any] = {
+        **_CONSTANT_FIELDS,
+        "head": {"step": manifest.head.step, "quorum_id": manifest.head.quorum_id, "digest": ""},
+        "signature": manifest.signature,
+        "tensors": [spec.to_json() for spec in manifest.tensors],
+        "values": manifest.values,
+        "trees": manifest.trees,
+    }
+    if attributes := attributes_in(manifest):
+        document["attributes"] = attributes
+    if omissions:
+        document |= {"frozen": dict(omissions.frozen), "replicated": sorted(omissions.replicated)}
+    return json.dumps(document, separators=(",", ":"), allow_nan=False).encode()
+
+
+def _parse(text: bytes, header_bytes: int) -> tuple[Manifest, Omissions]:
+    document: Any = parse_json(text, "the description of the state")
+    match document:
+        case {
+            "head": {"step": int(step), "quorum_id": int(quorum_id)},
+            "signature": dict(signature),
+            "tensors": list(entries),
+            "values": dict(values),
+            "trees": dict(trees),
+        }:
+            head, specs = Head(step, quorum_id), parse_tensors(entries)
+            omissions = Omissions(document.get("frozen", {}), frozenset(document.get("replicated", ())))
+            attributes = parse_attributes(document)
+            manifest = Manifest(head, signature, specs, header_bytes, values, trees, _attributes=attributes)
+            return manifest, omissions
+        case _:
+            raise StateError("its description of the state lacks a field")

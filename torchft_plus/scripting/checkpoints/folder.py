@@ -1,0 +1,115 @@
+"""A folder of checkpoints: ``FOLDER/step-STEP-QUORUM/rank-RANK.safetensors`` for each rank of one group.
+
+A checkpoint is complete when every rank's file is committed. Each rank looks only at its own files, because the ranks of a
+group need not share a disk.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import os
+import re
+from collections.abc import Collection, Iterable
+
+from lighthouse.common.messages import Head
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.manager.job.saves.storage import MARKER, open_storage
+from torchft_plus.scripting.checkpoints.files import Contents, write_file
+
+_STEP = re.compile(r"step-(0|[1-9][0-9]*)-(0|[1-9][0-9]*)")
+_RANK = re.compile(r"rank-[0-9]+\.safetensors")
+
+
+class RankFolder:
+    """One rank's view of a path or URL. All methods raise ``OSError`` if the storage fails.
+
+    Raises:
+        SettingsError: see ``open_storage``.
+    """
+
+    def __init__(self, location: str | os.PathLike[str], rank: int) -> None:
+        self.storage, self.root = open_storage(location)
+        self.name = without_password(os.fspath(location))
+        self._file = f"rank-{rank}.safetensors"
+
+    def subfolder(self, name: str) -> RankFolder:
+        """Return this rank's view of a folder within this one."""
+        inner = copy.copy(self)
+        inner.root = f"{self.root}/{name}"
+        inner.name = f"{self.name.rstrip('/')}/{name}"
+        return inner
+
+    def path(self, head: Head) -> str:
+        """Return this rank's file for ``head``."""
+        return f"{self._folder(head)}/{self._file}"
+
+    def looks_named(self) -> bool:
+        """Return whether the location's name alone shows that it is one checkpoint. Does not touch the storage."""
+        last = self.root.rpartition("/")[2]
+        return bool(_STEP.fullmatch(last)) or last.endswith(".safetensors")
+
+    def named_file(self) -> str | None:
+        """Return this rank's file if the location is one checkpoint instead of a folder of them. It may be missing."""
+        parent, _, last = self.root.rpartition("/")
+        if _RANK.fullmatch(last):
+            return f"{parent}/{self._file}"
+        names = self.storage.names(self.root)
+        if any(map(_STEP.fullmatch, names)):
+            return None
+        if _STEP.fullmatch(last) or any(map(_RANK.match, names)):
+            return f"{self.root}/{self._file}"
+        if not names and (last.endswith(".safetensors") or self.storage.is_file(self.root)):
+            return self.root
+        return None
+
+    def listing(self) -> dict[Head, list[str]]:
+        """Return the names of the files of each checkpoint, complete or not."""
+        matches = filter(None, map(_STEP.fullmatch, self.storage.names(self.root)))
+        heads = [Head(int(match[1]), int(match[2])) for match in matches]
+        return {head: self.storage.names(self._folder(head)) for head in heads}
+
+    def committed(self, listing: dict[Head, list[str]]) -> list[Head]:
+        """Return the heads for which this rank's file is committed."""
+        return [head for head, names in listing.items() if self.storage.is_committed(self._file, names)]
+
+    def present(self, listing: dict[Head, list[str]]) -> list[Head]:
+        """Like ``committed``, but include files without a marker, as in a copy of a disk's folder."""
+        return [head for head, names in listing.items() if self._file in names]
+
+    def stage(self, contents: Contents) -> str:
+        """Write this rank's file without committing it. See ``Storage.stage``."""
+        return self.storage.stage(self.path(contents.manifest.head), functools.partial(write_file, contents))
+
+    def remove(self, head: Head, names: Iterable[str], by: str = "") -> None:
+        """Remove this rank's files among the ``names`` of a checkpoint, the marker first. See ``Storage.remove``."""
+        own = [name for name in names if name.startswith(self._file)]
+        self.storage.remove(
+            self._folder(head), sorted(own, key=lambda name: not name.endswith(MARKER)), by=by
+        )
+
+    def _folder(self, head: Head) -> str:
+        return f"{self.root}/step-{head.step}-{head.quorum_id}"
+
+
+def head_in(first_file: str) -> Head | None:
+    """Return the commit of rank 0's file, or None unless that is committed."""
+    storage, path = open_storage(first_file)
+    parent, _, name = path.rpartition("/")
+    match = _STEP.fullmatch(parent.rpartition("/")[2])
+    return (
+        Head(int(match[1]), int(match[2]))
+        if match and storage.is_committed(name, storage.names(parent))
+        else None
+    )
+
+
+def first_file_beside(path: str) -> str:
+    """Return the file of rank 0 in the checkpoint of another rank's file."""
+    return f"{path.rpartition('/')[0]}/rank-0.safetensors"
+
+
+def outdated(found: Iterable[Head], usable: Collection[Head], newest: Head, keep: int) -> list[Head]:
+    """Return the checkpoints that are older than the last ``keep`` usable ones up to ``newest``."""
+    kept = sorted(head.order for head in usable if head.order <= newest.order)[-keep:]
+    return [head for head in found if kept and head.order < kept[0]]

@@ -1,0 +1,356 @@
+"""``Manager.save_checkpoint`` and ``Manager.load_checkpoint``: all registered state in a folder, under the job's policy.
+
+A group whose folder does not answer takes the state from its peers. If they die first, the process exits, and reads the
+checkpoint after its restart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import partial
+
+from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.messages import Head
+from lighthouse.common.ownership import OWN_FOLDER
+from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.observers import Stage, StepObserver
+from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
+from torchft_plus.core.manager.job.resuming.named_start import NamedStart
+from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.core.manager.job.saves.storage_errors import is_failure
+from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
+from torchft_plus.core.manager.training.outcome import ManagerError
+from torchft_plus.core.state.errors import StateError
+from torchft_plus.scripting.checkpoints import folder_save, unrequested_saves
+from torchft_plus.scripting.checkpoints.contents import Selection
+from torchft_plus.scripting.checkpoints.folder import RankFolder, head_in
+from torchft_plus.scripting.checkpoints.folder_load import Search, Verified
+from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Target
+from torchft_plus.scripting.checkpoints.unrequested_saves import Heir
+
+logger = logging.getLogger(__name__)
+
+_MISUSE = "Call save_checkpoint on every rank, not only where is_writer() is True"
+
+
+@dataclass(frozen=True, slots=True)
+class Windows:
+    """DiLoCo's part in a checkpoint, which holds the state of its last sync."""
+
+    as_of_last_sync: Callable[[], AbstractContextManager[object]]
+    """Within it, the registered state is that with which the running window began."""
+    resume: Callable[[], object]
+    """Continues from the registered state, which was just loaded."""
+
+
+@dataclass(slots=True)
+class _Order:
+    """One call of ``save_checkpoint``."""
+
+    folder: RankFolder
+    keep: int | None
+    every_group: bool
+    strict: bool
+    background: bool
+    within_step: bool = False
+    """The group has abandoned a step, whose forward may have changed the state."""
+    has_strict_option: bool = False
+    """See ``Request``. A save in the background, or one that the script has not asked for, cannot be strict."""
+    failure: OSError | None = None
+    """The error of a write in the foreground. Its ``errno`` is the same on all ranks."""
+
+
+class ScriptCheckpoints(StepObserver):
+    """The checkpoints of one rank. All ranks of a group make the same calls, on the training thread.
+
+    Args:
+        job: the Manager's.
+    """
+
+    stage = Stage.SCRIPT
+
+    def __init__(self, job: JobServices) -> None:
+        self._job = job
+        self._named_start = job.get(NamedStart)
+        self.windows: Windows | None = None
+        self._postponed: list[_Order] = []
+        self._without_step: dict[str, _Order] = {}
+        """By folder, the orders of a resumed group before its first commit. They are due only if none follows."""
+        self._resumed: tuple[Head, str] | None = None
+        """The head that was loaded, and this rank's file of it."""
+        self._writer = FolderWriter(job, "save")
+        self._searched: RankFolder | None = None
+        """The folder in which the script looks for its newest checkpoint."""
+        self._orders: dict[str, _Order] = {}
+        """The last order for each of the first two folders, and for ``_searched``."""
+        self._is_first = True
+        """This process has neither found a checkpoint nor been asked for one."""
+        self._asked_at: dict[str, int] = {}
+        """The step of the last order for each series of folders, whose names differ only in numbers."""
+        self._unrequested: list[RankFolder] = []
+        """The unrequested saves that this job has found or written. The next checkpoint in their folder supersedes them."""
+        self._closed = False
+
+    # --- saving ---
+
+    def request(
+        self,
+        folder: str | os.PathLike[str],
+        keep: int | None,
+        every_group: bool,
+        strict: bool,
+        background: bool,
+    ) -> None:
+        """Note a call of ``save_checkpoint``. ``between_steps`` carries it out."""
+        if keep is not None and (isinstance(keep, float | str) or keep < 1):
+            raise ValueError(f"keep is {keep!r}: it must be at least 1, or None to keep all checkpoints")
+        if strict and background:
+            raise ValueError(
+                "strict=True needs background=False, because a write in the background fails after the call has returned"
+            )
+        if self._closed:  # Nothing waits for the write any more, and no other group can take it over.
+            strict, background = True, False
+        order = _Order(
+            RankFolder(folder, self._job.settings.group_rank), keep, every_group, strict, background
+        )
+        order.has_strict_option = not background
+        root = order.folder.root
+        if len(self._orders) < 2 or root in self._orders or (self._searched and self._searched.root == root):
+            self._orders[root] = order
+        last = self._job.status.last_outcome
+        if last is None:
+            self._without_step[order.folder.root] = order
+        elif not (last.refused or last.catching_up):
+            self._postponed.append(order)
+
+    def between_steps(self) -> None:
+        """Run the requested saves. Call when the state has received the whole update of the last step."""
+        while self._postponed:
+            self._save(self._postponed.pop(0), last=False)
+        if self._job.saved_files.must_save_again and self._orders:
+            self._job.saved_files.must_save_again = False
+            self.save_last_state(within_step=False)
+
+    def save_last_state(self, within_step: bool) -> None:
+        """Save beside the checkpoints that the script resumes from, or else beside its only ones."""
+        folder = self._searched or (
+            next(iter(self._orders.values())).folder if len(self._orders) == 1 else None
+        )
+        if folder is None:
+            return
+        every_group = folder.root in self._orders and self._orders[folder.root].every_group
+        was_home = self._resumed is None or Heir.SCRIPT in map(unrequested_saves.heir_of, self._unrequested)
+        is_home = folder is self._searched and (was_home or folder.root in self._orders)
+        name_for = partial(unrequested_saves.name_for, folder, Heir.SCRIPT if is_home else Heir.COMMAND)
+
+        def write(save: RunningSave) -> None:
+            self._writer.await_upload()
+            place = folder.subfolder(folder_save.on_all_ranks(self._job.exchange, name_for)[0])
+            self._unrequested.append(place)
+            self._list_as_own(place)
+            order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
+            self._write(order, save)
+
+        self._job.run_save(folder.name, write, every_group=every_group, automatic=True)
+
+    def before_shutdown(self) -> None:
+        """A run that has resumed from its last step commits nothing, but may still lack its copy in another folder."""
+        orders, self._without_step = self._without_step.values(), {}
+        if self._resumed is None or self._job.status.last_outcome is not None or sys.exception() is not None:
+            return
+        head, path = self._resumed
+        status = self._job.status
+        if status.head == head and not (status.is_catching_up or status.has_ended):
+            for order in orders:
+                if order.folder.path(head) != path:
+                    self._save(order, last=True)
+
+    def close(self, wait: bool) -> None:
+        self._closed = True
+
+    def _save(self, order: _Order, last: bool) -> None:
+        is_first, self._is_first = self._is_first, False
+        series = re.sub(r"\d+", "", order.folder.name)
+        step = self._job.status.head.step
+        is_periodic = self._asked_at.get(series, step) < step
+        self._asked_at[series] = step
+        self._list_as_own(order.folder)
+        self._job.save(
+            order.folder.name,
+            lambda save: self._write(order, save),
+            last=last,
+            every_group=order.every_group,
+            strict=order.strict,
+            has_strict_option=order.has_strict_option,
+            periodic=order.background and is_periodic,
+            misuse=_MISUSE,
+        )
+        order.background = False  # It is repeated only when the script ends, where no thread may start.
+        if is_first and order.failure is not None and folder_save.may_be_wrong_place(order.failure):
+            order.failure.add_note(
+                f"The job's first checkpoint could not be written to {order.folder.name}: check that folder."
+                " Later failures are reported, and training continues."
+            )
+            raise order.failure
+
+    def _list_as_own(self, folder: RankFolder) -> None:
+        head = self._job.status.head
+        self._named_start.saving(folder.storage.describe(folder.path(head)), head)
+
+    def _write(self, order: _Order, save: RunningSave) -> None:
+        order.failure = None
+        self._writer.await_upload()
+        superseded = [place for place in self._unrequested if unrequested_saves.is_in(order.folder, place)]
+        confirm = partial(self._remove_unrequested, superseded) if superseded else None
+        target = Target(order.folder, order.keep, confirm=confirm)
+        if save.moment is not None:
+            self._writer.write(save, target, Selection(save.moment.snapshot), background=False)
+            return
+        with contextlib.nullcontext() if self.windows is None else self.windows.as_of_last_sync():
+            try:
+                selection = Selection(self._writer.snapshot(order.within_step))
+                self._writer.write(save, target, selection, order.background)
+            except OSError as error:
+                order.failure = error
+                raise
+
+    def _remove_unrequested(self, places: list[RankFolder]) -> None:
+        for place in places:
+            self._unrequested.remove(place)
+            with contextlib.suppress(OSError):
+                for head, names in place.listing().items():
+                    self._job.saved_files.pruned(os.path.dirname(place.path(head)))
+                    place.remove(head, names)
+                for folder in (place.root, place.root.rpartition("/")[0]):
+                    place.storage.remove(folder, [])
+
+    # --- loading ---
+
+    def leave_to_peers(self, folder: str | os.PathLike[str]) -> bool:
+        """If ``folder`` does not answer and other groups hold the state, prepare to fetch that, and return True.
+
+        A checkpoint is read if possible. The script may derive from it what peers do not send, such as a frozen copy of
+        the model, and a loader takes its layout from it.
+        """
+        job = self._job
+        place = RankFolder(folder, job.settings.group_rank)
+
+        def is_silent() -> bool:
+            if place.looks_named() or not job.peers_hold_state():
+                return False
+            return not ends_within(start_reading(place.listing), deadlines.LISTING.s)
+
+        problem = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
+        if not (job.from_leader(is_silent) and job.rely_on_peers(problem)):
+            return False
+        self._is_first = False
+        self._searched = place
+        return True
+
+    def load(self, folder: str | os.PathLike[str], register: Callable[[], object]) -> Head | None:
+        """Load a checkpoint, and return its head. ``register`` completes the registered state before that."""
+        job, state = self._job, self._job.state
+        place = RankFolder(folder, job.settings.group_rank)
+        job.saved_files.restore()
+        if job.is_writer_group:
+            job.attend()  # The board can then tell a pause from a death, even before the first save.
+        search = Search(job, state, place, register)
+        try:
+            left = None if place.looks_named() else self._find_unrequested(place, register)
+            newer = self._find_replacement(place, register)
+            found = newer or left or search.run()
+        except BaseException as error:
+            if isinstance(error, ManagerError) or not (is_failure(error) and job.rely_on_peers(str(error))):
+                raise
+            self._is_first = False
+            self._searched = None if search.is_named else place
+            self._named_start.forget()
+            return None
+        self._searched = None if search.is_named or newer else place
+        if self._searched is not None:
+            self._named_start.forget()
+        self._report_unfinished(search.unfinished, 0 if found is None else found.plan.manifest.head.step)
+        if found is None:
+            return None
+        if self._searched is not None and left is None:
+            self._report_newer(place, found.plan.manifest.head.step)
+        found.apply(state)
+        if self.windows is not None:
+            self.windows.resume()
+        self._resumed, self._is_first = (found.plan.manifest.head, found.path), False
+        self._writer.damaged.update(search.damaged)
+        if self._searched is None:  # The next launch loads the named one again.
+            self._writer.spared.add(place.named_file() or found.path)
+        self._named_start.script_has_loaded(newer is not None)
+        logger.info("resuming from step %d of the checkpoint %s", self._resumed[0].step, found.name)
+        return self._resumed[0]
+
+    def _find_replacement(self, named: RankFolder, register: Callable[[], object]) -> Verified | None:
+        """Return the newest checkpoint that this run has saved, if it began with the single checkpoint ``named``."""
+        job = self._job
+        for path in self._named_start.replacements(named.name, head_in):
+            try:
+                return Search(job, self._job.state, RankFolder(path, job.settings.group_rank), register).run()
+            except StateError as error:
+                job.warn(f"{path} is skipped: {error.__cause__ or error}")
+        return None
+
+    def _find_unrequested(self, folder: RankFolder, register: Callable[[], object]) -> Verified | None:
+        """Return the state that this job has saved on leaving, if no checkpoint in ``folder`` has followed it."""
+        job = self._job
+        own, others = folder_save.on_all_ranks(job.exchange, partial(unrequested_saves.find, folder))[0]
+        self._unrequested = [folder.subfolder(name) for name in own]
+        if others:
+            job.warn(
+                f"this script has left a state with other arguments, which is not loaded: to continue from it, "
+                f"move the contents of {folder.subfolder(others[0]).name} into {folder.name}"
+            )
+        found: list[Verified | None] = []
+        for place in self._unrequested:
+            try:
+                found.append(Search(job, self._job.state, place, register).run())
+            except NoUsableCheckpoint as error:
+                job.warn(f"the state that was saved on leaving is skipped: {error.__cause__ or error}")
+        newest = max(filter(None, found), key=lambda save: save.plan.manifest.head.order, default=None)
+        if newest is not None and job.is_writer_group:
+            job.warn(
+                f"the job continues from step {newest.plan.manifest.head.step}, which it saved on leaving: remove "
+                f"{folder.subfolder(OWN_FOLDER).name} to use only the script's checkpoints"
+            )
+        return newest
+
+    def _report_newer(self, folder: RankFolder, step: int) -> None:
+        """Warn if another script has left a later state than ``step``. That may be the wanted one, or follow a best model."""
+        if self._job.settings.group_rank:
+            return
+        try:
+            newer = unrequested_saves.newer_of_other_script(folder, step)
+        except OSError:
+            return  # This job does not need that save.
+        if newer is not None:
+            text = (
+                f"another script has left step {newer[0]} when it was stopped, but its checkpoint of step {step} is"
+                f" loaded: for the later state, pass {newer[1]} to load_checkpoint"
+            )
+            logger.warning("%s", text)
+            self._job.warn(text)
+
+    def _report_unfinished(self, name: str, step: int) -> None:
+        """Warn of a start from ``step`` beside a newer, incomplete checkpoint, unless a running group is just writing it."""
+        own = self._job.settings
+        if name and own.group_rank == 0 and not self._job.peers_hold_state():
+            text = f"{own.replica_id} starts from step {step}, because the checkpoint {name} is incomplete"
+            logger.warning("%s", text)
+            self._job.warn(text)
+
+
+def checkpoints_of(manager: RunsJob) -> ScriptCheckpoints:
+    """Return the checkpoints of a script's Manager."""
+    return job_of(manager).get(ScriptCheckpoints)

@@ -1,0 +1,1 @@
+"""Hugging Face's Trainer, Accelerate, Lightning and Fabric."""

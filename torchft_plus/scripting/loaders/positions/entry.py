@@ -1,0 +1,51 @@
+"""Where a run has entered its data, if it began from a stock job's checkpoint. Every later checkpoint has it as positions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from torchft_plus.core.manager.training.step_data import NOT_DATA
+
+
+class Entry(NamedTuple):
+    """What a framework reads first when it resumes. Its loaders are new, so their generators have seen no earlier epoch."""
+
+    epoch: int = 0
+    batches: int = 0
+    """The batches of each rank that count as done in ``epoch``."""
+    first_read: int = 0
+    """The batch of the loader that follows those. It is lower if the framework does not skip them."""
+    sets_sampler_epoch: bool = True
+    """False if the samplers do not learn ``epoch``, so that it has the order of the first one."""
+
+    @classmethod
+    def stored(cls, positions: Mapping[str, int], name: str) -> Entry:
+        """Return the entry of the loader ``name`` in ``Manager.positions``. By default it is the start of the data."""
+        if _keys(name)[0] not in positions:
+            return cls()
+        epoch, batches, first_read, sets_sampler_epoch = (positions[key] for key in _keys(name))
+        return cls(epoch, batches, first_read, bool(sets_sampler_epoch))
+
+    def as_positions(self, name: str) -> dict[str, int]:
+        """Inverse of ``stored``."""
+        return dict(zip(_keys(name), map(int, self), strict=True))
+
+    def batch_to_read(self, epoch: int, done: int) -> int:
+        """Return the batch of the loader that follows ``done`` batches of ``epoch``."""
+        if epoch == self.epoch and done >= self.batches:
+            return done - self.batches + self.first_read
+        return done
+
+    def repetition(self) -> str:
+        """Return why samples of ``epoch`` may be trained on twice, or an empty string."""
+        if self.first_read < self.batches:
+            return f"the rest of epoch {self.epoch} reads the data from its first batch again"
+        if self.epoch and self.batches and not self.sets_sampler_epoch:
+            return f"the rest of epoch {self.epoch} is not shuffled as its first {self.batches} batches were"
+        return ""
+
+
+def _keys(name: str) -> list[str]:
+    fields = ("epoch", "batches", "first read", "sets sampler epoch")
+    return [f"{NOT_DATA}{name}: entry, {field}" for field in fields]

@@ -1,0 +1,1 @@
+"""Adapters for reinforcement learning frameworks. Each module imports its own framework."""

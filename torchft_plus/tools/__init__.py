@@ -1,0 +1,1 @@
+"""The commands of ``torchft-plus``, and the checks and simulations behind them."""

@@ -1,0 +1,1 @@
+"""Checks a run file with its front end, and starts the launcher for it."""

@@ -1,0 +1,292 @@
+"""``torchft-plus run``: from a run file to an exit status."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import secrets
+import stat
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from rich.console import Console
+from rich.text import Text
+
+from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
+from lighthouse.common import ownership
+from lighthouse.common.command_line import complain
+from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
+from lighthouse.common.log_file import LIMIT_VARIABLE
+from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
+from lighthouse.history.summary import ExitCode, Summary
+from lighthouse.history.summary_text import summary_lines
+from lighthouse.tools import TOKEN_FILE
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.paths import escape
+from torchft_plus.core.launch import open_mounts
+from torchft_plus.core.launch.backends.kubernetes import KubernetesRun
+from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
+from torchft_plus.core.launch.display.launcher_page import LauncherPage
+from torchft_plus.core.launch.display.view import View
+from torchft_plus.core.launch.events.backlog import Backlog
+from torchft_plus.core.launch.faults.chaos import Schedule
+from torchft_plus.core.launch.handover import check_adoptable
+from torchft_plus.core.launch.run_paths import for_launcher
+from torchft_plus.core.launch.supervisor import LighthouseFailed, RunResult, Supervisor
+from torchft_plus.core.launch.updates import versions
+from torchft_plus.core.launch.verdict import Verdict, verdict_of
+from torchft_plus.tools.runs.check import check
+
+_FIRST_VERSION = f"{versions.FOLDER}/1"
+
+
+class RunEnded(ConfigError):
+    """The folder to adopt holds a run that has ended with ``exit_code``."""
+
+    def __init__(self, folder: Path, exit_code: int) -> None:
+        super().__init__(f"launch.folder {folder} holds a run that has ended: name another, or remove it.")
+        self.exit_code = exit_code
+
+
+def folder_of(run: RunFile) -> Path:
+    """Return ``launch.folder``, or else a new name."""
+    if run.launch.folder:
+        return Path(run.launch.folder).resolve()
+    first = f"outputs/{run.name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
+    return Path(next(name for name in names if not os.path.lexists(name))).resolve()
+
+
+def make_folder(run: RunFile) -> Path:
+    """Create the run folder.
+
+    Raises:
+        ConfigError: ``launch.folder`` holds another run, is world-writable, or cannot be created.
+    """
+    folder = folder_of(run)
+    try:
+        folder.mkdir(mode=0o750, parents=True, exist_ok=True)
+        if folder.stat().st_mode & stat.S_IWOTH and not open_mounts.is_on_open_mount(folder):
+            raise ConfigError(
+                f"launch.folder {folder} can be written by every user: name a new folder within it."
+            )
+        # If two launchers race for the folder, only one succeeds here.
+        (folder / "events").mkdir(mode=0o750, exist_ok=run.launch.cluster.adopt)
+    except FileExistsError as error:
+        raise ConfigError(
+            f"launch.folder {folder} holds an earlier run: name another, or remove it."
+        ) from error
+    except OSError as error:
+        raise ConfigError(f"launch.folder {folder} cannot be created: {error.strerror}.") from error
+    return folder
+
+
+def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) -> Security:
+    """Return the run's credentials. If it starts its own Lighthouse and has no token, write a new one to the run folder.
+
+    Raises:
+        ConfigError: an external Lighthouse rejects the credentials, or a cluster run with one has none.
+    """
+    security = run.security.resolve(environment)
+    address = run.fault_tolerance.lighthouse
+    if address:
+        try:
+            fetch_status(
+                address,
+                run.fault_tolerance.job_id,
+                timeout_s=deadlines.LIGHTHOUSE_CALL.s,
+                security=security,
+                wait=False,
+            )
+        except LighthouseRefused as error:
+            raise ConfigError(f"{error}.") from error
+        except LighthouseUnreachable:
+            pass  # The Lighthouse may start later. The groups wait for it.
+        if not (security.guarded or run.launch.is_local):
+            raise ConfigError(
+                "without a token, anyone who reaches the launcher could pose as a host: give it and the Lighthouse the same"
+                f" {TOKEN_VARIABLE} (openssl rand -hex 32)."
+            )
+        return security
+    if security.token:
+        return security
+    if open_mounts.is_on_open_mount(folder):
+        if run.launch.cluster.adopt or run.launch.cluster.backend == "agents":
+            raise ConfigError(
+                f"the mount of launch.folder {folder} would show the run's token to every user: set {TOKEN_VARIABLE}"
+                " (openssl rand -hex 32), or name a folder on another mount."
+            )
+        return replace(security, token=secrets.token_hex(32))
+    path = folder / TOKEN_FILE
+    if run.launch.cluster.adopt and path.exists():
+        return replace(run.security, token_file=escape(str(path))).resolve(environment)
+    security = replace(security, token=secrets.token_hex(32))
+    try:
+        with os.fdopen(
+            os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600), "w"
+        ) as file:
+            file.write(security.token + "\n")
+    except OSError as error:
+        raise ConfigError(
+            f"{path} cannot be created ({error.strerror}): name another launch.folder."
+        ) from error
+    return security
+
+
+def train(run_file: RunFile, environment: Mapping[str, str], console: Console) -> Verdict:
+    """Like ``supervise``, but return the verdict."""
+    folder = folder_of(for_launcher(run_file, environment))
+    run_file = replace(run_file, launch=replace(run_file.launch, folder=escape(str(folder))))
+    return verdict_of(supervise(run_file, environment, console), folder)
+
+
+def launch(
+    arguments: Sequence[str], environment: Mapping[str, str], conduct: Callable[[Sequence[str]], Verdict]
+) -> int:
+    """Pass the overrides to ``conduct``, and return the exit status. On Kubernetes, a run that cannot start is removed."""
+    name = environment.get(RUN_VARIABLE) if "--launch.backend=kubernetes" in arguments else None
+    if name and arguments[-1].endswith(RUN_UID):
+        # If this fails, nothing is deleted, because the groups may be training. The Job's next pod tries again.
+        arguments = [*arguments[:-1], arguments[-1].removesuffix(RUN_UID) + KubernetesRun(name).uid()]
+    folders = [word.partition("=")[2] for word in arguments if word.startswith("--launch.folder=")]
+    adopts = bool(folders) and os.path.exists(Path(folders[-1], "events"))
+    try:
+        return conduct(arguments).exit_code
+    except ConfigError as error:
+        if name and isinstance(error, RunEnded):
+            job = KubernetesRun(name)
+            is_own_verdict = not job.is_first_pod()  # A new Job must not report an earlier run's result.
+            job.end()
+            if is_own_verdict:  # The last pod died between its verdict and its exit.
+                return complain(error, error.exit_code)
+        elif name and not adopts:
+            # A launcher with a predecessor may fail for a temporary reason while the groups train.
+            with contextlib.suppress(ConfigError):
+                if (job := KubernetesRun(name)).is_first_pod():
+                    job.end()
+        raise
+
+
+def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
+    """Like ``RunFile.load``, but require a [launch] table. Raises ConfigError."""
+    run_file = RunFile.load(path, arguments)
+    if not run_file.has_launch:
+        raise ConfigError(f"{path} has no [launch] table: it says how many replica groups to start.")
+    return run_file
+
+
+def supervise(
+    run_file: RunFile, environment: Mapping[str, str], console: Console, chaos: Schedule | None = None
+) -> Summary | None:
+    """Run a run file to its end and display it. Return the summary, or None if the Lighthouse did not start.
+
+    ``chaos`` replaces the file's faults, and leaves the verdict to the caller.
+
+    Raises:
+        ConfigError: The run file or the machine is unfit. Nothing was started.
+    """
+    run_file = for_launcher(run_file, environment)
+    check(run_file, thorough=False)
+    earlier = folder_of(run_file)
+    created = [name for name in ("events", TOKEN_FILE, _FIRST_VERSION) if not os.path.lexists(earlier / name)]
+    if run_file.launch.copy_code and "events" in created and _FIRST_VERSION not in created:
+        raise ConfigError(
+            f"launch.folder {earlier} holds a {_FIRST_VERSION}, which launch.copy_code would replace: name another folder."
+        )
+    folder = make_folder(run_file)
+    backlog = Backlog(folder)
+    history = backlog.history
+    if history.over is not None:
+        raise RunEnded(folder, history.over.integer("exit_code"))
+    check_adoptable(run_file, history, folder)
+    console.print(Text(f"run folder: {folder}"), soft_wrap=True)
+    if open_mounts.is_on_open_mount(folder):
+        console.print(Text(open_mounts.WARNING), soft_wrap=True)
+    view = View(console, run_file.steps, run_file.fault_tolerance.steps_per_commit)
+    try:
+        security = make_security(run_file, folder, environment)
+        limit = {LIMIT_VARIABLE: str(_log_file_bytes(run_file))}
+        environment = without_security(environment) | security.environment() | limit
+        if bind := run_file.launch.http_bind:
+            view.page = LauncherPage(bind, run_file.fault_tolerance.job_id, security)
+        supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos)
+    except ConfigError:
+        if view.page is not None:
+            view.page.close()
+        if history.description is None:  # The same command must work once the error is fixed.
+            for name in created:
+                with contextlib.suppress(OSError):
+                    ownership.remove_own(folder / name, within=folder)
+        raise
+    console.print(
+        Text(f"to watch it: torchft-plus top {folder}, or torchft-plus dashboard {folder}"), soft_wrap=True
+    )
+    if run_file.launch.patch_trainers:
+        text = "every transformers.Trainer and Lightning Trainer of the command is made fault tolerant"
+        console.print(Text(text), soft_wrap=True)
+        view.echo(folder, run_file.launch.is_local)
+    if run_file.launch.runs_titan:
+        view.name_titan_log(folder, run_file.launch.is_local)
+    try:
+        with view:
+            outcome = supervisor.run()
+    except LighthouseFailed as error:
+        console.print(Text(str(error)), soft_wrap=True)
+        return None
+    if folders := history.record.autosave_folders:
+        from torchft_plus.scripting.autosave.launcher import clean_up  # TorchTitan runs without that package.
+
+        for line in clean_up(run_file, folders, has_succeeded=outcome.summary.exit_code == ExitCode.GOOD):
+            console.print(Text(line), soft_wrap=True)
+    _conclude(folder, outcome, console, view, with_verdict=chaos is None)
+    return outcome.summary
+
+
+def _log_file_bytes(run_file: RunFile) -> int:
+    """Return the size limit of one log file. Each process has a log and an event log, and each of those has two files."""
+    launch = run_file.launch
+    return max(
+        1 << 16, int(launch.log_limit_mb * 1e6) // (4 * (launch.most_replicas * launch.ranks_per_replica + 2))
+    )
+
+
+def _conclude(folder: Path, outcome: RunResult, console: Console, view: View, with_verdict: bool) -> None:
+    summary = outcome.summary
+    try:
+        if not outcome.is_handed_over:  # Readers take this file for the end of the run.
+            write_summary(folder / "summary.json", summary)
+    except OSError as error:
+        console.print(Text(f"summary.json cannot be written: {error.strerror}."))
+    is_explained = summary.is_refused_start and view.has_shown_refusal(summary.reason)
+    last_lines = _one_for_each_cause(outcome.last_lines) if is_explained else outcome.last_lines
+    for log, lines in last_lines.items():
+        if is_explained and ends_with_our_message(lines):
+            console.print(Text(f"\nfull log of {Path(log).name}: {folder / log}.log"), soft_wrap=True)
+            continue
+        console.print(
+            Text(f"\nlast lines of {Path(log).name} (full log: {folder / log}.log):"), soft_wrap=True
+        )
+        for line in lines:
+            console.print(Text(f"  {line}"), soft_wrap=True)
+    console.print()
+    headline, *rest = summary_lines(summary, with_verdict=with_verdict)
+    for line in rest if is_explained else [headline, *rest]:
+        console.print(Text(line), soft_wrap=True)
+
+
+def _one_for_each_cause(last_lines: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Of the logs that end with the same line, keep the first."""
+    logs: dict[str, str] = {}
+    for log, lines in last_lines.items():
+        logs.setdefault("".join(lines[-1:]), log)
+    return {log: last_lines[log] for log in logs.values()}
+
+
+def write_summary(path: Path, summary: Summary) -> None:
+    """Write summary.json atomically."""
+    ownership.write_own(path, json.dumps(summary.as_json(), indent=1) + "\n")

@@ -1,0 +1,177 @@
+"""The runs of a rehearsal: a few steps of the stock job, and then the job itself."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from torch.distributed import TCPStore
+
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.paths import escape
+from torchft_plus.core.launch.compared.results import Results
+from torchft_plus.core.launch.host.rank_environment import rank_command
+from torchft_plus.core.launch.run_paths import for_launcher
+from torchft_plus.core.launch.verdict import Verdict, verdict_of
+from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, Brief
+from torchft_plus.tools.runs.check import check
+from torchft_plus.tools.runs.run import folder_of, supervise
+from torchft_plus.tools.verify.rehearsal import one_job
+from torchft_plus.tools.verify.rehearsal.measurements import Memory, usual_step_s
+from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
+from torchft_plus.tools.verify.rehearsal.stages import Stages, StockWatch
+from torchft_plus.tools.verify.steps import Agreement, compare_steps
+from torchft_plus.tools.verify.stock_job import NO_STOCK_JOB, has_stock_job, stock_groups, with_stock_command
+from torchft_plus.tools.verify.testimony import Testimony, read_notes, testimony_of
+
+REPORT_FILE = "rehearsal.txt"
+_STARTS_AGENTS = ("local", "slurm", "ssh")
+"""With these backends, the hosts can serve a second launcher."""
+
+
+def rehearse(run: RunFile, environment: Mapping[str, str], console: Console) -> Verdict:
+    """Rehearse the job, and print the report. Raises ConfigError if it cannot start."""
+    expanded = for_launcher(run, environment)
+    check(expanded, thorough=False)
+    folder = folder_of(expanded)
+    results = Results(expanded)
+    run = replace(run, launch=replace(run.launch, folder=escape(str(folder))), chaos=(), warnings=())
+    limit_s = 3 * run.fault_tolerance.busy_timeout_ms / 1000
+    stock = _StockJob(run, folder)
+    if not stock.timing.obstacle:
+        console.out("Running a few steps of the stock job.", highlight=False)
+        stock.start(environment, limit_s)
+    if stock.signal_status:
+        message = "A signal has ended the rehearsal."
+        return Verdict(exit_code=stock.signal_status, message=message, folder=folder, summary={})
+    stages = Stages(run.replica_ids, limit_s)
+    summary = supervise(stock.our_run(), environment, console, stages)
+    steps = stock.compare()
+    outcome, report = conclude(run, stages, summary, stock.timing, steps)
+    finding = outcome.finding(equals_stock=steps.is_complete)
+    for line in results.store(finding, "a rehearsal", stages.measurements.programs):
+        console.out(line, highlight=False)
+    try:
+        (folder / REPORT_FILE).write_text(report + "\n", encoding="utf-8")
+        heading = f"The rehearsal's report, also in {folder / REPORT_FILE}:"
+    except OSError as error:
+        heading = f"The rehearsal's report, which cannot be written to the run folder ({error.strerror}):"
+    console.out(f"\n{heading}\n\n{report}", highlight=False)
+    return replace(verdict_of(summary, folder), exit_code=int(outcome), message=report.splitlines()[-1])
+
+
+def _obstacle_to_stock(run: RunFile, folder: Path) -> str:
+    if run.launch.cluster.backend not in _STARTS_AGENTS:
+        return f"the hosts of the backend {run.launch.cluster.backend} serve only one run"
+    if not has_stock_job(run):
+        return NO_STOCK_JOB
+    return "an earlier launcher has used this run folder" if (folder / "events").exists() else ""
+
+
+class _StockJob:
+    """Runs the stock job, and collects the notes of both jobs in its store, which this process serves as torchrun would."""
+
+    def __init__(self, run: RunFile, folder: Path) -> None:
+        self._run = run
+        self._folder = folder / "stock"
+        self.timing = StockTiming(obstacle=_obstacle_to_stock(run, folder))
+        self.signal_status = 0
+        """The exit status if a signal has ended the stock job. It was meant for the whole rehearsal."""
+        self._store: Any = None
+        self._brief = Brief(secrets.randbits(31), run.launch.replicas, int(run.launch.patch_trainers))
+        self._testimony = Testimony()
+        self._has_all_steps = False
+
+    def start(self, environment: Mapping[str, str], limit_s: float) -> None:
+        """Run the same ranks as one job without fault tolerance."""
+        self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        self._brief = replace(self._brief, port=self._store.port)
+        log = self._folder / "console.log"
+        try:
+            stock = _as_one_job(self._run, self._folder, self._brief)
+            self._folder.mkdir(mode=0o750, parents=True, exist_ok=True)
+            with log.open("w", errors="replace") as file:
+                summary = supervise(stock, environment, Console(file=file), StockWatch(limit_s))
+        except (ConfigError, OSError) as error:
+            self.timing = StockTiming(obstacle=str(error).rstrip("."))
+            return
+        if summary is not None and summary.exit_code > 128:
+            self.signal_status = summary.exit_code
+            return
+        notes = self._take_notes()
+        starts = [note for note in notes if "began_s" in note]
+        self.timing = _timing_of(starts, log)
+        self._testimony = testimony_of(notes)
+        self._has_all_steps = len(starts) > COMPARED_STEPS
+        if starts and self._testimony.steps:
+            self._brief = replace(self._brief, host=starts[0]["host"], last_step=max(self._testimony.steps))
+
+    def our_run(self) -> RunFile:
+        """Return the run, with a recorder if it can be compared. Other hosts read the run from its arguments."""
+        run = self._run
+        if self._obstacle():
+            return run
+        launch = replace(run.launch, env=run.launch.env | {VARIABLE: self._brief.text()})
+        arguments = (*run.trainer_arguments, f"--launch.env.{VARIABLE}", self._brief.text())
+        return replace(run, launch=launch, trainer_arguments=arguments)
+
+    def compare(self) -> Agreement:
+        """Call when ``our_run`` has ended."""
+        if obstacle := self._obstacle():
+            return Agreement(not_compared=[f"steps: {obstacle}"])
+        ours = testimony_of(self._take_notes())
+        result = compare_steps(self._testimony, ours)
+        if result.is_complete and not (self._has_all_steps and self._brief.last_step in ours.steps):
+            result.is_complete = False
+            why = (
+                "this job has not reported them"
+                if self._has_all_steps
+                else f"it has ended; see {self._folder}"
+            )
+            result.not_compared.append(f"steps after {max(ours.steps)}: {why}")
+        return result
+
+    def _obstacle(self) -> str:
+        if not self._brief.host:
+            return self._testimony.obstacle or self.timing.obstacle or "none of its updates was seen"
+        if (groups := stock_groups(self._run)) != self._run.launch.replicas:
+            return f"it has run on the ranks of {self._run.launch.replicas} groups, but the data is split for {groups}"
+        return ""
+
+    def _take_notes(self) -> list[dict[str, Any]]:
+        text = self._store.get(NOTES).decode() if self._store.check([NOTES]) else ""
+        self._store.delete_key(NOTES)
+        return read_notes(text)
+
+
+def _as_one_job(run: RunFile, folder: Path, brief: Brief) -> RunFile:
+    launch = with_stock_command(run).launch
+    command = launch.command or ["python", *rank_command(run)[1:]]
+    wrapped = ["python", "-m", one_job.__name__, str(launch.replicas), str(brief.port), *command]
+    overrides = {
+        "launch.command": json.dumps(wrapped, ensure_ascii=False),
+        "launch.expand_command": str(bool(launch.command) and launch.expand_command).lower(),
+        f"launch.env.{VARIABLE}": brief.text(),
+        "launch.folder": escape(str(folder)),
+        "launch.adopt": "false",
+        "launch.copy_code": "false",
+        "launch.zygote": "false",
+        "launch.standbys": "0",
+        "launch.max_restarts": "0",
+        "fault_tolerance.lighthouse": "",
+    }
+    arguments = [*run.trainer_arguments, *(f"--{key}={value}" for key, value in overrides.items())]
+    return replace(RunFile.load(run.path, arguments), chaos=(), warnings=())
+
+
+def _timing_of(starts: Sequence[Mapping[str, Any]], log: Path) -> StockTiming:
+    step_s = usual_step_s([later["began_s"] - earlier["began_s"] for earlier, later in pairwise(starts)])
+    memory = Memory()
+    memory.add(starts[-1]["usage"] if starts else {})
+    return StockTiming(step_s, memory, "" if step_s else f"it has taken too few steps; see {log}")
