@@ -113,13 +113,10 @@ def test_a_stream_that_is_not_split_by_rank_is_refused(train, monkeypatch):
         train("unsplit")
 
 
-@pytest.mark.parametrize(
-    ("name", "codes"),
-    [("patched_unsplit", []), ("shuffled", ["same_data"]), ("patched_unsplit_stream", ["same_data"])],
-)
-def test_an_unsplit_loader_has_a_reservation_unless_its_order_is_fixed(train, as_patched, name, codes):
+@pytest.mark.parametrize("name", ["patched_unsplit", "shuffled", "patched_unsplit_stream"])
+def test_an_unsplit_loader_has_a_reservation_because_it_may_have_been_split_before(train, as_patched, name):
     train(name, use_distributed_sampler=False, max_steps=3)
-    assert as_patched == codes
+    assert as_patched == ["same_data"]
 
 
 def test_a_checkpoint_of_a_run_that_has_split_such_a_loader_keeps_the_split(train, tmp_path, request):

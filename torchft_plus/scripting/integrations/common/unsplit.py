@@ -15,7 +15,7 @@ from torchft_plus.scripting.integrations.common.public_sizes import SIZES
 from torchft_plus.scripting.loaders.copies.rank_loaders import Builder, stream_of
 
 _MAY_DIFFER = Reservation(
-    Code.SAME_DATA, "the ranks may have read the same data where the stock job's do not"
+    Code.SAME_DATA, "the ranks may have read the same data where the stock job's do not", is_guess=True
 )
 
 
@@ -59,10 +59,11 @@ class UnsplitData:
             return None
         if has_asked:  # Then the loader may well split itself.
             return None
+        # A fixed order does not settle it. Data that was split by the rank within a group looks whole.
         return (
             "every rank reads the whole training loader, in the same order. That is the stock job's data, unless the "
             f"script has split or seeded it by rank beforehand, or its ranks shuffle with different seeds. Then {self._fix}",
-            None if self.has_fixed_order else _MAY_DIFFER,
+            _MAY_DIFFER,
         )
 
 
