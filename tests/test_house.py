@@ -81,6 +81,24 @@ def test_packages_import_only_from_lower_floors() -> None:
     assert [(one, other) for one, other in arrows if floor[_room(one)] <= floor[_room(other)]] == []
 
 
+def test_the_support_for_scripts_does_not_import_torchtitans_plugin() -> None:
+    assert [
+        (one, other)
+        for one, others in _imports().items()
+        for other in others
+        if _room(one).startswith("scripting.") and _room(other) == "titan"
+    ] == []
+
+
+def test_only_its_own_package_uses_private_members_of_the_manager() -> None:
+    """The others call ``job_of``. The deprecated members in compat/ belong to the class."""
+    leak = re.compile(r"manager\._[a-z]|manager: Any\b")
+    outside = [
+        path for path in PRODUCT if not {"manager", "compat"} & set(path.relative_to(ROOT).parent.parts)
+    ]
+    assert [str(path.relative_to(ROOT)) for path in outside if leak.search(path.read_text())] == []
+
+
 def test_there_is_no_import_cycle() -> None:
     graphlib.TopologicalSorter(_imports()).prepare()
 

@@ -1,6 +1,7 @@
 """Deprecated names of 5e2441e behave as they did, and each warns once."""
 
 import importlib
+import pickle
 import re
 import runpy
 import sys
@@ -58,6 +59,37 @@ def test_an_old_import_gives_the_same_object_and_one_warning_at_the_users_line(w
 def test_every_old_module_leads_to_a_module_that_exists(moved):
     for old in moved.homes:
         assert importlib.util.find_spec(old).origin.endswith(".py"), old
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("manager.training.outcome", "core.manager.training.outcome"),
+        ("state.model.registry", "core.state.model.registry"),
+        ("config", "core.config"),
+        ("data.step", "core.data.step"),
+        ("data.step_loader", "scripting.loaders.step_loader"),
+        ("data.sources.held", "core.data.sources.held"),
+        ("manager.job.autosaves.autosave", "scripting.autosave.autosave"),
+        ("torchft_api.manager", "scripting.torchft_api.manager"),
+        ("preload", "scripting.preload"),
+        ("commands.run_job", "tools.commands.run_job"),
+    ],
+)
+def test_a_path_of_0_5_gives_the_very_module_without_a_warning(warned, old, new):
+    module = importlib.import_module(f"torchft_plus.{old}")
+    assert module is importlib.import_module(f"torchft_plus.{new}")
+    assert module.__spec__.name == f"torchft_plus.{new}" and not messages(warned)
+
+
+def test_a_pickle_and_a_command_of_0_5_find_their_modules(warned, monkeypatch, capsys):
+    assert pickle.loads(b"ctorchft_plus.manager.training.outcome\nStepPlan\n.") is StepPlan
+    monkeypatch.setattr(sys, "argv", ["simulator", "--help"])
+    with pytest.raises(SystemExit, match="0"):
+        runpy.run_module("torchft_plus.simulator", run_name="__main__")
+    assert "usage:" in capsys.readouterr().out and not messages(warned)
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("torchft_plus.manager.nothing")
 
 
 @pytest.mark.parametrize("name", ["fetch_status", "report_exit", "LighthouseUnreachable"])

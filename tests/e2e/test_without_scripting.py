@@ -1,0 +1,62 @@
+"""TorchTitan needs nothing of the support for scripts and frameworks: it recovers and resumes in a copy that lacks it."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+from cluster import ROOT
+from event_logs import events_in
+
+from torchft_plus.titan import assets
+
+pytestmark = [pytest.mark.e2e, pytest.mark.titan, pytest.mark.timeout(900)]
+
+
+def copy_without_scripting(folder):
+    for package in ("torchft_plus", "lighthouse"):
+        shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("scripting"))
+    # An editable installation would otherwise supply the checkout's.
+    (folder / "torchft_plus/scripting.py").write_text("raise SystemExit('scripting/ has been deleted')")
+
+
+def test_torchtitan_survives_a_kill_and_resumes(tmp_path):
+    copy_without_scripting(tmp_path / "source")
+    environment = os.environ | {"PYTHONPATH": str(tmp_path / "source")}
+    assets.make(tmp_path, count=400)
+    text = (ROOT / "configs/llama3_debug_cpu.toml").read_text().replace("at_step = 12", "at_step = 2")
+    (tmp_path / "run.toml").write_text(text)
+
+    def python(*arguments):
+        command = [sys.executable, *arguments]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+        return done.returncode, done.stdout + done.stderr
+
+    def run(name, steps):
+        settings = {
+            "job.dump_folder": tmp_path / "dump",
+            "model.hf_assets_path": tmp_path / "tokenizer",
+            "training.dataset_path": tmp_path / "text",
+            "training.seq_len": 16,
+            "training.steps": steps,
+            "checkpoint.enable": "true",
+            "checkpoint.last_save_model_only": "false",
+            "launch.replicas": 2,
+            "launch.folder": tmp_path / name,
+            "fault_tolerance.min_replica_size": 2,  # The run cannot end before its victim has returned.
+        }
+        flags = [f"--{key}={value}" for key, value in settings.items()]
+        status, output = python("-m", "torchft_plus", "run", "run.toml", *flags)
+        assert status == 0, output[-6000:]
+        events = events_in(tmp_path / name / "events/replica_0.0.jsonl")
+        commits = [event["step"] for event in events if event["kind"] == "commit"]
+        return json.loads((tmp_path / name / "summary.json").read_text()), commits
+
+    assert python("-c", "import torchft_plus.data") == (1, "scripting/ has been deleted\n")
+    summary, _ = run("first", 8)
+    assert [failure["healed"] for failure in summary["failures"]] == [True]
+    assert summary["digests"]["compared"] and not summary["digests"]["unequal"]
+    summary, commits = run("second", 10)
+    assert commits == [9, 10] and not summary["failures"]
