@@ -313,7 +313,7 @@ def keys_of(table):
 
 
 def run_file_keys():
-    tables = {name: dict(keys_of(find(f"torchft_plus.core.config:{cls}"))) for name, cls in TABLES.items()}
+    tables = {name: dict(keys_of(find(f"torchft_plus.config:{cls}"))) for name, cls in TABLES.items()}
     for name, section in find("torchft_plus.titan.schema:SECTIONS").items():
         tables[name] = {**section, **tables.get(name, {})}
     for name, table in tables.items():
@@ -348,7 +348,7 @@ def routes():
 
 def results():
     """Yield exit statuses and the keys of summary.json."""
-    summary = find("lighthouse.history.summary") or find("torchft_plus.core.launch.summary")
+    summary = find("lighthouse.history.summary") or find("torchft_plus.launch.summary")
     yield from (f"run status {code.name} = {code.value}" for code in summary.ExitCode)
     yield from (f"summary.json {field.name}" for field in dataclasses.fields(summary.Summary))
     if trainer := find("lighthouse.common.exit_status"):

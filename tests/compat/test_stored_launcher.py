@@ -6,10 +6,9 @@ import subprocess
 import sys
 
 from releases import checkout
-
-from torchft_plus.core.config.restarts import RestartOptions
-from torchft_plus.core.launch.policy import interface as events
-from torchft_plus.core.launch.policy.core import RestartPolicy
+from torchft_plus.config.restarts import RestartOptions
+from torchft_plus.launch.policy import interface as events
+from torchft_plus.launch.policy.core import RestartPolicy
 
 NOW_MS = 10**7
 

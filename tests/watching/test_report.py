@@ -141,7 +141,8 @@ def test_a_phase_that_an_absence_causes_is_not_useful(name: str, useful_s: float
 
 
 def test_the_loaders_use_the_names_of_a_recoverys_phases() -> None:
-    source = "".join(map(Path.read_text, ROOT.glob("torchft_plus/scripting/loaders/**/*.py")))
+    folders = (ROOT / "torchft_plus/core/data", ROOT / "torchft_plus/scripting/loaders")
+    source = "".join(path.read_text() for folder in folders for path in folder.rglob("*.py"))
     assert [name for name in OF_A_RECOVERY if f'"{name}"' not in source] == []
 
 
