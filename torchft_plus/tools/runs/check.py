@@ -18,6 +18,7 @@ from torchft_plus.core.communicators.backends import BACKENDS
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.chaos import event_kinds
 from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.config.urls import local_path
 from torchft_plus.core.device.environment import VISIBLE, slice_devices
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.updates import versions
@@ -134,6 +135,8 @@ def _autosave_here(run: RunFile) -> list[str]:
         expanded = for_launcher(run, os.environ)
     except ConfigError:
         return []
+    if local_path(expanded.fault_tolerance.autosave) is None:
+        return []  # Writing a script or a manifest needs neither the network nor the job's credentials.
     try:
         return _preview_autosave(expanded)
     except ConfigError as error:
