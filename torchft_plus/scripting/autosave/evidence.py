@@ -13,8 +13,10 @@ from typing import NamedTuple
 from lighthouse.history.programs import some
 from torchft_plus.core.manager.core.gradient_check import (
     LEAST_TOLERANCE,
-    NOISE_FACTOR,
     ROUNDING_IN_16_BITS,
+    Difference,
+    Grade,
+    Rounding,
     relative_distance,
 )
 
@@ -207,9 +209,14 @@ def compare_results(old: Result, repeats: Sequence[Result]) -> Finding:
     if old.loss and new.loss:
         text += f" (the loss is {new.loss:.6g}, and was {old.loss:.6g})"
     noise = max((relative_distance(*pair) for pair in combinations(now, 2)), default=0.0)
-    if min(distances) <= NOISE_FACTOR * noise:
+    if old.kernels != new.kernels:  # They may draw other random numbers.
+        rounding = math.inf
+    elif old.processor and old.processor == new.processor:
+        rounding = 0.0
+    # No difference passes as healthy, because an explained one still gives a reservation.
+    grade = Rounding(assumed=0.0, if_measured=0.0, possible=rounding).grade(Difference(min(distances)), noise)
+    if grade is Grade.NOISY:
         return Finding(Answer.UNCLEAR, "the result of the next batch is not the same each time")
-    rounds_alike = bool(old.processor) and old.processor == new.processor
-    if old.kernels != new.kernels or (min(distances) <= rounding and not rounds_alike):
+    if grade is Grade.NEAR:
         return Finding(Answer.UNCLEAR, f"{text}, which other kernels may explain")
     return Finding(Answer.DIFFERENT, text)

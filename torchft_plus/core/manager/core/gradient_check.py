@@ -1,4 +1,4 @@
-"""Grades the difference between two processes' gradients for one batch, in a proof, an audit or an update. Pure.
+"""Grades the difference between two processes' gradients for one batch, in a proof, an audit, an update or a resume. Pure.
 
 An autotuner chooses its kernels once in each process, so repeats within a process do not show their effect. The
 difference between two proven groups does. But those may have chosen the same kernels, or only one may be left, so each
@@ -74,7 +74,9 @@ class Difference(NamedTuple):
         return max(self.distance, _NORM_WEIGHT * self.norms)
 
 
-class _Rounding(NamedTuple):
+class Rounding(NamedTuple):
+    """The sizes of a difference that other kernels explain."""
+
     assumed: float
     """A smaller difference is healthy."""
     if_measured: float
@@ -82,26 +84,29 @@ class _Rounding(NamedTuple):
     possible: float
     """A smaller one excludes no group."""
 
-
-def _rounding(standard: pb.TurnResult | pb.Fingerprint) -> _Rounding:
-    if standard.on_accelerator and standard.low_precision:
-        return _Rounding(ROUNDING_IN_16_BITS, HIDES_THE_ANSWER, NOISE_FACTOR * ROUNDING_IN_16_BITS)
-    if standard.on_accelerator:  # Its gradients do not show TF32, or a frozen part in 16 bits.
-        return _Rounding(LEAST_TOLERANCE, HIDES_THE_ANSWER, ROUNDING_IN_16_BITS)
-    if standard.low_precision:
-        return _Rounding(0.0, HIDES_THE_ANSWER, ROUNDING_IN_16_BITS)
-    return _Rounding(0.0, 100 * LEAST_TOLERANCE, 0.0)
+    def grade(self, difference: Difference, noise: float) -> Grade:
+        """Grade the difference of two results. ``noise`` is the size of that between results which are known to be right."""
+        healthy = max(self.assumed, min(NOISE_FACTOR * noise, self.if_measured))
+        if max(difference.size, _FORWARD_WEIGHT * difference.forward) < healthy:
+            return Grade.SAME
+        if difference.size < NOISE_FACTOR * noise:
+            return Grade.NOISY
+        return Grade.NEAR if difference.size < self.possible else Grade.FAR
 
 
 def grade(difference: Difference, noise: float, standard: pb.TurnResult | pb.Fingerprint) -> Grade:
     """Grade a result that is not equal to ``standard``. ``noise`` is the size of the difference between proven groups."""
-    rounding = _rounding(standard)
-    healthy = max(rounding.assumed, min(NOISE_FACTOR * noise, rounding.if_measured))
-    if max(difference.size, _FORWARD_WEIGHT * difference.forward) < healthy:
-        return Grade.SAME
-    if difference.size < NOISE_FACTOR * noise:
-        return Grade.NOISY
-    return Grade.NEAR if difference.size < rounding.possible else Grade.FAR
+    return _rounding(standard).grade(difference, noise)
+
+
+def _rounding(standard: pb.TurnResult | pb.Fingerprint) -> Rounding:
+    if standard.on_accelerator and standard.low_precision:
+        return Rounding(ROUNDING_IN_16_BITS, HIDES_THE_ANSWER, NOISE_FACTOR * ROUNDING_IN_16_BITS)
+    if standard.on_accelerator:  # Its gradients do not show TF32, or a frozen part in 16 bits.
+        return Rounding(LEAST_TOLERANCE, HIDES_THE_ANSWER, ROUNDING_IN_16_BITS)
+    if standard.low_precision:
+        return Rounding(0.0, HIDES_THE_ANSWER, ROUNDING_IN_16_BITS)
+    return Rounding(0.0, 100 * LEAST_TOLERANCE, 0.0)
 
 
 def distance(one: Sequence[float], other: Sequence[float]) -> float:
