@@ -97,7 +97,7 @@ def test_an_update_is_compared_with_the_stored_settings(monkeypatch, number):
 
 def test_a_script_is_compared_with_the_stored_fingerprint(monkeypatch):
     def fingerprint():
-        return {loaded_program._label("__main__", script): loaded_program._digest(script.read_bytes())}
+        return {loaded_program._label("__main__", script): loaded_program.digest(script.read_bytes())}
 
     script, settings = Path("train.py").resolve(), SimpleNamespace(on_program_change="refuse", version=1)
     monkeypatch.setenv(ENVIRONMENT_VARIABLE, str(FOLDER / "events"))

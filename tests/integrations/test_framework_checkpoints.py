@@ -368,7 +368,10 @@ def test_lightning_finds_its_last_checkpoint_in_the_loggers_folder(fit, new_mana
     assert [path.parts[-3] for path in tmp_path.rglob("last*.ckpt")] == [version or "version_0"]
 
 
-def test_fabric_names_the_version_in_which_the_same_command_has_saved(fit, new_manager, tmp_path, caplog):
+def test_fabric_names_the_version_in_which_the_same_command_has_saved(
+    fit, new_manager, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr("sys.argv", ["train.py", "--seed=1"])
     for number in range(2):
         assert "version=0" not in caplog.text
         logger = lightning.fabric.loggers.CSVLogger(tmp_path)
@@ -378,6 +381,9 @@ def test_fabric_names_the_version_in_which_the_same_command_has_saved(fit, new_m
         fabric.launch()
         assert logger.version == number
         torch.save({}, f"{logger.log_dir}/last.ckpt")
+        (note,) = tmp_path.rglob(f"version_{number}.json")
+        # Release 0.5.0 has this digest for the command.
+        note.write_text(json.dumps(json.loads(note.read_text()) | {"command": "1d6b22ac0e4f"}))
     assert "give the logger version=0" in caplog.text
 
 

@@ -11,7 +11,7 @@ from checkpoint_jobs import Job, lone_job, plain_weights, run_all, steps_in, wei
 
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager, ProcessGroupGloo
-from torchft_plus.scripting.checkpoints.unrequested_saves import without_resume_options
+from torchft_plus.core.process.command import Command
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 
@@ -63,9 +63,14 @@ def test_the_best_model_stays_the_newest_checkpoint_for_other_commands(tmp_path,
         job.train(2, tmp_path, keep=1)
         left = leave(job)
     expected = {"serve.py --seed 1": 2, "train.py --seed 1 --eval": 2, "train.py --resume --seed 1": left}
-    for text, step in expected.items():
+    for text, step in (expected | {"train.py --seed=1": left}).items():
         command(text)
         assert loaded_step(tmp_path) == step, text
+    (save,) = tmp_path.glob(".torchft_plus/left-*")
+    save.rename(
+        f"{str(save).rpartition('-')[0]}-1d6b22ac0e4f"
+    )  # Release 0.5.0 has this name for the last command.
+    assert loaded_step(tmp_path) == left
 
 
 def test_another_script_loads_the_save_if_the_folder_has_no_checkpoint(tmp_path, command):
@@ -130,8 +135,8 @@ def test_removing_the_checkpoints_starts_the_job_over(tmp_path):
 
 @pytest.mark.parametrize("added", ["--resume", "--resume out/a", "--resume_from=out/a", "train.resume=true"])
 def test_asking_to_resume_does_not_make_another_command(added):
-    words = ["--data", "texts/resumes", "--seed", "1"]
-    assert without_resume_options([*words[:2], *added.split(), *words[2:]]) == words
+    words = ["resume.py", "--data", "texts/resumes", "--seed", "1"]
+    assert Command([*words[:3], *added.split(), *words[3:]]).without_resume_options().texts == words
 
 
 def test_a_save_calls_the_overrides_of_a_subclass(tmp_path):

@@ -8,17 +8,15 @@ key leaves the script out.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import sys
-from collections.abc import Sequence
 from enum import Enum, auto
 
 from lighthouse.common.ownership import OWN_FOLDER
+from torchft_plus.core.process.command import Command, digest
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
-_ASKS_TO_RESUME = re.compile(r"[^=]*(resume|continue)|--(launch|fault_tolerance)\.", re.IGNORECASE)
 _FOR_SCRIPT = re.compile(r"left-[0-9a-f]+")
 
 
@@ -39,7 +37,7 @@ def name_for(folder: RankFolder, heir: Heir) -> str:
 
 def heir_of(place: RankFolder) -> Heir:
     """Return for whom ``name_for`` has named a place."""
-    return Heir.COMMAND if place.root.endswith(command_digest()) else Heir.SCRIPT
+    return Heir.COMMAND if place.root.endswith((command_digest(), earlier_command_digest())) else Heir.SCRIPT
 
 
 def is_in(folder: RankFolder, place: RankFolder) -> bool:
@@ -52,7 +50,7 @@ def find(folder: RankFolder) -> tuple[list[str], list[str]]:
     if not (names := folder.storage.names(f"{folder.root}/{OWN_FOLDER}")):
         return [], []
     of_script = _name_for_script(folder)
-    own = {of_script, f"{of_script}-{command_digest()}"}
+    own = {of_script, f"{of_script}-{command_digest()}", f"{of_script}-{earlier_command_digest()}"}
     return (
         [f"{OWN_FOLDER}/{name}" for name in names if name in own],
         [f"{OWN_FOLDER}/{name}" for name in names if name.startswith(of_script) and name not in own],
@@ -71,29 +69,17 @@ def newer_of_other_script(folder: RankFolder, step: int) -> tuple[int, str] | No
     return max((save for save in saves if save[0] > step), default=None)
 
 
-def without_resume_options(words: Sequence[str]) -> list[str]:
-    """Return arguments without those that a user adds to continue a job, such as ``--resume FOLDER``."""
-    kept: list[str] = []
-    takes_value = False
-    for word in words:
-        is_value = takes_value and not word.startswith("-")
-        asks = _ASKS_TO_RESUME.match(word) is not None and "/" not in word.partition("=")[0]
-        takes_value = asks and word.startswith("-") and "=" not in word
-        if not (asks or is_value):
-            kept.append(word)
-    return kept
-
-
 def _name_for_script(folder: RankFolder) -> str:
     newest = max((head.order for head in folder.committed(folder.listing())), default=None)
     script = "" if newest is None else os.path.basename(sys.argv[0])
-    return f"left-{_digest([script, newest])}"
+    return f"left-{digest(repr([script, newest]))}"
 
 
 def command_digest() -> str:
     """Return a digest of the script's name and its arguments, without those that ask to resume."""
-    return _digest([os.path.basename(sys.argv[0]), *without_resume_options(sys.argv[1:])])
+    return digest(repr(Command(sys.argv).without_resume_options().with_separate_values().texts))
 
 
-def _digest(value: object) -> str:
-    return hashlib.sha256(os.fsencode(repr(value))).hexdigest()[:12]
+def earlier_command_digest() -> str:
+    """Return the ``command_digest`` of release 0.5.0, in which ``--name=value`` and ``--name value`` differed."""
+    return digest(repr(Command(sys.argv).without_resume_options().texts))

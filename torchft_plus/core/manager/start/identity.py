@@ -9,7 +9,7 @@ import hashlib
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 from torch.optim import Optimizer
 
@@ -18,8 +18,9 @@ from lighthouse.common.messages import Identity
 from lighthouse.core import kinship
 from torchft_plus.core.config.options import Options
 from torchft_plus.core.manager.settings import Settings
+from torchft_plus.core.process.command import Command
 from torchft_plus.core.process.launch_id import launch_id
-from torchft_plus.core.process.loaded_program import settings_in_files
+from torchft_plus.core.process.named_files import settings_in_files
 
 
 def _ending_in(words: str) -> re.Pattern[str]:
@@ -65,8 +66,9 @@ def is_among(late: Sequence[str], replica_id: str) -> bool:
 
 def _given() -> list[tuple[str, str]]:
     """Return the names and values of the command's flags, of its files' keys, and of variables for seeds and rates."""
-    keys = [(name.partition(" in ")[0], value) for name, value in settings_in_files()]
-    return [*_flags(sys.argv[1:]), *keys, *_variables()]
+    command = Command(sys.argv)
+    keys = [(name.partition(" in ")[0], value) for name, value in settings_in_files(command)]
+    return [*command.flags(), *keys, *_variables()]
 
 
 def _variables() -> list[tuple[str, str]]:
@@ -77,7 +79,7 @@ def _variables() -> list[tuple[str, str]]:
 
 def _command() -> str:
     """Return ``Identity.command``. A rate counts, since it tells the tasks of a sweep apart. A restart may draw a new seed."""
-    given = [*_flags(sys.argv[1:]), *_variables()]
+    given = [*Command(sys.argv).flags(), *_variables()]
     return _with_folders([(name, value) for name, value in given if not _is_named(name, _SEED, _PLACE)])
 
 
@@ -96,23 +98,6 @@ def _traits_of_command(given: Sequence[tuple[str, str]]) -> dict[str, str]:
         kinship.SEED: _digest([value for name, value in given if _SEED.search(name)]),
         kinship.COMMAND: _with_folders(command),
     }
-
-
-def _flags(words: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield each word with the flag that it belongs to. ``--name value`` and ``--name=value`` give the same."""
-    flag = ""
-    for word in words:
-        name, equals, value = word.partition("=")
-        if equals:
-            yield name, ""
-            yield name, value
-            flag = ""
-        elif word.startswith("--"):
-            yield word, ""
-            flag = word
-        else:
-            yield flag, word
-            flag = ""
 
 
 def _working_folder() -> str:

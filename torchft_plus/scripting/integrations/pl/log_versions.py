@@ -22,7 +22,7 @@ from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.manager.job.peers.prelude import PRELUDE
 from torchft_plus.core.manager.job.saves.storage import RemoteStorage
 from torchft_plus.core.process.launch_id import launch_id
-from torchft_plus.scripting.checkpoints.unrequested_saves import command_digest
+from torchft_plus.scripting.checkpoints.unrequested_saves import command_digest, earlier_command_digest
 from torchft_plus.scripting.integrations.common.job import Job
 
 FORMAT = 1
@@ -163,6 +163,8 @@ class _Versions:
                 owner = _Owner(note["logger"], note["launch"], note["autosave"], note["command"])
             except (FileNotFoundError, ValueError, LookupError, TypeError, RecursionError):
                 continue  # It is not this job's.
+            if owner.command == earlier_command_digest():
+                owner = replace(owner, command=self._own.command)
             if owner.logger == self._own.logger:
                 yield number, owner
 
