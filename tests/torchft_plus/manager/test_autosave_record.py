@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from lighthouse.common.formats import FormatError
+from torchft_plus.core.process.command import Command
 from torchft_plus.scripting.autosave import record as records
 from torchft_plus.scripting.autosave.evidence import (
     Answer,
@@ -26,7 +27,7 @@ COMMAND = ["/a/train.py", "--hub_token", "secret", "--clip=3"]
 
 
 def identity(argv=COMMAND, **program):
-    return replace(identity_of(argv, "/a", {"SEED": "secret"}, {}), program=program)
+    return replace(identity_of(Command(argv), "/a", {"SEED": "secret"}, {}), program=program)
 
 
 @pytest.mark.parametrize(

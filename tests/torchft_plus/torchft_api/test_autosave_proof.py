@@ -91,6 +91,7 @@ class Job:
     @contextlib.contextmanager
     def launched(self):
         for name, text in self.files.items():
+            Path(name).parent.mkdir(exist_ok=True)
             Path(name).write_text(text)
         with (
             mock.patch("sys.argv", ["train.py", *self.arguments.split()]),
@@ -171,11 +172,23 @@ def options(first, second, **both):
     return Job(arguments=first, **both), Job(arguments=second, **both)
 
 
-def in_file(name, first, second, seeds=(0, 0)):
+def in_file(name, first, second, seeds=(0, 0), **both):
     return [
-        Job(seed, arguments=f"--config {name}", files={name: text})
+        Job(seed, arguments=f"--config {name}", files={name: text}, **both)
         for seed, text in zip(seeds, (first, second), strict=True)
     ]
+
+
+def in_first_of_two_files(arguments, first, second):
+    return [
+        Job(arguments=arguments, files={"m/a.yaml": text, "d/a.yaml": "clip: 1"}) for text in (first, second)
+    ]
+
+
+def requeued(first, second):
+    return replace(first, variables=first.variables | IN_JOB), replace(
+        second, variables=second.variables | REQUEUED
+    )
 
 
 def seeds(first, second, seed=1):
@@ -247,16 +260,42 @@ CHANGES = {
         CONTINUES,
         "may have drawn",
     ),
-    "requeue draws a variable": (
+    "variable counts requeues": (
         *seeds(IN_JOB | {"SEED": "0"}, REQUEUED | {"SEED": "1"}),
         CONTINUES,
         "may have drawn",
     ),
-    "requeue draws a flag": (
+    "flag counts requeues": (
         Job(arguments="--seed 0", variables=IN_JOB),
         Job(1, arguments="--seed 1", variables=REQUEUED),
         CONTINUES,
         "change in --seed",
+    ),
+    "key counts requeues": (
+        *requeued(*in_file("a.yaml", "seed: 0", "seed: 1", (0, 1))),
+        CONTINUES,
+        "change in seed in a.yaml",
+    ),
+    "script counts requeues, on the next GPU": (
+        *requeued(*seeds({"SLURM_JOB_GPUS": "2"}, {"SLURM_JOB_GPUS": "3"})),
+        CONTINUES,
+        "may have drawn",
+    ),
+    "drawn seed in a requeue": (*requeued(*seeds({}, {}, 7311)), CONTINUES, "may have drawn"),
+    "requeue restarts a sweep by flag": (
+        *requeued(Job(2, arguments="--seed 2"), Job(1, arguments="--seed 1")),
+        REFUSED,
+        "differs in --seed",
+    ),
+    "requeue restarts a sweep by key": (
+        *requeued(*in_file("a.yaml", "seed: 2", "seed: 1", (2, 1))),
+        REFUSED,
+        "differs in seed in a.yaml",
+    ),
+    "requeue restarts a sweep by variable": (
+        *requeued(Job(2, variables={"SEED": "2"}), Job(1, variables={"SEED": "1"})),
+        REFUSED,
+        "change in SEED",
     ),
     "seed by flag": (Job(arguments="--seed 0"), Job(1, arguments="--seed 1"), REFUSED, "--seed"),
     "seed by YAML": (*in_file("a.yaml", "seed: 0", "seed: 1", (0, 1)), REFUSED, "seed in a.yaml"),
@@ -296,6 +335,45 @@ CHANGES = {
         *in_file("a.yaml", "run: {decay: cos}", "run: {decay: exp}"),
         REFUSED,
         "run.decay in a.yaml",
+    ),
+    "one of two files with one name": (
+        *in_first_of_two_files("--model m/a.yaml --data d/a.yaml", "clip: 1", "clip: 2"),
+        REFUSED,
+        "clip in a.yaml of --model",
+    ),
+    "one of two files of one option": (
+        *in_first_of_two_files("--config m/a.yaml --config=d/a.yaml", "clip: 1", "clip: 2"),
+        REFUSED,
+        "clip in a.yaml of --config",
+    ),
+    "one of two files, with its own tag": (
+        *in_first_of_two_files("--data d/a.yaml --model m/a.yaml", "clip: !ref 1", "clip: !ref 2"),
+        REFUSED,
+        "the text in a.yaml of --model",
+    ),
+    "output in a file": (
+        *in_file(
+            "a.yaml",
+            "{output: out/a, log_file: a.log, log_level: info, run_name: a}",
+            "{output: out/b, log_file: b.log, log_level: debug, run_name: b}",
+        ),
+        SAME,
+        "",
+    ),
+    "other logger in a file": (
+        *in_file("a.yaml", "report_to: none", "report_to: wandb"),
+        CONTINUES,
+        "change in report_to in a.yaml",
+    ),
+    "keys that look like output, flat loop": (
+        *in_file(
+            "a.yaml",
+            "{log_transform: false, output_activation: relu, output_sigmoid: false}",
+            "{log_transform: true, output_activation: tanh, output_sigmoid: true}",
+            flat=True,
+        ),
+        REFUSED,
+        "differs in log_transform in a.yaml of --config, output_activation in a.yaml of --config, output_sigmoid",
     ),
     "new flag, flat loop": (*options("", "--mixup", flat=True), REFUSED, "differs in --mixup"),
     "lower rate": (Job(), Job(rate=0.005), REFUSED, "lr of the optimizer"),

@@ -5,25 +5,22 @@ Only the settings are certain to matter. The rest is a guess, which decides wher
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import yaml
 
 from lighthouse.history.programs import changed_parts, some
+from torchft_plus.core.process.command import Command, digest
+from torchft_plus.core.process.named_files import LAUNCHER_TABLES, SETTINGS, flat_keys
 from torchft_plus.scripting.autosave.evidence import Answer, Finding
 
-SCRIPT = "the script's name"
 TO_CONTINUE = 'set fault_tolerance.on_program_change to "warn" (TORCHFT_PLUS_ON_PROGRAM_CHANGE=warn)'
-_SETTINGS = (".toml", ".yaml", ".yml")
-_OWN_TABLES = ("launch", "chaos", "workers", "fault_tolerance")
-_PER_LAUNCH = ("--launch.", "--fault_tolerance.", "--local_rank", "--local-rank")
-_OPTION = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w.]*)=(.+)", re.DOTALL)
+_OWN_TABLES = (*LAUNCHER_TABLES, "fault_tolerance")
 _BOOKKEEPING = re.compile(
     r"(?<![a-z])(o|out|output|outdir|log|logs|logdir|logging|save|eval|print|report|verbose|wandb|run|job|slurm|workers|port)(?![a-z])"
 )
@@ -31,6 +28,7 @@ _COUNT = re.compile(
     r"(steps?|epochs?|every|interval|freq|frequency|limit|level|verbose|workers|port|id|name|dir)$"
 )
 """Tells ``--log_every 5`` from ``--log_lr 5``."""
+_PATH_WORDS = ("path", "file", "folder", "outdir", "logdir")
 _SAVE_INTERVAL = re.compile(r"(checkpoint|ckpt|snapshot).*(every|interval|freq|period|steps|limit)")
 _LIMIT = re.compile(
     r"(^-*((run|train|trainer|training)\.)?|\.(?=max|num|total))((max|num|n|total|train|training)[_-])*"
@@ -42,11 +40,13 @@ _OF_TASK = re.compile(r"SEED|ARRAY_?(TASK_ID|INDEX|ID)|(^|SGE_)TASK_ID|(COMPLETI
 """The variables that tell the tasks of a sweep apart."""
 _NOT_OF_TASK = re.compile(r"RESTART|RETRY|ATTEMPT|JOB_?ID|^(TORCHFT_|PL_|PYTHONHASHSEED)")
 """These change with each launch, or a script sets them to the seed that it has drawn."""
+_TORCH_SEED = "torch's seed"
 _STAMP = re.compile(
     r"(?<!\d)(20\d\d[-_/.]?(0[1-9]|1[0-2])[-_/.]?(0[1-9]|[12]\d|3[01])([-_/.:T ]?\d+)*|(1[7-9]|2\d)(?!\d*0000)\d{8}(?!\d))"
 )
 """A date with its time, or a Unix time."""
 _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
+_INTEGER = re.compile(r"[0-9]{1,20}")
 _IS_NUMBER = "number "
 
 
@@ -62,7 +62,7 @@ class Identity:
     options: dict[str, str] | None = None
     """A digest for each option. Release 0.4.0 has recorded only ``command``, and 0.5.0 none of the following."""
     files: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
-    """By the name of a TOML or YAML file, a digest for each key."""
+    """For each TOML or YAML file, such as "config.yaml of --model", a digest for each key."""
     paths: list[str] = field(default_factory=list[str])
     """The options and keys whose values are paths."""
     seed_sources: dict[str, str] = field(default_factory=dict[str, str])
@@ -71,6 +71,8 @@ class Identity:
     """By variable, a digest of its distance from the seed. That stays the same if the script derives its seed from it."""
     slurm_job: list[str] = field(default_factory=list[str], compare=False)
     """The job's ID, and how often it has been requeued."""
+    restart_offsets: dict[str, str] = field(default_factory=dict[str, str], compare=False)
+    """For each seed, a digest of its distance from the number of requeues. That stays the same if it counts them."""
 
 
 class Changes(NamedTuple):
@@ -79,13 +81,13 @@ class Changes(NamedTuple):
     numbers: Sequence[str] = ()
     """Numeric options and settings in files. One batch does not show a limit for clipping, for example."""
     values: Sequence[str] = ()
-    """Options with another text."""
+    """Options with another text, and such settings in files if they may concern only the output."""
     paths: Sequence[str] = ()
     """Options and settings with another path."""
     flags: Sequence[str] = ()
     """Other options that were added or removed."""
     limits: Sequence[str] = ()
-    """The job's length or time limit, and the seed of a requeued job. These never show another job."""
+    """The job's length or time limit, and a seed that counts the requeues. These never show another job."""
     code: Sequence[str] = ()
     """Source files and packages."""
     seed_sources: Sequence[str] = ()
@@ -111,32 +113,34 @@ class Changes(NamedTuple):
 
 
 def identity_of(
-    argv: Sequence[str],
+    command: Command,
     cwd: str,
     environment: Mapping[str, str],
     contents: Mapping[str, bytes],
     seed: int = 0,
 ) -> Identity:
-    """Return the identity, without program and settings, of a rank that was started with ``argv`` in the folder ``cwd``.
+    """Return the identity, without program and settings, of a rank that was started with ``command`` in the folder ``cwd``.
 
     ``contents`` are those of ``named_files``, and ``seed`` is torch's.
     """
-    words = list(_kept([*map(os.path.basename, argv[:1]), *argv[1:]]))
+    of_job = command.without_launch_options()
     options = {
         name: text
-        for name, text in _options(words).items()
+        for name, text in of_job.options().items()
         if not _is_bookkeeping(name, is_number=bool(_NUMBER.fullmatch(text)))
     }
-    files = {os.path.basename(path): keys for path, data in contents.items() if (keys := _keys(path, data))}
+    files = _settings_files(command, contents)
     in_files = {f"{key} in {name}": text for name, keys in files.items() for key, text in keys.items()}
     variables = {name: text for name, text in environment.items() if not _NOT_OF_TASK.search(name)}
-    seed_sources = {name: _digest(text) for name, text in variables.items() if _OF_TASK.search(name)}
+    seed_sources = {name: digest(text) for name, text in variables.items() if _OF_TASK.search(name)}
     for name, path in options.items():
-        if path in contents and not path.endswith(_SETTINGS):
-            seed_sources[f"the file of {name}"] = _digest(contents[path])
+        if path in contents and not path.endswith(SETTINGS):
+            seed_sources[f"the file of {name}"] = digest(contents[path])
     slurm_id = environment.get("SLURM_JOB_ID")
+    restarts = environment.get("SLURM_RESTART_COUNT", "0")
+    given = options | in_files | variables | {_TORCH_SEED: str(seed)}
     return Identity(
-        command=list(map(_digest, words)),
+        command=list(map(digest, of_job.texts)),
         program={},
         settings={},
         options=_values(options, cwd),
@@ -144,11 +148,16 @@ def identity_of(
         paths=[name for name, text in (options | in_files).items() if "/" in text],
         seed_sources=seed_sources,
         seed_offsets={
-            name: _digest(str(seed - int(text)))
+            name: digest(str(seed - int(text)))
             for name, text in variables.items()
             if re.fullmatch("[0-9]{1,4}", text)
         },
-        slurm_job=[slurm_id, environment.get("SLURM_RESTART_COUNT", "0")] if slurm_id else [],
+        slurm_job=[slurm_id, restarts] if slurm_id else [],
+        restart_offsets={
+            name: digest(str(int(text) - int(restarts)))
+            for name, text in given.items()
+            if "seed" in name.lower() and _INTEGER.fullmatch(text) and _INTEGER.fullmatch(restarts)
+        },
     )
 
 
@@ -165,6 +174,7 @@ def parse_identity(document: Mapping[str, Any]) -> Identity:
         seed_sources=_texts(document.get("seed_sources", {})),
         seed_offsets=_texts(document.get("seed_offsets", {})),
         slurm_job=list(document.get("slurm_job", ())),
+        restart_offsets=_texts(document.get("restart_offsets", {})),
     )
 
 
@@ -172,52 +182,28 @@ def _texts(table: Mapping[str, object]) -> dict[str, str]:
     return {name: str(value) for name, value in table.items()}
 
 
-def _kept(words: Sequence[str]) -> Iterator[str]:
-    takes_value = False
-    for word in words:
-        is_value, takes_value = takes_value and not word.startswith("--"), False
-        if word.startswith(_PER_LAUNCH):
-            takes_value = "=" not in word
-        elif not is_value:
-            yield word
-
-
-def _options(words: Sequence[str]) -> dict[str, str]:
-    values: dict[str, str] = {}
-    waiting = ""
-    positionals = 0
-    for word in words:
-        if match := _OPTION.fullmatch(word):
-            name = match[1] or match[3]
-            values[name] = values.get(name, "") + (match[2] or match[4] or "")
-            waiting = "" if "=" in word else name
-        elif waiting:
-            values[waiting] += word
-            waiting = ""
-        else:
-            values[f"argument {positionals}" if positionals else SCRIPT] = word
-            positionals += 1
-    return values
+def _settings_files(command: Command, contents: Mapping[str, bytes]) -> dict[str, dict[str, str]]:
+    """Return the settings in each TOML or YAML file. See ``Identity.files``."""
+    files: dict[str, dict[str, str]] = {}
+    for word in command.arguments:
+        if word.path.endswith(SETTINGS) and word.path in contents:
+            name = f"{os.path.basename(word.path)} of {word.option}"
+            while name in files:  # As in "--config model/a.yaml --config data/a.yaml".
+                name += " again"
+            files[name] = _keys(word.path, contents[word.path])
+    return files
 
 
 def _keys(path: str, data: bytes) -> dict[str, str]:
-    """Return the settings in a TOML or YAML file, or nothing if it is neither."""
-    if not path.endswith(_SETTINGS):
-        return {}
     try:
         text = data.decode("utf-8-sig")
         tables = tomllib.loads(text) if path.endswith(".toml") else yaml.safe_load(text)
-        return dict(_flat({key: value for key, value in tables.items() if key not in _OWN_TABLES}))
+        of_training = {key: value for key, value in tables.items() if key not in _OWN_TABLES}
+        return {key: str(value) for key, value in flat_keys(of_training)}
     except (ValueError, AttributeError, RecursionError, yaml.YAMLError):
-        return {}
-
-
-def _flat(table: Mapping[object, object], prefix: str = "") -> Iterator[tuple[str, str]]:
-    for key, value in table.items():
-        if isinstance(value, dict) and value:
-            yield from _flat(cast("dict[object, object]", value), f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", str(cast("object", value))
+        return {
+            "the text": digest(data)
+        }  # The script may have a parser that knows more, such as its own tags.
 
 
 def _values(texts: Mapping[str, str], cwd: str) -> dict[str, str]:
@@ -226,15 +212,11 @@ def _values(texts: Mapping[str, str], cwd: str) -> dict[str, str]:
 
 
 def _value(text: str, cwd: str) -> str:
-    if text.endswith(_SETTINGS):
-        return _IS_NUMBER + _digest(_STAMP.sub("", os.path.basename(text)))
+    if text.endswith(SETTINGS):
+        return _IS_NUMBER + digest(_STAMP.sub("", os.path.basename(text)))
     if _NUMBER.fullmatch(text) and not _STAMP.fullmatch(text):
-        return _IS_NUMBER + _digest(repr(float(text)))
-    return _digest(_STAMP.sub("", text.removeprefix(cwd)))
-
-
-def _digest(word: str | bytes) -> str:
-    return hashlib.sha256(os.fsencode(word)).hexdigest()[:12]
+        return _IS_NUMBER + digest(repr(float(text)))
+    return digest(_STAMP.sub("", text.removeprefix(cwd)))
 
 
 def _is_bookkeeping(name: str, is_number: bool) -> bool:
@@ -251,6 +233,16 @@ def _without_table(key: str) -> str:
     return key if _COUNT.fullmatch(last) else last
 
 
+def _is_count_or_place(key: str) -> bool:
+    """Tell ``log_level`` and ``output_file`` from ``log_transform`` and ``output_sigmoid``."""
+    last_word = re.split("[^a-z]", key.lower())[-1]
+    return last_word in _PATH_WORDS or bool(_COUNT.fullmatch(last_word))
+
+
+def _unchanged(old: Mapping[str, str], new: Mapping[str, str]) -> set[str]:
+    return {name for name, value in new.items() if old.get(name) == value}
+
+
 def _differing(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
     """Return the entries that were changed, added or removed."""
     return {name: value for name, value in sorted({**old, **new}.items()) if old.get(name) != new.get(name)}
@@ -260,44 +252,50 @@ def changes_between(old: Identity, new: Identity) -> Changes:
     """Compare all but the ``settings``."""
     parts = changed_parts(old.program, new.program)
     code = [name for name in parts if name.endswith(".py") or name.startswith("package ")]
-    parsed = tuple(sorted(old.files.keys() & new.files.keys()))
+    files = sorted(old.files.keys() & new.files.keys())
+    # The fingerprint takes any edit of a file for a change, so it counts only where the keys are not known.
+    parsed = tuple(file.rpartition(" of ")[0] for file in files)
     numbers = [name for name in parts if name not in code and not name.endswith(parsed)]
     if old.options is None or new.options is None:
         return Changes(numbers, flags=[] if old.command == new.command else ["the command"], code=code)
     # An equal ID alone proves nothing, as the tasks of a sweep may run in turn in one allocation.
     is_requeued = old.slurm_job[:1] == new.slurm_job[:1] and old.slurm_job != new.slurm_job
+    # A requeue starts such a sweep again at its first task, so it excuses only the seeds that count the requeues.
+    excused = _unchanged(old.restart_offsets, new.restart_offsets) if is_requeued else set[str]()
     values: list[str] = []
     paths: list[str] = []
     flags: list[str] = []
     limits: list[str] = []
-
-    def is_limit(name: str) -> bool:
-        return bool(_LIMIT.search(name.lower())) or (is_requeued and "seed" in name.lower())
-
-    for name, digest in _differing(old.options, new.options).items():
-        if _is_bookkeeping(name, digest.startswith(_IS_NUMBER)):  # Release 0.5.0 has recorded some.
+    for name, value in _differing(old.options, new.options).items():
+        if _is_bookkeeping(name, value.startswith(_IS_NUMBER)):  # Release 0.5.0 has recorded some.
             continue
-        if is_limit(name):
+        if _LIMIT.search(name.lower()) or name in excused:
             limits.append(name)
-        elif digest.startswith(_IS_NUMBER):
+        elif value.startswith(_IS_NUMBER):
             numbers.append(name)
         elif name not in old.options or name not in new.options:
             flags.append(name)
         else:
             (paths if name in old.paths + new.paths else values).append(name)
-    for file in parsed:
-        for key, digest in _differing(old.files[file], new.files[file]).items():
+    for file in files:
+        for key, value in _differing(old.files[file], new.files[file]).items():
             name = f"{key} in {file}"
-            is_number = digest.startswith(_IS_NUMBER)
-            if is_limit(key):
+            is_number = value.startswith(_IS_NUMBER)
+            is_path = name in old.paths + new.paths and not is_number
+            if _LIMIT.search(key.lower()) or name in excused:
                 limits.append(name)
             elif not _is_bookkeeping(_without_table(key), is_number):
-                (paths if name in old.paths + new.paths and not is_number else numbers).append(name)
+                (paths if is_path else numbers).append(name)
+            elif not (is_number or is_path or _is_count_or_place(key)):
+                values.append(name)
     seed_sources = {
-        *values,
-        *paths,
-        *(name for name in code if name.endswith(".py")),
         *_differing(old.seed_sources, new.seed_sources),
-        *(name for name, offset in new.seed_offsets.items() if old.seed_offsets.get(name) == offset),
+        *_unchanged(old.seed_offsets, new.seed_offsets),
     }
-    return Changes(numbers, values, paths, flags, limits, code, [] if is_requeued else sorted(seed_sources))
+    if (
+        not is_requeued
+    ):  # A requeue runs the same batch script, so there these changes do not show another task.
+        seed_sources |= {*values, *paths, *(name for name in code if name.endswith(".py"))}
+    elif _TORCH_SEED in excused:  # Any other variable, such as the number of a GPU, may have moved as much.
+        seed_sources.clear()
+    return Changes(numbers, values, paths, flags, limits, code, sorted(seed_sources - excused))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import threading
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
@@ -20,15 +19,11 @@ from torchft_plus.core.config.autosave_location import expand_autosave
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.urls import local_path, without_password
 from torchft_plus.core.launch.updates.program import entry_point
+from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.process.autosave_layout import OWNER, RECORD, SUBFOLDER, SUSPECT, parse
-from torchft_plus.scripting.autosave.identity import (
-    SCRIPT,
-    TO_CONTINUE,
-    changes_between,
-    identity_of,
-    parse_identity,
-)
-from torchft_plus.scripting.autosave.named_files import named_files
+from torchft_plus.core.process.command import SCRIPT, Command
+from torchft_plus.core.process.named_files import named_files
+from torchft_plus.scripting.autosave.identity import TO_CONTINUE, changes_between, identity_of, parse_identity
 
 _STEP = re.compile(r"step-([0-9]+)-[0-9]+")
 
@@ -44,20 +39,12 @@ def preview(run: RunFile) -> list[str]:
     """
     location = expand_autosave(run.fault_tolerance.autosave, Expander({}), "fault_tolerance.autosave")
     name = without_password(location)
-    found: list[tuple[str, list[str]]] = []
-
-    def read() -> None:
-        try:
-            found.append(_Folder(location).objections(run))
-        except Exception as error:  # noqa: BLE001 - the libraries behind fsspec have their own exceptions
-            found.append(
-                ("", [f"the run cannot start unless its hosts can read the autosave in {name}: {error}"])
-            )
-
-    thread = threading.Thread(target=read, name="autosave reader", daemon=True)
-    thread.start()
-    thread.join(run.fault_tolerance.timeout_ms / 1000)
-    refusal, warnings = found[0] if found else ("", [f"the autosave folder {name} does not answer"])
+    reading = start_reading(lambda: _Folder(location).objections(run))
+    if not ends_within(reading, run.fault_tolerance.timeout_ms / 1000):
+        return [f"the autosave folder {name} does not answer"]
+    if (error := reading.exception()) is not None:
+        return [f"the run cannot start unless its hosts can read the autosave in {name}: {error}"]
+    refusal, warnings = reading.result()
     if refusal and not run.fault_tolerance.lighthouse:
         raise ConfigError(f"{refusal}.")
     # Groups that already train on that Lighthouse would give this run their state.
@@ -85,10 +72,7 @@ def clean_up(run: RunFile, announced: Iterable[Event], has_succeeded: bool) -> l
             except Exception as error:  # noqa: BLE001 - the libraries behind fsspec have their own exceptions
                 lines.append(f"The autosaves in {name}/{SUBFOLDER} could not be removed: {error}.")
 
-    thread = threading.Thread(target=clean_all, name="autosave remover", daemon=True)
-    thread.start()
-    thread.join(run.fault_tolerance.timeout_ms / 1000)
-    if thread.is_alive():
+    if not ends_within(start_reading(clean_all), run.fault_tolerance.timeout_ms / 1000):
         return [
             *lines,
             f"The storage is slow, so remove what is left of {SUBFOLDER} in {', '.join(by_folder)}.",
@@ -129,7 +113,8 @@ class _Folder:
         if kind == "unknown" or not os.path.basename(command[0]).startswith("python"):
             return "", []  # A wrapper may give the script any arguments.
         old = parse_identity(record["identity"])
-        new = identity_of(command[start:], os.getcwd(), environment, named_files(command[start:]))
+        of_script = Command(command[start:])
+        new = identity_of(of_script, os.getcwd(), environment, named_files(of_script))
         then, now = old.options or {}, new.options or {}
         if kind == "module":  # Its ranks have recorded the name of its file.
             now[SCRIPT] = then.get(SCRIPT, "")

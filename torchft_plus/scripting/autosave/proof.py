@@ -23,8 +23,10 @@ from lighthouse.history.programs import changed_parts, some
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import fixed_settings
+from torchft_plus.core.process.command import Command
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.core.process.loaded_program import fingerprint
+from torchft_plus.core.process.named_files import named_files
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.scripting.autosave.evidence import (
@@ -44,7 +46,6 @@ from torchft_plus.scripting.autosave.identity import (
     changes_between,
     identity_of,
 )
-from torchft_plus.scripting.autosave.named_files import named_files
 from torchft_plus.scripting.autosave.new_settings import apply_built
 from torchft_plus.scripting.autosave.record import Record
 
@@ -134,8 +135,9 @@ class ResumeProof:
     def note_identity(self, state: StateRegistry) -> None:
         """Call when all state is registered, after ``note_start``."""
         seed = self._start.seed if self._start else None
+        command = Command(sys.argv)
         self.identity = replace(
-            identity_of(sys.argv, os.getcwd(), os.environ, named_files(sys.argv), seed or 0),
+            identity_of(command, os.getcwd(), os.environ, named_files(command), seed or 0),
             program=fingerprint(),
             settings=fixed_settings.built_values(state),
         )
