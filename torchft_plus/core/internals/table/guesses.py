@@ -203,7 +203,7 @@ GUESSES = (
         " script or command that made it.",
         if_wrong="A save is not found, or a path is not expanded. **Jobs that differ only in an environment variable can"
         " take each other's save**, with a warning.",
-        files="core/config/paths.py scripting/checkpoints/unrequested_saves.py",
+        files="core/config/paths.py core/process/command.py",
         marks="_ASKS_TO_RESUME _PATH_KEY",
     ),
     Entry(
