@@ -62,7 +62,7 @@ def limit_download(bytes_per_s: int, fake: Fake) -> None:
 
 def limit_receiver(bytes_per_s: int, fake: Fake) -> None:
     """Make all senders share the receiver's link, and count their bytes. The fake CUDA charges only each sender's."""
-    exchange = NcclCommunicator.exchange
+    exchange = NcclCommunicator._exchange
 
     def slow_exchange(communicator, sends, receives) -> None:
         began_s = time.monotonic()
@@ -71,7 +71,7 @@ def limit_receiver(bytes_per_s: int, fake: Fake) -> None:
         fake["downloaded_bytes"] += size_bytes
         time.sleep(max(0.0, began_s + size_bytes / bytes_per_s - time.monotonic()))
 
-    NcclCommunicator.exchange = slow_exchange
+    NcclCommunicator._exchange = slow_exchange
 
 
 def main() -> None:

@@ -61,7 +61,7 @@ class Donor:
         self._offers: dict[str, Callable[[int], str]] = {}
         if options["system"] == "torchft_plus":
             self._server = plus_server(self._state)
-            self._link = plus_communicator(0, options["store"])
+            self._link = plus_link(0, options["store"])
             self._raw = socket.create_server(("127.0.0.1", 0))
             self._offers = {
                 "ours": self._offer_ours,
@@ -120,7 +120,7 @@ class Receiver:
         self._http = http_transport(options["system"])
         if options["system"] == "torchft_plus":
             self._registry = plus_registry(self._state)
-            self._link = plus_communicator(1, options["store"])
+            self._link = plus_link(1, options["store"])
             self._source = list(make_state(options["size_bytes"], filled=True).values())
         else:
             self._pg = torchft_transport(1, options["store"], self._state)
@@ -193,12 +193,12 @@ def plus_head(step: int) -> Any:
     return importlib.import_module("lighthouse.common.messages").Head(step, 1)
 
 
-def plus_communicator(rank: int, store: str) -> Any:
-    """Our gloo communicator between the donor and the receiver."""
+def plus_link(rank: int, store: str) -> Any:
+    """The link over our gloo communicator between the donor and the receiver."""
     group = importlib.import_module("torchft_plus").ProcessGroupGloo(timeout=DEADLINE)
     group.configure(store, f"replica_{rank}", rank, 2)
     _GROUPS.append(group)
-    return group.communicator
+    return importlib.import_module("torchft_plus.core.communicators.base").StateLink(group.communicator)
 
 
 def plus_server(state: dict[str, torch.Tensor]) -> Any:

@@ -13,7 +13,7 @@ from rank_processes import Rank, run_ranks, start_ranks
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.communicators.backends import backend
-from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.base import CommunicatorSpec, StateLink
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.rendezvous import StoreRendezvous
 from torchft_plus.core.device.threads import become_helper, note_training_thread
@@ -57,7 +57,7 @@ class Member:
         store, place = self.rank.store(f"quorum {quorum_id}"), members.index(self.rank.rank)
         rendezvous = StoreRendezvous(store, place)
         self.members = members
-        self.link = self.backend.create(
+        self.communicator = self.backend.create(
             CommunicatorSpec(store, place, len(members), quorum_id, 30_000, rendezvous=rendezvous)
         )
 
@@ -65,13 +65,13 @@ class Member:
         if self.rank.rank != JOINER:
             self.server.pin(HEAD, 0)
             self.server.publish(HEAD, update_follows=True)
-            send_state(self.server, HEAD, self.link, [self.members.index(JOINER)])
+            send_state(self.server, HEAD, StateLink(self.communicator), [self.members.index(JOINER)])
             assert self.server.before_update() == 0
             return
         addresses = self.rank.store("addresses")
         donors = {addresses.get(str(rank)).decode(): place for place, rank in enumerate(self.members[:-1])}
         options = {"transfer_stall_ms": 60_000, "cancel": threading.Event(), "on_bytes": on_bytes}
-        report = receive_state(self.registry, HEAD, donors, lambda: self.link, **options)
+        report = receive_state(self.registry, HEAD, donors, lambda: StateLink(self.communicator), **options)
         self.registry.apply_tensors(report.plan)
 
     def assert_has_the_donors_state(self):
@@ -121,13 +121,13 @@ def _lose_a_donor(rank: Rank, name):
 
     def abort_as_the_leader_would():
         rank.store("fault").wait(["killed"])
-        member.link.abort("a donor has died")
+        member.communicator.abort("a donor has died")
 
     threading.Thread(target=abort_as_the_leader_would, daemon=True).start()
     with pytest.raises(CommunicatorError):
         member.transfer(kill_after_a_round)
     assert member.registry.holds_state == (rank.rank != JOINER)
-    member.link.retire()
+    member.communicator.retire()
     member.connect(2, [0, JOINER])
     member.transfer()
     member.assert_has_the_donors_state()

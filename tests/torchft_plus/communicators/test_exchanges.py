@@ -13,9 +13,10 @@ import torch
 from rank_processes import Rank, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore
 
-from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation
+from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation, StateLink
 from torchft_plus.core.communicators.errors import CommunicatorError
-from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.gloo import GlooBackend, GlooCommunicator
+from torchft_plus.core.communicators.nccl.communicator import NcclCommunicator
 
 
 def _start(communicator: Communicator, stage: str, part: int) -> tuple[torch.Tensor, Operation]:
@@ -193,6 +194,12 @@ def test_an_exchange_of_unequal_parts_is_rejected() -> None:
         communicator.retire()
 
 
+def test_the_transfer_of_state_adds_no_public_member_to_a_communicator() -> None:
+    """A script can reach the communicator through its process group."""
+    for kind in (GlooCommunicator, NcclCommunicator):
+        assert not {"device", "exchange"} & set(dir(kind))
+
+
 def _frozen_within_a_message(rank: Rank, first_sends: bool) -> str | None:
     communicator = rank.communicator()
     parcels = [(torch.empty(1 << 30, dtype=torch.uint8), 1 - rank.rank)]
@@ -210,7 +217,7 @@ def _frozen_within_a_message(rank: Rank, first_sends: bool) -> str | None:
     threading.Thread(target=act_within_the_message, daemon=True).start()
     rank.say(os.getpid())
     with pytest.raises(CommunicatorError) as failure:
-        communicator.exchange(*arguments)
+        StateLink(communicator).exchange(*arguments)
     return str(failure.value)
 
 

@@ -21,8 +21,8 @@ from torchft_plus.core.pb import peer_pb2 as pb
 
 
 def make_carrier():
-    communicator = SimpleNamespace(spec=SimpleNamespace(quorum_id=7))
-    builder = SimpleNamespace(current=lambda: communicator, is_building=lambda quorum_id: False)
+    communicator = mock.Mock()
+    builder = SimpleNamespace(current={7: communicator}.get, is_building=lambda quorum_id: False)
     system, reports = System(), []
     system.send_state = mock.Mock()
     return Carrier(None, builder, Mailbox(), reports.append, system), system.send_state, reports

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from state_replicas import STALL_MS, InBackground, apply, head_at, make_replica, serve, until
 from torch.distributed import HashStore
 
-from torchft_plus.core.communicators.base import CommunicatorSpec
+from torchft_plus.core.communicators.base import CommunicatorSpec, StateLink
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.gloo import GlooBackend
 from torchft_plus.core.state.donor.send import send_state
@@ -30,14 +30,15 @@ class Watched:
     """A communicator that counts the bytes that it sends, and calls ``before_send`` with them."""
 
     def __init__(self, communicator):
-        self.communicator, self.device = communicator, communicator.device
+        self.communicator, self._link = communicator, StateLink(communicator)
+        self.device = self._link.device
         self.sent_bytes = 0
         self.before_send = lambda sends: sends
 
     def exchange(self, sends, receives):
         if sends:
             sends = self.before_send(sends)
-        self.communicator.exchange(sends, receives)
+        self._link.exchange(sends, receives)
         self.sent_bytes += sum(tensor.nbytes for tensor, _ in sends)
 
 

@@ -189,9 +189,20 @@ class Backend(Protocol):
 
 
 def carries_state(backend: Backend) -> bool:
-    """Return whether the backend's communicators of several members are a ``state.transport.link.Link``.
+    """Return whether the backend's communicators of several members can have a ``StateLink``.
 
-    A backend says so with a true attribute ``carries_state``. Its ``exchange`` waits for a peer that is still computing,
-    so only an abort or ``deadlines.EXCHANGE`` ends it.
+    A backend says so with a true attribute ``carries_state``.
     """
     return getattr(backend, "carries_state", False)
+
+
+class StateLink:
+    """The ``state.transport.link.Link`` over a communicator whose backend ``carries_state``.
+
+    Such a communicator has ``_device`` and ``_exchange``. They are private because a script can reach the communicator through
+    its process group. ``exchange`` waits for a peer that is still computing, so only an abort or ``deadlines.EXCHANGE`` ends it.
+    """
+
+    def __init__(self, communicator: Any) -> None:
+        self.device: torch.device = communicator._device
+        self.exchange = communicator._exchange

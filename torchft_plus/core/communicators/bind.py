@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-import socket
 
 from torch.distributed import PrefixStore, Store, TCPStore
 
-from lighthouse.common.addresses import BIND_VARIABLE
+from lighthouse.common.addresses import BIND_VARIABLE, route_to
 from lighthouse.common.addresses import numeric as numeric
 
 _ANY_PORT = 9  # a datagram socket sends nothing on connect; the port is never used
@@ -25,15 +24,8 @@ def bind_address(store: Store) -> str:
         store = store.underlying_store
     if not isinstance(store, TCPStore):
         return "127.0.0.1"
-    return local_address_towards(numeric(store.host))
-
-
-def local_address_towards(address: str) -> str:
-    """Return the local address that the routing table picks for ``address``. Sends no packet."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect((address, _ANY_PORT))
-        except OSError:
-            return "::1" if family == socket.AF_INET6 else "127.0.0.1"
-        return str(probe.getsockname()[0])
+    address = numeric(store.host)
+    try:
+        return route_to(address, _ANY_PORT)
+    except OSError:
+        return "::1" if ":" in address else "127.0.0.1"

@@ -55,7 +55,7 @@ _MAX_POLL_S = 0.01
 _NEVER = timedelta(days=365)
 _MAX_LOOK_MS = 5_000
 _EXCHANGE_TAG = 0x57A7E
-"""Keeps ``exchange`` apart from a script's own sends."""
+"""Keeps ``_exchange`` apart from a script's own sends."""
 _DEADLINE_CHECKS = 16
 """How often the watcher looks for progress within one timeout."""
 
@@ -139,15 +139,16 @@ def _retire_all() -> None:
 class GlooCommunicator(Communicator):
     """A communicator over one gloo group, created by ``GlooBackend.create``."""
 
-    device = torch.device("cpu")
+    _device = torch.device("cpu")
 
     def __init__(self, group: _GlooResources) -> None:
         super().__init__(group.spec)
         self._group = group
         self._pending: set[PostedOperation] = set()
         self._completed = 0
-        self._moved = (0, time.monotonic())
-        """The last sample of ``progress``, and when it last changed or no operation was pending."""
+        self._last_progress = 0
+        self._moved_s = time.monotonic()
+        """When ``progress`` was last seen to change, or no operation was pending."""
         self._keeps_deadline = group.spec.rendezvous is not None and len(group.sockets) > 0
         """Under a Manager the watcher times operations out, because gloo's own timeout cannot be renewed."""
         self._retire_once = weakref.finalize(self, group.retire)
@@ -189,10 +190,10 @@ class GlooCommunicator(Communicator):
 
         return self._order.post(start, place)
 
-    def exchange(
+    def _exchange(
         self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
     ) -> None:
-        """See ``carries_state``. Raises CommunicatorError.
+        """See ``StateLink``. Raises CommunicatorError.
 
         gloo never wakes the wait for a message of which only a part has arrived, so another thread waits.
         """
@@ -226,9 +227,9 @@ class GlooCommunicator(Communicator):
     def _check_deadline(self, standstill: Standstill) -> None:
         """Fail the communicator if operations are pending and nothing has moved for ``timeout_ms``. Watcher thread."""
         progress, now_s = self.progress(), time.monotonic()
-        if progress != self._moved[0] or not self._pending:
-            self._moved = (progress, now_s)
-        if standstill.look(max(self._moved[1], self.renewed_s), self.spec.timeout_ms / 1000):
+        if progress != self._last_progress or not self._pending:
+            self._last_progress, self._moved_s = progress, now_s
+        if standstill.look(max(self._moved_s, self.renewed_s), self.spec.timeout_ms / 1000):
             self._break(
                 CommunicatorTimeout(f"gloo: an operation moved no data for {self.spec.timeout_ms} ms")
             )
@@ -285,6 +286,7 @@ class GlooCommunicator(Communicator):
         if failure is not None and first is None:
             failure = CommunicatorError(str(failure), self._group.sockets.broken_peer())
             self._break(failure)
+        # After an abort gloo reports only a closed connection, so the communicator's first error is the better one.
         operation.finish(failure if failure is None else self.error or failure)
 
 

@@ -41,9 +41,7 @@ class LocalCommunicator(Communicator):
 
     def all_to_all(self, output: torch.Tensor, input: torch.Tensor) -> PostedOperation:
         """Copy ``input`` to ``output`` and complete immediately."""
-        check_exchange(output, input, 1, 1, input.device.type)
-        output.copy_(input)
-        return ended(self.error)
+        return self.all_gather(output, input)
 
     def all_gather(
         self, output: torch.Tensor, input: torch.Tensor, place: Place | None = None

@@ -68,6 +68,8 @@ class PostingOrder:
         if place is not None:
             return place.take(start)
         with self._lock:
+            # On a failed communicator the order no longer matters. Otherwise this thread may post only if nothing is
+            # ahead of it, and it then has the turn to drain the queue.
             at_once = self._broken or not (self._entries or self._posting)
             self._posting = self._posting or (at_once and not self._broken)
             broken = self._broken

@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 
 from lighthouse.common.messages import Head
 from lighthouse.common.timeouts import Timeouts
+from torchft_plus.core.communicators.base import StateLink
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.nccl.api import Nccl
 from torchft_plus.core.communicators.works import OperationWork
@@ -95,7 +96,7 @@ def carried_state(rank: Rank) -> Rows:
     """Rank 0 receives a state from all other ranks over the communicator, twice, since the first time also connects."""
     torch.cuda.set_device(rank.number)
     rank.connect(group := rank.group(120), "state", rank.size)
-    link, store = _communicator_of(group), rank.store("donors")
+    link, store = StateLink(_communicator_of(group)), rank.store("donors")
     torch.manual_seed(0)
     expected = torch.randint(256, (rank.size_mb << 20,), dtype=torch.uint8, device="cuda")
     memory, registry, head = expected.clone(), StateRegistry(), Head(1, 1)

@@ -45,6 +45,10 @@ class System:
         self.receive_state = partial(directory.receive_state, life)
         self.send_state = directory.send_state
 
+    def state_link(self, seat: Any) -> Any:
+        """The doubles of the transfer work on the seat itself."""
+        return seat
+
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         ended, task = self.event(), self._loop.create_task(main)
         task.add_done_callback(lambda _: ended.set())

@@ -41,7 +41,8 @@ MAX_BLOCKED_BUILDS = 4
 """A build that stays blocked in RCCL keeps its GPU buffers and spins on a core. With more of them, a group restarts."""
 _CONTRIBUTORS_FOR_RESTART = 4
 """The restarting group, the peer that died, and two that keep the training state."""
-_all_communicators: weakref.WeakSet[NcclCommunicator] = weakref.WeakSet()
+stopped_at_exit: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The communicators that launch kernels, including those on torch's own backend. Each has ``retire`` and ``quiet``."""
 
 
 def prepare(name: str = "nccl") -> Nccl:
@@ -95,6 +96,7 @@ class NcclBackend:
         """See ``Backend``. Unless ``spec.ahead``, the caller must have retired the previous communicator."""
         if spec.world_size > 1:
             self._check_watchdog(spec)
+            # A communicator that is built ahead must leave the running one alone (rule M24).
             return self._build(spec, [] if spec.ahead else self._claim_old())
         self.release()
         alone = replace(spec, store=dist.HashStore(), rendezvous=None)
@@ -109,6 +111,7 @@ class NcclBackend:
             old = [
                 existing
                 for existing in self._communicators
+                # A ``LocalCommunicator`` does not retire the single-rank communicator that was built for it.
                 if existing.error or existing.spec.world_size == 1
             ]
             self._communicators = [existing for existing in self._communicators if existing not in old]
@@ -143,7 +146,7 @@ class NcclBackend:
             raise kind(f"{subject} could not be built: {error}", getattr(error, "peer_rank", None)) from error
         with self._lock:
             self._communicators.append(communicator)
-            _all_communicators.add(communicator)
+            stopped_at_exit.add(communicator)
         logger.info(
             "%s was built by %s in %.3f s", subject, communicator.plan.way, time.monotonic() - started_s
         )
@@ -230,11 +233,11 @@ def make(name: str) -> NcclBackend:
 @atexit.register
 def _stop_all() -> None:
     """Stop running kernels at exit, since the driver's teardown would wait for them. Nothing is freed: that could hang."""
-    communicators = list(_all_communicators)
+    communicators = list(stopped_at_exit)
     for communicator in communicators:
         communicator.retire()
     for communicator in communicators:
         communicator.quiet.wait(collectives.CLOSE.s)
 
 
-os.register_at_fork(after_in_child=_all_communicators.clear)
+os.register_at_fork(after_in_child=stopped_at_exit.clear)

@@ -66,7 +66,7 @@ class NcclCommunicator(Communicator):
         super().__init__(spec)
         self.plan = plan
         self.handle = handle
-        self.device = settings.device
+        self._device = settings.device
         self.shares_queues = settings.shares_queues
         self.stopped = threading.Event()
         """Set once the communicator has failed and none of its kernels can still read a peer's memory."""
@@ -102,10 +102,10 @@ class NcclCommunicator(Communicator):
     ) -> PostedOperation:
         return self._start(self._calls.all_gather(output, input), place)
 
-    def exchange(
+    def _exchange(
         self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
     ) -> None:
-        """See ``carries_state``. Returns or raises CommunicatorError only once the kernel has ended."""
+        """See ``StateLink``. Returns or raises CommunicatorError only once the kernel has ended."""
         calls = [call for tensor, rank in sends for call in self._calls.send(tensor, rank)]
         calls += [call for tensor, rank in receives for call in self._calls.recv(tensor, rank)]
         has_ended, end_s = threading.Event(), time.monotonic() + collectives.EXCHANGE.s

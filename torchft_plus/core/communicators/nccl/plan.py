@@ -32,14 +32,17 @@ def choose(offers: Sequence[NcclOffer]) -> BuildPlan:
         offers: One per member, in replica rank order.
     """
     first = offers[0]
+    # The old ranks of the leading members that all come from the same communicator.
     kept = [
         offer.parent_rank for offer in takewhile(lambda offer: offer.parent == first.parent != "", offers)
     ]
     if kept == sorted(kept):
+        # All members have that parent, and it had more.
         if len(kept) == len(offers) < first.parent_size and all(offer.can_shrink for offer in offers):
             return BuildPlan(
                 "shrink", first.name, tuple(sorted(set(range(first.parent_size)) - set(kept))), len(kept)
             )
+        # All members of the parent are still here, and the newcomers follow them.
         if 1 < len(kept) == first.parent_size < len(offers) and all(offer.can_grow for offer in offers):
             return BuildPlan("grow", first.name, members_with_parent=len(kept))
     return BuildPlan("init", first.name)

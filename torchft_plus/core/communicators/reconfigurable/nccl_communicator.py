@@ -6,11 +6,8 @@ posts each operation and waits for its kernel. A *watcher* thread keeps the dead
 
 from __future__ import annotations
 
-import atexit
-import os
 import threading
 import time
-import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -25,6 +22,7 @@ from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.deadline import run_in_background
 from torchft_plus.core.communicators.errors import CommunicatorTimeout
+from torchft_plus.core.communicators.nccl.backend import stopped_at_exit
 from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import Standstill, wait_awake
@@ -34,8 +32,6 @@ from torchft_plus.core.device.threads import become_helper
 
 _LOOK_S = 0.02
 _ARITHMETIC = (ReduceOp.SUM, ReduceOp.PRODUCT, ReduceOp.MIN, ReduceOp.MAX)
-_communicators: weakref.WeakSet[TorchNcclCommunicator] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_communicators.clear)
 
 Call = Callable[[Any], Any]
 """Issues a collective on a torch process group, and returns its handle, if any. It keeps the tensors alive."""
@@ -74,7 +70,7 @@ class TorchNcclCommunicator(Communicator):
         self._posting = threading.Lock()
         self._broken = threading.Event()
         self._completed = 0
-        _communicators.add(self)
+        stopped_at_exit.add(self)
         for role in (self._work, self._watch):
             name = f"torch nccl {role.__name__[1:]} {spec.quorum_id}"
             threading.Thread(target=role, name=name, daemon=True).start()
@@ -239,13 +235,3 @@ class _Collectives:
 def _on_current_stream(options: Any) -> Any:
     options.asyncOp = False
     return options
-
-
-@atexit.register
-def _stop_all() -> None:
-    """Stop running kernels at exit, since the driver's teardown would wait for them."""
-    communicators = list(_communicators)
-    for communicator in communicators:
-        communicator.retire()
-    for communicator in communicators:
-        communicator.quiet.wait(collectives.CLOSE.s)

@@ -148,13 +148,17 @@ class CommunicatorBuilder:
         with self._lock:
             self._rendezvous_of(value.quorum_id).received(value.topic, value.replica_rank, value.value)
 
-    def current(self) -> Communicator | None:
-        """Return the newest quorum's communicator, or None if it is not built, was aborted or has failed."""
+    def current(self, quorum_id: int | None = None) -> Communicator | None:
+        """Return the newest quorum's communicator, or None if it is not built, was aborted or has failed.
+
+        With ``quorum_id``, also return None if the newest quorum is another one.
+        """
         with self._lock:
             communicator = self._communicator
             usable = (
                 communicator is not None
                 and communicator.spec.quorum_id > self._fenced
+                and quorum_id in (None, communicator.spec.quorum_id)
                 and communicator.error is None
             )
             return communicator if usable else None
@@ -193,6 +197,7 @@ class CommunicatorBuilder:
     def _begin(self, command: pb.ConfigureCommand) -> MeshRendezvous:
         """Note a new build, forget the earlier ones, and return its rendezvous. Call it with the lock held."""
         self._threads = [thread for thread in self._threads if thread.is_alive()]
+        # The members meet at the store of replica rank 0, so that group deletes the keys later.
         if command.replica_rank == 0 and command.replica_world_size > 1 and not command.prepared_id:
             self._hosted.append((self._wanted, command))
         rendezvous = self._rendezvous_of(command.quorum_id)
@@ -268,6 +273,7 @@ class CommunicatorBuilder:
         try:
             communicator = create()
             with self._lock:
+                # The quorum may have been fenced or replaced during the build (rule M4).
                 usable = command.quorum_id == self._wanted and command.quorum_id > self._fenced
                 if usable:
                     self._communicator = communicator
@@ -296,7 +302,7 @@ class CommunicatorBuilder:
         """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
         with self._lock:
             old = [command for under, command in self._hosted if under < quorum_id]
-            self._hosted = [hosted for hosted in self._hosted if hosted[0] >= quorum_id]
+            self._hosted = [(under, command) for under, command in self._hosted if under >= quorum_id]
         for command in old:
             with contextlib.suppress(RuntimeError):  # The leader is ending.
                 store = self._spec(command, self._closed).store

@@ -21,6 +21,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
+from torchft_plus.core.communicators.base import StateLink
 from torchft_plus.core.communicators.deadline import call_within
 from torchft_plus.core.manager import survivor
 from torchft_plus.core.manager.agent import handshake
@@ -42,6 +43,7 @@ class System:
     fetch_state = staticmethod(fetch_state)
     receive_state = staticmethod(receive_state)
     send_state = staticmethod(send_state)
+    state_link = StateLink
     outlives_group = staticmethod(survivor.outlives_group)
 
     def spawn(self, name: str, target: Callable[[], None]) -> threading.Thread:

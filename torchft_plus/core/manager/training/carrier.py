@@ -11,7 +11,6 @@ import threading
 import traceback
 from collections.abc import Callable
 from functools import partial
-from typing import cast
 
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.communicators.errors import CommunicatorError
@@ -105,8 +104,8 @@ class Carrier:
 
         Call only where a reduction could be launched, so that the order of launches stays safe.
         """
-        communicator = self._communicators.current() if quorum.receivers else None
-        if communicator is None or communicator.spec.quorum_id != quorum.quorum_id:
+        communicator = self._communicators.current(quorum.quorum_id) if quorum.receivers else None
+        if communicator is None:
             return
         with self._lock:
             if self._begun_id != quorum.quorum_id:
@@ -137,7 +136,7 @@ class Carrier:
             # Nothing is posted yet, so only this report gives the wait a deadline.
             self._report(pb.RankFrame(waiting=pb.RankWaiting(attempt=attempt, sends_state=True)))
             self.before_sending()
-            self._system.send_state(self._server, head, cast(Link, communicator), receivers)
+            self._system.send_state(self._server, head, self._system.state_link(communicator), receivers)
             self._report(pb.RankFrame(waiting=pb.RankWaiting(attempt=attempt, sends_state=True, over=True)))
 
         self._take_part(quorum.quorum_id, head.step, send)
@@ -166,13 +165,12 @@ class Carrier:
             if not self._communicators.is_building(quorum_id):
                 break
             self._mailbox.wait_turn(mark, _LOOK_MS)
-        communicator = self._communicators.current()
-        if communicator is None or communicator.spec.quorum_id != quorum_id:
+        if (communicator := self._communicators.current(quorum_id)) is None:
             raise CommunicatorError("its quorum has ended")
-        return cast(Link, communicator)
+        return self._system.state_link(communicator)
 
     def _is_alive(self, quorum_id: int) -> bool:
-        if self._communicators.is_building(quorum_id):
-            return True
-        communicator = self._communicators.current()
-        return communicator is not None and communicator.spec.quorum_id == quorum_id
+        # In this order, a build that ends between the two questions is not missed.
+        return (
+            self._communicators.is_building(quorum_id) or self._communicators.current(quorum_id) is not None
+        )
