@@ -65,7 +65,14 @@ def test_a_different_layout_on_any_rank_ends_its_group(rank: int, monkeypatch: p
 
 @pytest.mark.parametrize("flag", ["exact_recovery", "awaits_trial"])
 def test_the_cores_recovery_flags_reach_the_other_leaders(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(StepCore, flag, property(lambda self: self.group.process.replica_id == "replica_1"))
+    original = StepCore.peer_hello
+
+    def peer_hello(core: StepCore):
+        hello = original(core)
+        setattr(hello, flag, core.group.process.replica_id == "replica_1")
+        return hello
+
+    monkeypatch.setattr(StepCore, "peer_hello", peer_hello)
     run = Scripted(timeouts=SHORT)
     run.play(500)
     hellos = run.group(0).view.core._member.hellos

@@ -82,7 +82,8 @@ class Driver:
 
     @property
     def peers(self) -> list[int]:
-        return [rank for rank in range(len(self.core.adopted.members)) if rank != self.core.replica_rank]
+        members = self.core.adopted.members
+        return [rank for rank, member in enumerate(members) if member.process != self.core.group.process]
 
     def tells(self, text: str) -> bool:
         return any(text in sentence for sentence in self.core.decision_log())

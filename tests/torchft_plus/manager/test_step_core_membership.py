@@ -13,7 +13,7 @@ from torchft_plus.core.pb import peer_pb2 as pb
 def test_a_new_stream_gets_the_full_state_and_any_open_request() -> None:
     a, position = Driver(""), Position(0, BASE, None, True, None, Progress())
     assert a.core.greet() == [Hello(position, "here:1", 1, None)]
-    assert (a.core.replica_rank, a.core.ended, a.core.deadline_ms()) == (-1, None, None)
+    assert (a.core.adopted, a.core.ended, a.core.deadline_ms()) == (None, None, None)
     assert a.start().of == {"QuorumRequest": QuorumRequest(position)}
     assert a.core.greet() == [Hello(position, "here:1", 1, None), QuorumRequest(position)]
     a.adopt(1)

@@ -39,7 +39,7 @@ def test_a_correct_replay_contributes_to_its_first_step_without_a_second_reducti
     assert check(a, state(GOOD), GOOD) == ["block", "log in_sync", "vote"] and a.core.position().in_sync
     commit = a.yes(0).of["commit"]
     assert (commit.contributed, commit.contributors, commit.joiners) == (True, 2, False)
-    assert a.reduce() == ["vote"] and not a.core.exact_recovery
+    assert a.reduce() == ["vote"] and not a.core.peer_hello().exact_recovery
 
 
 def test_a_wrong_replay_on_one_rank_is_dropped_and_the_state_is_fetched_while_the_others_wait() -> None:
@@ -62,7 +62,7 @@ def test_a_holder_reduces_again_unless_it_has_seen_equal_digests(ours, exact_fro
     retry = check(a, UNVERIFIED | state(BAD), ours).of["retry"]
     assert not (retry.rejected or retry.abstains or retry.keep_recorded)
     assert a.step({"weight": 0, "fetch_failed": True}).of["commit"].contributed
-    assert a.core.exact_recovery == a.stop().of["fenced"].exact_recovery == exact_from_now_on
+    assert a.core.peer_hello().exact_recovery == a.stop().of["fenced"].exact_recovery == exact_from_now_on
 
 
 def test_a_replay_that_could_not_be_compared_is_not_tried_again() -> None:
@@ -70,7 +70,7 @@ def test_a_replay_that_could_not_be_compared_is_not_tried_again() -> None:
     a.reduce()
     assert check(a, state([]), GOOD).of["retry"].rejected and "join" in a.step()
     a.block(0)
-    assert a.boundary(epoch=2, visit=3) == [] and not a.core.exact_recovery
+    assert a.boundary(epoch=2, visit=3) == [] and not a.core.peer_hello().exact_recovery
     assert a.boundary(epoch=2, visit=3, fetched=True) == ["log in_sync", "boundary"]
 
 
@@ -133,7 +133,9 @@ def test_a_group_that_awaits_its_trial_donates_only_if_no_other_can(
     a.adopt(7, "bcA", BASE)
     hellos = [pb.PeerHello(state_addresses=[name], awaits_trial=name in unchecked) for name in "bca"]
     assert a.mesh_ready(7, dict(enumerate(hellos)), "").of["each donors"][0].addresses == donors
-    assert not a.core.awaits_trial and a.boundary(fetched=True) and a.core.awaits_trial
+    assert (
+        not a.core.peer_hello().awaits_trial and a.boundary(fetched=True) and a.core.peer_hello().awaits_trial
+    )
 
 
 def test_a_group_that_has_just_returned_does_not_vouch_for_the_one_it_may_have_fetched_from() -> None:

@@ -326,6 +326,7 @@ class OuterLoop:
         if self._timed is not None:
             return self._tokens_since_set[turn]
         full = self._schedule.is_full(self._manager.current_step() - self._origin, self._since_set[turn])
+        # A group that has joined within the window has trained less than the others, so it does not count in this sync.
         return 1.0 if full else 0.0
 
     def _sync(
@@ -338,6 +339,7 @@ class OuterLoop:
         self._note_speeds(outcome)
         if not outcome.refused:
             self._conclude(turn, outcome)
+            # A pseudo-gradient that had weight and was still not kept was not finite, or a spike.
             is_kept = outcome.contributed and (outcome.applied or outcome.replaced)
             had_weight = self._launched_weight > 0 and not outcome._as_successor  # pyright: ignore[reportPrivateUsage]
             self._not_finite = not is_kept and had_weight

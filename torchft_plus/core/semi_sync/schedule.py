@@ -55,6 +55,7 @@ class Forecast:
 
     def has_time(self, elapsed_s: float, done: int, step_s: float) -> bool:
         """Return whether another inner step of ``step_s``, after ``done`` steps, adds more than the others lose by waiting."""
+        # The wait that it causes must be shorter than the time in which all groups together complete one inner step.
         return (elapsed_s + step_s - self.seconds) * (self.inner_steps + done) < self.seconds
 
 
@@ -147,7 +148,6 @@ class Schedule:
             inner_steps: inner steps since the group last loaded this fragment, or the whole model, from the global
                 copy.
         """
-        windows = min(
-            committed_syncs + 1, self.fragments
-        )  # in the first round, a fragment's turn comes early
+        # In the first round, a fragment's turn comes early.
+        windows = min(committed_syncs + 1, self.fragments)
         return inner_steps >= windows * self.window - self.delay

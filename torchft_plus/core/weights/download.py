@@ -106,6 +106,7 @@ class Download:
                     left = {
                         digest for address, digest in self._learners.items() if address not in self.errors
                     }
+                    # Some part has no learner left, and the other readers have failed or stalled too.
                     if not left.issuperset(lacking) and (not readers_left or stalled_s > 3 * self._timeout_s):
                         raise Incomplete
                 self._changed.wait(self._timeout_s / 8)

@@ -283,6 +283,7 @@ class WeightReader:
             while True:
                 # The Lighthouse may name this reader as a source before its reply arrives here.
                 self._shelf.offer(more_coming=True)
+                # A later download has taken its memory, or the caller now needs a newer step.
                 if owed and (owed.parts is not self._parts or owed.version.step < (at_least or 0)):
                     owed = None
                 reply = self._ask(0.0 if owed else end_s, at_least or 0, failed)
@@ -295,9 +296,8 @@ class WeightReader:
                     if (attempts := attempts + 1) < _ATTEMPTS:
                         continue
                 elif owed:
-                    return replace(
-                        owed
-                    )  # A new object, by which an abandoned stream knows that it is overtaken.
+                    # A new object, by which an abandoned stream knows that it is overtaken.
+                    return replace(owed)
                 else:
                     failed.clear()
                 if (left_s := end_s - time.monotonic()) <= 0:

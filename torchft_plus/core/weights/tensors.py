@@ -118,6 +118,7 @@ def lay_out(
         if isinstance(tensor, DTensor):
             if (start := _start_of(tensor, local, name)) is None:
                 continue
+            # A rank outside the mesh may publish another tensor under this name. ``manifest.join`` compares the samples.
             if tensor.device_mesh.size() < ranks and not is_buffer:
                 sample = _sample(local)
         elif ranks > 1 and not is_buffer:
@@ -125,6 +126,7 @@ def lay_out(
             if rank:
                 continue
         kind = dtype if dtype is not None and local.is_floating_point() and not is_buffer else local.dtype
+        # Tied tensors are stored once.
         key = (identity(local), kind)
         offset = copies[key][0].offset if key in copies else size_bytes
         shards.append(

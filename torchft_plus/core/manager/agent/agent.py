@@ -197,6 +197,7 @@ class Agent(ABC):
         assert self._stop is not None
         self._graceful, self.lost = False, message
         self._stop.set()
+        # The training thread may wait for a reduction or for a command, so both are ended, for every quorum.
         self._dispatcher.deliver(pb.Command(abort=pb.AbortCommand(quorum_id=MAX_NUMBER, reason=message)))
         self._dispatcher.deliver(pb.Command(fatal=pb.FatalCommand(reason=message)))
 

@@ -6,6 +6,7 @@ import logging
 
 from lighthouse.core.ids import quorum_number
 from torchft_plus.core.manager.core.effects import Emit
+from torchft_plus.core.manager.core.listing import first_few
 
 logger = logging.getLogger(__name__)
 
@@ -43,11 +44,10 @@ def log_event(event: Emit) -> None:
         return
     level, template = _MESSAGES[event.kind]
     members: list[str] = event.fields.get("members", [])
-    more = f" and {len(members) - _MAX_NAMES} more" if len(members) > _MAX_NAMES else ""
     message = template.format(
         **event.fields,
         quorum=quorum_number(event.fields.get("quorum_id", 0)),
-        names=", ".join(members[:_MAX_NAMES]) + more,
+        names=first_few(members, _MAX_NAMES),
         when="now" if event.fields.get("now") else "after this step",
     )
     logger.log(level, "%s", message)

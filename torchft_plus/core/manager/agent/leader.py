@@ -26,7 +26,6 @@ from lighthouse.common.messages import (
     Identity,
     Position,
     Prepare,
-    Prepared,
     Probe,
     Probed,
     Process,
@@ -254,6 +253,7 @@ class LeaderAgent(Agent):
             self._mesh.close()
         self._end_preparation()
         self._service.close()
+        # After any other end, the ranks are meant to see the leader as lost, and to exit (rule M7).
         if self._stop is not None and self._stop.is_set() and self.failure is None and self._graceful:
             self._notify_ranks_of_exit()
         self._hub.close()
@@ -293,6 +293,7 @@ class LeaderAgent(Agent):
         settings = self._settings
         readies = [self._readies[rank] for rank in sorted(self._readies)]
         digest = xxhash.xxh3_128("|".join(ready.initial_digest for ready in readies).encode()).hexdigest()
+        # New groups are all at step 0, but may have different random weights (F13).
         head = self._head if self._head.step > 0 else Head(0, 0, digest)
         group = GroupInfo(
             self.process,
@@ -334,6 +335,7 @@ class LeaderAgent(Agent):
 
     def _greet(self) -> list[Up]:
         settings = self._settings
+        # Only a standby has no core here. Its hello claims no name (rule L9).
         messages: list[Up] = [Hello(_STANDING_BY, self._address, settings.group_world_size)]
         if self.core is not None:
             self.core.progress = self._progress()
@@ -364,6 +366,7 @@ class LeaderAgent(Agent):
                 self._warn(
                     f"{name} is {own} here and {theirs} at the Lighthouse, which overrides it (--{name})"
                 )
+        # The Lighthouse sends its limits on every stream, and the same value is reported once.
         if limits.min_replicas not in (given.min_replica_size, self._min_replicas):
             self._warn(
                 f"min_replica_size is {given.min_replica_size} here and min_replicas {limits.min_replicas} at the Lighthouse:"
@@ -411,6 +414,7 @@ class LeaderAgent(Agent):
     def _on_lighthouse(self, message: Down | Order) -> None:
         if isinstance(message, Retired) and message.refused:
             self.refused(message.reason)
+        # The run has finished without this group (rule L15). One that ends anyway, or must unwind, leaves through the core.
         if isinstance(message, Retired) and message.finished and not (self.shutting_down or _must_unwind()):
             self._dismiss(message.reason)
             return
@@ -418,6 +422,7 @@ class LeaderAgent(Agent):
         if core is None:
             return  # The Lighthouse sends a standby nothing else.
         now = self._advance_clock()
+        # Any message may end an outage, so the votes that were held back go first (rule M8).
         self._carry_out(core.heard(now))
         if isinstance(message, QuorumFormed):
             self._carry_out(core.form(message.quorum, now))
@@ -448,6 +453,7 @@ class LeaderAgent(Agent):
         for rank in range(1, self._settings.group_world_size):
             self._hub.send(rank, pb.Command(dismiss=pb.DismissCommand(reason=reason)))
         limit_s = self._timeouts.current.timeout_ms / 1000
+        # A rank that is paused must not keep the leader alive.
         asyncio.get_running_loop().call_later(limit_s, self._exit_dismissed, reason)
         self._exit_if_last()
 
@@ -463,8 +469,7 @@ class LeaderAgent(Agent):
         )
         reached = {member.process: result for member, result in zip(probe.members, results, strict=True)}
         answer = Probed(tuple(p for p in reached if reached[p]), tuple(p for p in reached if not reached[p]))
-        if self._client is not None:
-            self._client.send(answer)
+        self._send_up(answer)
 
     def _prepare(self, core: StepCore, order: Prepare) -> None:
         """Start to build the next quorum's communicators (rule M24)."""
@@ -475,7 +480,7 @@ class LeaderAgent(Agent):
         expected = Quorum(order.id, order.members, Head())
         if (rank := expected.rank_of(self.process)) is not None:
             mesh = self._new_mesh(expected, Topology(len(order.members), rank, self.tree))
-            self._preparation = Preparation(mesh, self._settings.group_world_size, self._send_prepared)
+            self._preparation = Preparation(mesh, self._settings.group_world_size, self._send_up)
             self._spawn(self._build_ahead(core, self._preparation))
 
     async def _build_ahead(self, core: StepCore, preparation: Preparation) -> None:
@@ -493,9 +498,9 @@ class LeaderAgent(Agent):
         if preparation is self._preparation and (command := preparation.command(hellos)) is not None:
             self._send_commands([command] * self._settings.group_world_size)
 
-    def _send_prepared(self, prepared: Prepared) -> None:
+    def _send_up(self, message: Up) -> None:
         if self._client is not None:
-            self._client.send(prepared)
+            self._client.send(message)
 
     def _preparing(self, preparation_id: int) -> Preparation | None:
         return self._preparation if self._preparation and self._preparation.id == preparation_id else None
@@ -511,6 +516,7 @@ class LeaderAgent(Agent):
     def _on_report(self, rank: int, frame: pb.RankFrame) -> None:
         body = frame.WhichOneof("body")
         if body == "heartbeat":
+            # A late heartbeat must not make a finished rank look stuck again.
             if self.core is not None and rank not in self._finished_ranks:
                 beat = frame.heartbeat
                 self.core.rank_progress(rank, Progress(beat.step, beat.phase, beat.counter))
@@ -530,10 +536,12 @@ class LeaderAgent(Agent):
         elif body == "rendezvous":
             self._share(rank, frame.rendezvous)
         elif body == "configured" and (preparation := self._preparing(frame.configured.quorum_id)):
+            # The core is not told, because a failure ends only the preparation (rule M24).
             preparation.rank_built(rank, frame.configured)
         elif body == "leave_wanted":
             if self.core is None:
                 self._closing = True
+                # This group has never asked for a quorum, so it needs nobody's answer to leave.
                 self._send_commands([pb.Command(left=pb.LeftCommand())] * self._settings.group_world_size)
             self._with_core(lambda core: core.leave_wanted(idle=False))
         elif body == "events":
@@ -607,12 +615,14 @@ class LeaderAgent(Agent):
         for effect in effects:
             self._do(effect)
         if self.core is not None:
+            # Any event may have moved the core's deadline.
             self._alarm.set(self.core.deadline_ms())
 
     def _do(self, effect: Effect) -> None:
         if self.shutting_down and _enters_a_quorum(effect):
             return  # ``leave_idle`` follows, and sends a request to leave.
         if isinstance(effect, SendPeers):
+            # A frame belongs to one quorum, and must not reach the mesh of another.
             if self._mesh is not None and self._mesh.quorum.id == effect.quorum_id:
                 self._mesh.send(effect.frame)
         elif isinstance(effect, Tell):
@@ -624,8 +634,7 @@ class LeaderAgent(Agent):
                 self._report_unreached()  # Before the request, which may complete the round.
                 if effect.message.leaving:
                     self._flush_events()  # The Lighthouse may close the stream in reply.
-            if self._client is not None:
-                self._client.send(effect.message)
+            self._send_up(effect.message)
         elif isinstance(effect, Emit):
             self._emit(effect)
         elif isinstance(effect, Exit):
@@ -650,6 +659,7 @@ class LeaderAgent(Agent):
         log_event(effect)
         more: dict[str, float] = {}
         if effect.kind in ("commit", "refused") and self._posted_s:
+            # The wait for other groups begins when the last rank of this one has posted.
             more["waited_s"] = round(self._system.now_s() - max(self._posted_s.values()), 6)
             self._posted_s.clear()
         self._events.emit(effect.kind, **effect.fields, **more)
@@ -673,7 +683,7 @@ class LeaderAgent(Agent):
         layout = xxhash.xxh3_64(
             "|".join(self._readies[rank].layout_digest for rank in sorted(self._readies)).encode()
         ).hexdigest()
-        return pb.PeerHello(
+        hello = pb.PeerHello(
             job_id=self._settings.job_id,
             quorum_id=quorum_id,
             replica_id=self.process.replica_id,
@@ -682,14 +692,11 @@ class LeaderAgent(Agent):
             state_addresses=[self._readies[rank].state_address for rank in sorted(self._readies)],
             layout_digest=layout,
             weight=self.weight,
-            exact_recovery=core.exact_recovery,
-            awaits_trial=core.awaits_trial,
             prepared_id=prepared_id,
-            grown_build_ms=core.grown_build_ms,
-            missed_steps=core.missed_steps,
             check_revision=REVISION,
-            carrier=core.carrier_offer,
         )
+        hello.MergeFrom(core.peer_hello())
+        return hello
 
     async def _build_mesh(self, mesh: Mesh, prepared_id: int) -> None:
         core, quorum = self.core, mesh.quorum
@@ -719,6 +726,7 @@ class LeaderAgent(Agent):
         if self.core is not None and self._client is not None:
             self.core.last_heard_ms = int(self._client.last_answered * 1000)
             gap_ms = 0 if self._looked_ms is None else now_ms - self._looked_ms
+            # The clock is read in every heartbeat interval, so a longer gap means that this process has not run.
             if gap_ms > self._timeouts.current.rank_silence_ms:
                 self.core.was_paused(gap_ms)
             self._looked_ms = now_ms

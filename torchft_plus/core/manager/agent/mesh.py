@@ -50,10 +50,8 @@ async def can_reach(address: str, timeout_ms: int, security: Security, system: S
     try:
         async with asyncio.timeout(timeout_ms / 1000):
             await system.connect(connection, address, security)
-    except (
-        OSError,
-        ValueError,
-    ):  # A malformed address, or a host name that cannot be encoded, is a ValueError.
+    except (OSError, ValueError):
+        # A malformed address, or a host name that cannot be encoded, is a ValueError.
         return False
     finally:
         connection.close()
@@ -126,6 +124,7 @@ class PeerService:
         asyncio.get_running_loop().call_later(
             self._timeouts.current.configure_ms / 1000, self._expire, connection
         )
+        # The caller may have adopted the quorum first, and may send frames before this leader claims the connection.
         connection.keep_early()
         self._waiting[key], self._hellos[key] = connection, hello
         if arrival is not None and not arrival.done():
@@ -222,6 +221,7 @@ class Mesh:
                         rank,
                     )
                 hellos[rank] = task.result()
+        # In a tree, the hellos of the members beyond the neighbours still have to be relayed (rule M12).
         self._carry_out(self._relay.connected(hellos))
         if not self._hellos.done():
             await asyncio.wait([self._hellos], timeout=end_s - self._loop.time())

@@ -54,6 +54,7 @@ class ThreadWatch:
             self._place, self._since_s = (counter, waits), now_s
         # Posting again after a quorum change is brief, and must not look like the end of the wait for a hung group.
         is_long = 1000 * (now_s - self._since_s) >= 2 * self._timeouts.current.heartbeat_interval_ms
+        # An even count means that the thread is not inside ``Mailbox.wait``, whatever phase it has declared.
         corrected = phase in NOT_WAITING and core.quorum is not None and waits % 2 == 0 and is_long
         self._corrections += corrected != self._corrected
         self._corrected = corrected

@@ -25,6 +25,7 @@ class TransferWatch:
     ) -> None:
         self._step, self._communicator, self._fetched = step, communicator, fetched
         self._last = (0, 0, 0, 0)
+        """The step, the quorum id and the two counters at the last sample."""
 
     def sample(self) -> pb.RankMoving | None:
         """Return a report if data has moved since the last sample. Steps shorter than the interval cause none (P8)."""
@@ -33,6 +34,7 @@ class TransferWatch:
         step, fetched = self._step(), self._fetched()
         last_step, last_quorum_id, last_moved, last_fetched = self._last
         self._last = (step, quorum_id, moved, fetched)
+        # The counters of two communicators cannot be compared.
         reducing = quorum_id == last_quorum_id and moved != last_moved
         if step != last_step or not (reducing or fetched != last_fetched):
             return None

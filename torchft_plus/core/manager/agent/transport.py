@@ -112,6 +112,7 @@ class FrameConnection(asyncio.Protocol):
                 _limit_silence(sock, self._silence_limit_ms)
 
     def data_received(self, data: bytes) -> None:
+        # The usual read is one whole frame, which need not pass through the buffer.
         is_one_frame = 0 <= len(data) - HEADER_BYTES == int.from_bytes(data[:HEADER_BYTES]) <= MAX_FRAME_BYTES
         if is_one_frame and self._heard and self._admitted and not self._buffer and not self._closed:
             self._deliver(data[HEADER_BYTES:])
@@ -195,6 +196,7 @@ class FrameConnection(asyncio.Protocol):
         """The first frame of the buffer, if it is complete."""
         size_bytes = int.from_bytes(self._buffer[:HEADER_BYTES])
         if len(self._buffer) >= HEADER_BYTES and size_bytes > limit_bytes:
+            # The start of a TLS record reads as a huge size. Only one of the two sides has TLS.
             if not self._heard and self._buffer[0] in (TLS_ALERT, TLS_HANDSHAKE):
                 if self._transport is not None and not self._closed:
                     self._transport.write(NO_TLS_ALERT)
@@ -215,6 +217,7 @@ class FrameConnection(asyncio.Protocol):
         return frame
 
     def _fail(self, error: ConnectionError) -> None:
+        # The first failure stays, except that a refusal tells the caller not to retry.
         if self._failure is None or isinstance(error, PeerRefused):
             self._failure = error
         self._arrived.set()

@@ -107,6 +107,7 @@ class Attendance:
         ranks, behind = self.ranks, self.ranks.furthest_behind()
         phase = self._phase(behind)
         working = phase not in (*WAITING_PHASES, BUSY, AWAY, FINISHED)
+        # The reported counter stands still only for a working group outside a quorum, of which a rank is stuck (F67).
         if in_force or not (working and self._was_working) or ranks.all_moved(self._counted):
             self._counted = ranks.marks()
         self._was_working = working

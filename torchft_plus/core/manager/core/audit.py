@@ -38,6 +38,7 @@ def judge(work: Sequence[pb.ShardWork], rules: Rules) -> AuditVerdict:
     for witness in audited:
         grades = {entry.replica_rank: max(grades_of(entry, witness, noise, rules)) for entry in audited}
         others = [rank for rank, grade in grades.items() if grade is Grade.FAR]
+        # A majority is more than half, so of two members that differ neither is blamed.
         if 2 * len(others) < len(audited) and len(others) < len(best.distrusted):
             is_doubtful = any(Grade.SAME < grade < Grade.FAR for grade in grades.values())
             best = AuditVerdict(len(audited), others, is_doubtful)

@@ -74,6 +74,7 @@ class FrameValidator:
             ranks: list[int] = []
             for cohort in frame.tally.cohorts[:]:
                 ranks += self._checked_ranks(cohort)
+            # A tally from the parent covers the whole quorum, and one from a child covers its subtree.
             if sorted(ranks) != (
                 self._all_ranks if neighbour == self._topology.parent else self._beyond[neighbour]
             ):

@@ -82,6 +82,11 @@ class Membership:
         self.gone: set[int] = set()
         """Replica ranks that have fenced or died: the quorum ends with the current step at the latest."""
 
+    @property
+    def was_left_out(self) -> bool:
+        """True if a later quorum has formed without this group. That takes another holder of the state (rule L4)."""
+        return self.fenced_id > self.quorum.id
+
     def in_force(self) -> bool:
         """True if there is a quorum under which this member may act."""
         return self.standing in _IN_FORCE
@@ -105,6 +110,7 @@ class Membership:
         self.standing = Standing.CONFIGURING if enough else Standing.TOO_FEW
         self.requested = False
         self._watch.new_quorum()
+        # This is a quorum without the predecessor, so this process has replaced it (rule M26).
         if self.group.predecessor and not self.succession.is_successor:
             self._out.tell(pb.Command(take_over=pb.TakeOverCommand()))
         self._out.note(f"adopted quorum {quorum.id} of {len(quorum.members)} as rank {rank}: {quorum.reason}")
@@ -133,17 +139,18 @@ class Membership:
         self.hellos, quorum = hellos, self.quorum
         self.missed_steps = [hello.missed_steps for _, hello in sorted(hellos.items())]
         self.check_revision = min((hello.check_revision for hello in hellos.values()), default=0)
-        # No step can be committed without the joiner's micro-batch, so there would be nothing to record.
-        self._replica.exact_recovery |= self.group.batch.wait
-        self._replica.exact_recovery |= any(hello.exact_recovery for hello in hellos.values())
-        holders = self._holders()
+        # All members must choose the same ways, so these follow from the hellos and not from this group's own flag.
         is_exact = any(hello.exact_recovery for hello in hellos.values())
+        # With ``wait``, no step can be committed without the joiner's micro-batch, so there would be nothing to record.
+        self._replica.exact_recovery |= is_exact or self.group.batch.wait
+        holders = self._holders()
         self.receivers = [
             rank
             for rank, hello in sorted(hellos.items())
             if hello.carrier.receives and self._choose(hello.carrier, is_exact).uses_communicator
         ]
         computing = range(len(quorum.members)) if self.starts_together(quorum.base) else holders
+        # A successor gets its micro-batches from its predecessor (rule M26).
         working = [rank for rank in computing if rank not in self.succession.successors]
         configure = pb.ConfigureCommand(
             quorum_id=quorum.id,
@@ -181,10 +188,8 @@ class Membership:
             f"the model, optimizer flags or buckets of {hello.replica_id} ({hello.layout_digest}) differ from this group's: "
             "start every replica group from the same configuration"
         )
-        if (
-            min(rank, self.rank, key=lambda index: (not self.quorum.members[index].contributor, index))
-            == self.rank
-        ):
+        staying = min(rank, self.rank, key=lambda index: (not self.quorum.members[index].contributor, index))
+        if staying == self.rank:
             self.fail(reason, rank)
         else:
             self.end_fatally(reason)
@@ -333,8 +338,8 @@ class Membership:
         """Return the command that tells the ranks that the group has left, and whether its successor has taken over."""
         attendance = self._attendance
         asked = attendance.intent is not Intent.FINISHED
-        was_left_out = self.fenced_id > self.quorum.id
-        relieved = succeeded or attendance.relieved or attendance.others_stay or was_left_out
+        # Each of these shows that another group continues, so this one need not save (rule M10).
+        relieved = succeeded or attendance.relieved or attendance.others_stay or self.was_left_out
         return pb.Command(left=pb.LeftCommand(asked=asked, succeeded=succeeded, relieved=relieved))
 
     def end_fatally(self, reason: str, status: int = 0) -> None:

@@ -149,6 +149,7 @@ def _finding(own: Member, members: Sequence[Member], rules: Rules) -> Finding:
     peers = [member for member in same_version if member.may_witness]
     proven = [member for member in peers if member.is_proven]
     if not proven:
+        # A member that the audit doubts may be a witness again in the next round, so nobody is admitted unchecked.
         if any(member.trust is Trust.DOUBTED for member in same_version):
             return Finding(Outcome.PENDING)
         return Finding(_without_witness(own, peers, any(member.is_proven for member in members)))
@@ -191,6 +192,7 @@ def _compare(own: Member, witnesses: Sequence[Member], rules: Rules) -> Finding:
         _between([member.work.proof.results[0] for member in witnesses]),
     )
     outcome = (_outcome if rules.revision else _outcome_in_revision_0)(proof, theirs, found, rules)
+    # The second difference ends the group, unless the witness has the shorter history and may be the wrong one.
     if outcome is Outcome.DIFFERS and proof.need == pb.Proof.DIFFERED:
         outcome = Outcome.DISPUTED if witness.missed_steps > own.missed_steps else Outcome.FAILED
     return found._replace(outcome=outcome)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.core.effects import Outbox
 from torchft_plus.core.manager.core.gradient_check import Difference, Grade, grade
+from torchft_plus.core.manager.core.listing import first_few
 from torchft_plus.core.manager.core.proof import Finding, Outcome, difference, one_sided, reads_other_data
 from torchft_plus.core.manager.core.replica import Replica
 from torchft_plus.core.pb import peer_pb2 as pb
@@ -115,6 +116,7 @@ class ProofGate:
             noise = _percent(max(finding.gradient.noise, finding.buffers.noise, finding.between_groups))
             self._warn(step, _DOUBTS[outcome].format(noise=noise, difference=text), RESERVATIONS[outcome])
         elif outcome is Outcome.PASSED and first is not None and not first.is_explained_by(finding):
+            # The second comparison has passed, but nothing shows that the first difference was only rounding.
             self._warn(step, f"{first.text}. {_REGISTER}", RESERVATIONS[Outcome.DISPUTED])
 
     def failed(self, finding: Finding, own: pb.Proof, names: Sequence[str], witness: str) -> str:
@@ -215,5 +217,4 @@ def _parameters(ours: pb.TurnResult, theirs: pb.TurnResult, names: Sequence[str]
     ]
     missing = [name for name, one, other in rows if bool(one) != bool(other)]
     named = missing or (differing if 2 * len(differing) <= len(rows) else [])
-    more = f" and {len(named) - _NAMED} more" if len(named) > _NAMED else ""
-    return f" of {', '.join(map(repr, named[:_NAMED]))}{more}" if named else ""
+    return f" of {first_few(named, _NAMED, repr)}" if named else ""

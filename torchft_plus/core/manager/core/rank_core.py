@@ -74,11 +74,15 @@ class _Step:
     begun_on: int = 0
     """The id of the quorum on whose communicator something may have been posted; 0 if there is none."""
     posted: tuple[int, int] | None = None
+    """The quorum id and the round of the last attempt that this rank has posted."""
     report: pb.RankPosted | None = None
     """The last report sent to the leader."""
     reported_broken: tuple[int, int] | None = None
+    """The same for the last attempt whose communicator was reported as broken."""
     reposts: int | None = None
+    """How often the script's reductions were posted again before the step's first report; None until then."""
     reported_wait: pb.RankWaiting | None = None
+    """The wait of the script that the leader knows of, and whose end it must be told."""
     look_ms: int | None = None
     """While the script or a joiner is waiting, the time of the next check."""
 
@@ -118,12 +122,15 @@ class RankCore:
         self.proof: pb.ProofOrder | None = None
         """This group's part in the comparison of the step after the head, if it has one (rule M29)."""
         self._pinned: int | None = None
+        """With ``batch.wait``, the micro-batch that this group computes whatever a command assigns."""
         self._audits_canary = False
         self._patience_ms = patience_ms
         self._round = 0
         self._step = _Step()
         self._visits = 0
+        """The boundaries at which this rank has been answered. See ``RankBoundary.visit``."""
         self._reported_fetch: tuple[bool, bool] | None = None
+        """``fetch_ended`` and ``fetched`` as last reported at this boundary."""
         self._was_busy = False
         self._decision_log: deque[tuple[str, int]] = deque(maxlen=DECISION_LOG_LINES)
 
@@ -201,7 +208,9 @@ class RankCore:
                 self.head = to_head(command.configure.base)
             step = self._step
             if step.withheld and self.phase is not RankPhase.BETWEEN_STEPS and not self.is_successor:
-                step.weight, step.withheld = step.withheld if step.abstention is None else 0.0, 0.0
+                # The predecessor has gone within the step, so this group's gradient now counts in its place (rule M26).
+                step.weight = step.withheld if step.abstention is None else 0.0
+                step.withheld = 0.0
                 return [command, Reweigh(step.weight)]
         elif body == "retry":
             self._round = command.retry.attempt.round
@@ -213,18 +222,17 @@ class RankCore:
             if command.retry.abstains:
                 self.abstain("another rank of this group abstains")
             if command.retry.top_up:
+                # The step is open again. The script adds these micro-batches to the gradients that it has (rule M13).
                 self._step.top_up += tuple(command.retry.top_up)
                 self.phase, self._step.posted = RankPhase.COMPUTING, None
         elif body == "check":
             self._round = command.check.attempt.round
+            # A check round reduces nothing, so it counts as posted (rule M15).
             self._step.posted = (self.quorum_id, self._round)
         elif body == "join":
             self.unverified = self.check_may_come = self.check_comes = False
-            self.catching_up, self.head, self.join_epoch = (
-                True,
-                to_head(command.join.head),
-                command.join.epoch,
-            )
+            self.catching_up = True
+            self.head, self.join_epoch = to_head(command.join.head), command.join.epoch
             self.phase, self._reported_fetch, self.shards = RankPhase.BETWEEN_STEPS, None, ()
             self.coming, self.proof, self._audits_canary = (), None, False
         elif body == "boundary":
@@ -281,9 +289,9 @@ class RankCore:
         """Set this group's weight in the step. For a window, the weight is known only at its end."""
         step = self._step
         step.weight = 0.0 if self.catching_up or self.is_spare or step.abstention is not None else weight
-        if self.is_successor and (
-            self.batch.wait or not self.batch.shards
-        ):  # Otherwise it gets no micro-batches.
+        # A successor computes its predecessor's batch, which must not count twice (F76). If the quorum assigns the
+        # micro-batches, it gets none instead.
+        if self.is_successor and (self.batch.wait or not self.batch.shards):
             step.weight, step.withheld = 0.0, step.weight
         step.begun_on = self.quorum_id if has_communicator else 0
         return [Begin(step.weight, has_communicator)]
@@ -294,6 +302,7 @@ class RankCore:
         The batch will be read again, unless ``finite`` is False: a batch with non-finite gradients is dropped.
         """
         step = self._step
+        # The first reason stays. A joiner lacks the state, so its gradient shows nothing about a batch.
         step.abstention = step.abstention or reason
         step.finite = step.finite and (finite or self.catching_up)
 
@@ -364,6 +373,7 @@ class RankCore:
     def finish(self) -> list[RankEffect]:
         """Enter the voting phase, after the script has finished computing."""
         self.phase, was_busy, self._was_busy = RankPhase.VOTING, self._was_busy, False
+        # A group that has been busy joins a quorum again only once it has computed a step (rule M9).
         effects: list[RankEffect] = [pb.RankFrame(busy=pb.RankBusy(ready=True))] if was_busy else []
         return effects + self._end_wait()
 
@@ -374,6 +384,7 @@ class RankCore:
             return []
         if step.abstention is None or step.posted is None:
             return [Post()]
+        # This rank has posted before, and abstains now. ``weigh`` makes the reductions post zeros instead.
         return [*self.weigh(step.weight, has_communicator=False), Post()]
 
     def posted(self, report: pb.RankPosted) -> list[pb.RankFrame]:
@@ -418,6 +429,7 @@ class RankCore:
 
 def done(attempt: pb.Attempt, failure: str | None, peer_rank: int | None = None) -> pb.RankFrame:
     """Build the report that an attempt's operations have ended. A ``failure`` may blame ``peer_rank``."""
+    # On the wire an empty text means success, so a failure without a message needs one.
     text = "" if failure is None else failure or "failed"
     return pb.RankFrame(
         done=pb.RankDone(attempt=attempt, failure=text, peer_rank=-1 if peer_rank is None else peer_rank)

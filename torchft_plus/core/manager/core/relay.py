@@ -65,8 +65,10 @@ class _Round:
     yes_complete: set[int] = field(default_factory=set[int])
     """Neighbours that have been sent all yes votes from this side."""
     sent: dict[int, tuple[int, ...]] = field(default_factory=dict[int, tuple[int, ...]])
+    """By neighbour, the ``posted``, ``working`` and ``yes`` that it was last sent as partial progress."""
     watched: bool = False
     due_ms: int | None = None
+    """When to forward the partial progress, or None if nothing is held back."""
 
 
 class Relay:
@@ -174,9 +176,11 @@ class Relay:
     def _add_tally(self, here: _Round, source: int, part: pb.PeerTally) -> list[RelayEffect]:
         topology = self.topology
         here.tallies[source] = part
+        # The sum needs the tallies of all children, and this member's own.
         if len(here.tallies) <= len(topology.children):
             return []
         frame = pb.PeerFrame(tally=here.tallies[topology.rank])
+        # In the order of the children and not of their arrival, so that the sums do not depend on timing.
         tally.add(frame.tally, [here.tallies[child] for child in topology.children])
         if topology.parent is not None:
             return [Write([topology.parent], frame)]

@@ -74,10 +74,12 @@ class Replica:
         """NONE unless ``missed_steps`` has grown since the group last showed that it computes what the others do."""
         self._condemned = False
         """The sentinel has found this group to diverge, and handles a repeated divergence itself."""
-        self._rejected = False
+        self.was_rejected = False
         """The last replay was rejected. The next one might be too, even if no difference was found."""
         self._joins = 0
+        """The epoch of the last join command. Ranks quote it, so that reports about an earlier fetch are ignored."""
         self._answered_visits = 0
+        """The last visit of a boundary that was answered. A rank's second report may cross that answer."""
         self._out = out
 
     @property
@@ -94,11 +96,6 @@ class Replica:
     def computes(self) -> bool:
         """True if the group posts a gradient of its own."""
         return self.sync in (Sync.IN_SYNC, Sync.UNVERIFIED)
-
-    @property
-    def was_rejected(self) -> bool:
-        """True if the last replay has failed its check."""
-        return self._rejected
 
     @property
     def must_start_over(self) -> bool:
@@ -130,6 +127,7 @@ class Replica:
     def _miss(self, steps: int) -> None:
         if steps > 0 and not self._condemned:
             self.missed_steps += steps
+            # Missing more steps does not earn a group that has differed once a fresh start (rule M29).
             if self.proof_need != pb.Proof.DIFFERED:
                 self.proof_need = pb.Proof.RETURNED
 
@@ -177,7 +175,7 @@ class Replica:
         then, because each step would restart its fetch. So do all ranks once a replay has failed in this run, and
         before a first step that all groups take together.
         """
-        all_wait = self.exact_recovery or self._rejected or starts_together
+        all_wait = self.exact_recovery or self.was_rejected or starts_together
         return self.sync is not Sync.NEEDS_BASE and any(
             all_wait or report.whole or (report.patient and not awaited)
             for report in self.at_boundary.values()
@@ -196,6 +194,7 @@ class Replica:
         base, self.base = self.base, None
         if base is not None and same_head(base, self.head):
             self.accept()
+            # The first own update goes on trial (rule M17), except for the initial state, and in a repair by the sentinel.
             self.returned_at = None if self._condemned else base.step or None
         else:
             self.sync, self.suspect = Sync.UNVERIFIED, self.head
@@ -203,12 +202,12 @@ class Replica:
 
     def accept(self) -> None:
         """Mark the group as in sync: its state is known to match the head."""
-        self.sync, self.suspect, self._rejected = Sync.IN_SYNC, None, False
+        self.sync, self.suspect, self.was_rejected = Sync.IN_SYNC, None, False
         self.tried_with = frozenset()
         self._out.note(f"in sync at step {self.head.step}")
         self._out.emit("in_sync", step=self.head.step)
 
     def reject(self) -> None:
         """The replayed state has failed its check: fetch again at the next head, without a replay."""
-        self.sync, self._rejected = Sync.NEEDS_BASE, True
+        self.sync, self.was_rejected = Sync.NEEDS_BASE, True
         self._out.note(f"its replay up to step {self.head.step} is rejected")

@@ -72,6 +72,7 @@ def assign(
     """
     free = set(range(policy.shards)).difference(without)
     active = sorted(held, key=lambda rank: (-len(held[rank]), rank))[: policy.active_groups or None]
+    # The remainder goes to the first places, which are those of the members that already hold the most.
     quotas = {
         rank: min(len(range(place, len(free), len(active))), policy.max_micro_batches or len(free))
         for place, rank in enumerate(active)
@@ -107,6 +108,7 @@ def cover(
     taken, excluded, dropped = set[int](), set[int](), set[int]()
     for entry in work:
         if entry.abstains:
+            # A batch that is dropped would give the same result in any group, so it is not topped up (F27).
             dropped.update(entry.shards if entry.dropped else ())
         elif entry.replica_rank in unproven:
             if entry.shards:
@@ -120,13 +122,13 @@ def cover(
         own = {entry.replica_rank: list(entry.shards) for entry in work}
         awaited = sorted(set(range(policy.shards)).difference(*own.values()))
         if len(taken | dropped) < policy.shards:
-            excluded.update(
-                counted
-            )  # Nobody can stand in for a member that abstains, so all take their batches again.
+            # Nobody can stand in for a member that abstains, so all take their batches again.
+            excluded.update(counted)
         return Coverage(frozenset(excluded), {}, len(taken), own, awaited=awaited)
     postponed = frozenset(range(policy.shards)) - taken - dropped
     missing = set(postponed) if policy.top_up else set[int]()
     takers = [entry for entry in work if not (policy.proves_idle and entry.replica_rank in unproven)]
+    # Until some member has measured its speed, the micro-batches are spread evenly.
     if by_speed and any(entry.cost_us for entry in work):
         helpers = [entry for entry in work if entry.replica_rank in counted] if missing else []
         top_ups = balance.top_ups(policy, helpers, missing) if helpers else {}

@@ -66,6 +66,7 @@ class CostEstimate:
             return
         usual_us, unusual = self._usual_us, self._unusual
         is_unusual = usual_us and _factor(cost_us, usual_us) >= _CHANGES[-1][1]
+        # The series of unusual steps has broken off, so they were outliers and no change of speed.
         if unusual and not (is_unusual and (cost_us > usual_us) == (unusual[0] > usual_us)):
             self._history.extend(unusual)
             unusual.clear()
@@ -119,6 +120,7 @@ class Speedometer:
             for work in block.work:
                 self._cost.fill(work)
                 work.opens_ahead = self._group.batch.opens_ahead
+                # A micro-batch can move here only once every rank has opened its reader.
                 if opened := reports[0].opened:
                     work.opened.extend(
                         sorted(set(opened).intersection(*(report.opened for report in reports)))

@@ -61,6 +61,7 @@ class SpikeGate:
             )
             first_norm, first_weight = self._first = self._first or (norm, weight)
             if norm > 0:
+                # The triangle inequality bounds what the top-ups have added to the weighted sum. See ``spikes._is_refuted``.
                 added = 0.0 if weight == first_weight else norm * weight + first_norm * first_weight
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 

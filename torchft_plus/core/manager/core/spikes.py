@@ -92,16 +92,19 @@ def judge_norms(
     if not (outliers or suspects):
         return Verdict(_after(history, normal_peak, 0))
     alone = 2 * len(outliers) <= len(measured)
+    # The larger norm has lasted, so it enters the history as the new normal.
     if history.in_a_row >= MAX_IN_A_ROW:
         return Verdict(_after(history, finite_peak, 0), Action.APPLIED, outliers, usual, alone)
     if not skips:
         action = Action.APPLIED
     elif suspects:
+        # The suspect's host is blamed only if others have computed all its data, and have found no spike in it.
         is_host = is_covered and not outliers and _is_refuted(suspects[0], measured)
         action, outliers = Action.RECOMPUTED if is_host else Action.SKIPPED, suspects
     elif recomputes:
         helpers = sum(not entry.abstains for block in blocks for entry in block.work) - 1
         is_one_group = len({outlier.replica_rank for outlier in outliers}) == 1
+        # Computing the data again needs another group, and points to a host only if there is a single suspect.
         action = Action.SUSPECTED if is_one_group and helpers > 0 else Action.SKIPPED
     else:
         action = Action.DROPPED if alone else Action.SKIPPED

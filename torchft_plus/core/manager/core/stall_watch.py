@@ -7,6 +7,7 @@ suspend the limit, and moving data (M18) restarts it for a group that waits.
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.common.messages import AWAY, BUSY, FINISHED, SILENT, WAITING_PHASES, Progress
@@ -15,6 +16,7 @@ from torchft_plus.core.manager.core.attempt import Attempt, Phase
 from torchft_plus.core.manager.core.attendance import Attendance, Stopwatch, busy_grace_ms
 from torchft_plus.core.manager.core.common_work import UNNAMED, CommonWork
 from torchft_plus.core.manager.core.effects import Outbox
+from torchft_plus.core.manager.core.listing import first_few
 from torchft_plus.core.manager.core.membership import Membership, Standing
 from torchft_plus.core.manager.core.rank_progress import Marks
 from torchft_plus.core.manager.core.replica import Replica
@@ -26,6 +28,24 @@ from torchft_plus.core.pb import peer_pb2 as pb
 _MAX_NAMED = 8
 _SAVING = "saving"
 """The one activity that a group is known to have for itself."""
+
+
+class _Stall(NamedTuple):
+    """A stall that has been reported as ``overdue``."""
+
+    marks: Marks
+    """The ranks' marks at that report."""
+    since_ms: int
+    is_wait: bool
+    """No rank was working: the group only waited for other groups."""
+
+
+class _SlowStart(NamedTuple):
+    """When slow work first began in a step."""
+
+    step: int
+    age_ms: int
+    """The age of the step at that time."""
 
 
 class StallWatch:
@@ -40,12 +60,11 @@ class StallWatch:
         self._limit = StepLimit(member.group.limit_floor_ms)
         self._still = Stopwatch()
         self._step_age = Stopwatch()
-        self._slow_since: tuple[int, int] | None = None
-        """The last step that had slow work, and its age when that began."""
+        self._slow_since: _SlowStart | None = None
         self._paused_ms = 0
         """How long the group's own ranks had made no progress at the last sample."""
-        self._overdue: tuple[Marks, int, bool] | None = None
-        """From ``overdue`` until ``resumed``: the ranks' marks, when the stall began, and whether it was only a wait."""
+        self._overdue: _Stall | None = None
+        """Set from ``overdue`` until ``resumed``."""
 
     @property
     def is_stuck(self) -> bool:
@@ -63,31 +82,33 @@ class StallWatch:
         self.follow_work(timeouts, now_ms)
         self._watch_slow_work(attempt, timeouts, now_ms)
         progress = member.position().progress
+        # Such a group tells the Lighthouse that it is busy or away, but it may still hang, so it is watched.
         is_in_step = (
             self._is_only_in(SlowWork.STALLED_BATCH, SlowWork.COMMON) or self._attendance.is_on_its_way_back
         )
         excused = progress.phase in (BUSY, AWAY, FINISHED) and not is_in_step
         works = not excused and progress.phase not in WAITING_PHASES
         waits = not excused and member.standing is Standing.READY and attempt.since_ms is not None
+        # Moving data restarts the count only for a group that waits (rule M18).
         place = (progress.counter, works or attempt.moved_ms)
         still_ms = self._still.sample(place, works or waits, now_ms, timeouts.heartbeat_timeout_ms)
+        # A pause has ended by itself, so the limit must allow for the next one (F69).
         if still_ms < self._paused_ms:
             self._limit.paused(self._paused_ms)
         self._paused_ms = still_ms if works and not ranks.silent else 0
         self._limit.sample(replica.head.step if replica.in_sync else None, now_ms)
         limit_ms = self._limit.limit_ms(timeouts)
         self._attendance.limit_ms = limit_ms if replica.in_sync and self._evicts_early() else 0
-        if self._overdue is not None:
-            marks, since_ms, waited = self._overdue
+        if (stall := self._overdue) is not None:
             # A wait ends with any progress. A stuck rank that it has hidden is then reported in its turn.
-            if excused or (ranks.marks() != marks if waited else ranks.all_moved(marks)):
+            if excused or (ranks.marks() != stall.marks if stall.is_wait else ranks.all_moved(stall.marks)):
                 self._overdue = None
-                self._out.emit("resumed", step=replica.head.step, seconds=(now_ms - since_ms) / 1000)
+                self._out.emit("resumed", step=replica.head.step, seconds=(now_ms - stall.since_ms) / 1000)
         elif progress.phase == SILENT:
-            self._overdue = (ranks.marks(), now_ms - timeouts.rank_silence_ms, False)
+            self._overdue = _Stall(ranks.marks(), now_ms - timeouts.rank_silence_ms, is_wait=False)
             self._report(progress, timeouts.rank_silence_ms)
         elif still_ms >= limit_ms:
-            self._overdue = (ranks.marks(), now_ms - still_ms, not ranks.working())
+            self._overdue = _Stall(ranks.marks(), now_ms - still_ms, is_wait=not ranks.working())
             self._report(progress, limit_ms)
 
     # --- rule M31 ---
@@ -150,9 +171,9 @@ class StallWatch:
             attendance.stalled_batches.step_is_late(attempt.step)
         work = self._slow_work(attempt, now_ms)
         if work is not None:
-            if self._slow_since is None or self._slow_since[0] != attempt.step:
-                self._slow_since = (attempt.step, age_ms)
-            if age_ms - self._slow_since[1] >= self._member.group.busy_timeout_ms:
+            if self._slow_since is None or self._slow_since.step != attempt.step:
+                self._slow_since = _SlowStart(attempt.step, age_ms)
+            if age_ms - self._slow_since.age_ms >= self._member.group.busy_timeout_ms:
                 work = None
         before = attendance.phase_name
         attendance.set_slow_work(work)
@@ -178,6 +199,7 @@ class StallWatch:
         step, behind = self._replica.head.step, self._attendance.ranks.furthest_behind()
         what = f"{_named(behind)} made no progress" if behind else "this group has waited for other groups"
         reason = f"{what} for {limit_ms / 1000:g} s after step {step}"
+        # The group's phase then hides what the stalled rank is doing.
         is_masked = progress.phase in (BUSY, AWAY) and bool(behind)
         phase = self._attendance.ranks.threads[behind[0]].phase if is_masked else progress.phase
         if self._is_only_in(SlowWork.STALLED_BATCH):
@@ -200,12 +222,10 @@ class StallWatch:
         if group.early_eviction != "auto":
             return group.early_eviction == "always"
         batch, others = group.batch, len(self._member.names) - 1
+        # The others must have room for the whole batch, or an eviction would change the result (rule M20).
         capacity = batch.max_micro_batches * min(others, batch.active_groups or others)
         return batch.shards > 0 and batch.top_up and (not batch.max_micro_batches or capacity >= batch.shards)
 
 
 def _named(ranks: list[int]) -> str:
-    if len(ranks) == 1:
-        return f"rank {ranks[0]} has"
-    more = f" and {len(ranks) - _MAX_NAMED} more" if len(ranks) > _MAX_NAMED else ""
-    return f"ranks {', '.join(map(str, ranks[:_MAX_NAMED]))}{more} have"
+    return f"rank {ranks[0]} has" if len(ranks) == 1 else f"ranks {first_few(ranks, _MAX_NAMED)} have"

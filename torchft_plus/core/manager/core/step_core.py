@@ -78,7 +78,9 @@ class StepCore:
         self._build_limit = BuildLimit(group)
         self._last_window = LastWindow(group.stop_grace_ms)
         self._polls: dict[int, pb.RankPoll] = {}
+        """The unanswered poll of each group rank."""
         self._stalled, self._lingering, self._replaying = Stopwatch(), Stopwatch(), Stopwatch()
+        """How long the group has hung (M9), only waited although it should leave (M10), and replayed one step (M16)."""
         self._look_ms: int | None = None
         """When to check next whether a group that was asked to leave is only waiting."""
         self._extend_ms = 0
@@ -93,39 +95,19 @@ class StepCore:
         return self._replica.head
 
     @property
-    def disk_head(self) -> Head | None:
-        """The head of the newest complete checkpoint."""
-        return self._replica.disk_head
-
-    @property
     def in_sync(self) -> bool:
         """True if the group holds the state of its head."""
         return self._replica.in_sync
 
-    @property
-    def exact_recovery(self) -> bool:
-        """True if a replay is known to have failed in this run. The shell puts it into the hellos to other leaders."""
-        return self._replica.exact_recovery
-
-    @property
-    def awaits_trial(self) -> bool:
-        """True from an exact recovery until the group's first own update is checked. Also sent in the hellos."""
-        return self._replica.returned_at is not None
-
-    @property
-    def grown_build_ms(self) -> int:
-        """See ``BuildLimit.grown_ms``. Also sent in the hellos."""
-        return self._build_limit.grown_ms
-
-    @property
-    def missed_steps(self) -> int:
-        """See ``Replica.missed_steps``. Also sent in the hellos."""
-        return self._replica.missed_steps
-
-    @property
-    def carrier_offer(self) -> pb.CarrierOffer | None:
-        """What this group can do for a transfer of the state over the communicator. Also sent in the hellos."""
-        return self._member.carrier_offer()
+    def peer_hello(self) -> pb.PeerHello:
+        """Return the core's part of the hello to other leaders (rules M15, M17, M28, M29, M32). The shell adds the rest."""
+        return pb.PeerHello(
+            exact_recovery=self._replica.exact_recovery,
+            awaits_trial=self._replica.returned_at is not None,
+            grown_build_ms=self._build_limit.grown_ms,
+            missed_steps=self._replica.missed_steps,
+            carrier=self._member.carrier_offer(),
+        )
 
     @property
     def voted(self) -> Vote | None:
@@ -141,11 +123,6 @@ class StepCore:
     def adopted(self) -> Quorum | None:
         """The last adopted quorum, in force or not."""
         return self._member.quorum if self._member.names else None
-
-    @property
-    def replica_rank(self) -> int:
-        """The group's rank in the last adopted quorum; -1 before the first."""
-        return self._member.rank
 
     @property
     def ended(self) -> str | None:
@@ -221,15 +198,19 @@ class StepCore:
     def form(self, quorum: Quorum, now_ms: int) -> list[Effect]:
         """Adopt a quorum (rule M5)."""
         member, rank = self._member, quorum.rank_of(self.group.process)
+        # An id at or below the fenced one may still arrive after the request that has replaced it (F9).
         if rank is None or quorum.id <= max(member.fenced_id, member.quorum.id) or self.ended is not None:
             return []
         member.stop_acting(f"superseded by quorum {quorum_number(quorum.id)}")
         holds = quorum.members[rank].contributor
+        # After a total loss the base may exist only on disk. A process without a state can continue only as a joiner
+        # that is already at that base.
         if quorum.reload and not self.in_sync and (holds or not same_head(self.head, quorum.base)):
             member.end_fatally(
                 "total loss: this process holds no state, so restart it to load the checkpoint"
             )
             return self._out.take()
+        # This comes first, because a step that is rolled forward is committed with the ranks of the quorum that voted on it.
         self._voting.move_to(quorum.base)
         member.adopt(quorum, rank)
         holders = sum(peer.contributor for peer in quorum.members)
@@ -239,6 +220,7 @@ class StepCore:
         elif self._attendance.away:
             member.fence("the quorum formed before the Lighthouse knew that this group is busy")
         else:
+            # The base stays readable for the joiners while this group takes further steps (rule M5).
             if self.in_sync and (joiners := len(quorum.members) - holders):
                 # Readers make the ranks copy their state, and only the hellos show whether there will be any.
                 self._pins.keep(quorum.base, 0 if member.can_carry else joiners)
@@ -266,9 +248,12 @@ class StepCore:
             return self._out.take()
         self._out.emit("revoked", quorum_id=quorum_id, now=now, reason=reason)
         within_window = self.group.windowed and not attempt.posted  # A change within a window is free (F36).
-        if now or within_window or member.standing is Standing.TOO_FEW or member.quorum.id != quorum_id:
+        # No commit can end a quorum that is too small for a step, or that this group has never adopted.
+        has_no_boundary = member.standing is Standing.TOO_FEW or member.quorum.id != quorum_id
+        if now or within_window or has_no_boundary:
             member.fence(f"revoked: {reason}", quorum_id)
         else:
+            # The next block carries this, so all members fence after the same commit (rule M3).
             self._attendance.change_wanted = True
             if self.in_sync:
                 self._pins.expect(Head(attempt.step, quorum_id))
@@ -296,6 +281,7 @@ class StepCore:
             self._voting.scale_exponent = first_exponent(hello.weight for hello in hellos.values())
             self._build_limit.raise_to(max(hello.grown_build_ms for hello in hellos.values()))
             self._member.configure(hellos, layout_digest, self._voting.scale_exponent, self._build_ms())
+        # ``configure`` may have ended the quorum. Otherwise the hellos have now shown which joiners download (rule M32).
         if self._member.acts_under(quorum_id) and self._member.can_carry:
             joiners = sum(not peer.contributor for peer in self._member.quorum.members)
             self._pins.add_readers(self._member.quorum.base, joiners - len(self._member.receivers))
@@ -316,6 +302,7 @@ class StepCore:
             return []
         if body == "fenced":
             member.gone.add(rank)  # Do not blame this peer when it disconnects.
+            # A verdict counts even if this group has fenced too.
             self._voting.hear_verdict(frame.fenced)
             if member.in_force():
                 self._voting.peer_gone(rank, None)
@@ -385,9 +372,8 @@ class StepCore:
 
     def rank_waiting(self, rank: int, report: pb.RankWaiting, now_ms: int) -> list[Effect]:
         """Handle a report that a rank has started or stopped waiting within the step, for a result or for a joiner."""
-        if (
-            not report.sends_state
-        ):  # A rank that sends holds up none of its group's, so they can still be overdue.
+        # A rank that sends holds up none of its group's, so they can still be overdue.
+        if not report.sends_state:
             self._attendance.ranks.set_waiting(rank, not report.over)
         if not report.over:
             # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
@@ -397,6 +383,7 @@ class StepCore:
         if self._voting.is_current(report.attempt) and attempt.scripts.get(rank) != ended:
             attempt.note_script(rank, ended, now_ms)
             if not report.over:
+                # With this count, the other leaders can tell whether this group holds them up or waits like them.
                 waiting = pb.PeerWaiting(
                     quorum_id=report.attempt.quorum_id,
                     step=attempt.step,
@@ -446,7 +433,9 @@ class StepCore:
         if replica.awaits_transfer(self._member.can_carry):
             return
         replay = replica.may_replay()
+        # Another group has sent its block, so it now waits for this one.
         awaited = bool(self._voting.attempt.heard.posted)
+        # Without an answer the ranks stay at the boundary. A later report or frame leads here again.
         if replay or not replica.waits_for_state(awaited, self._member.starts_together(replica.head)):
             replica.leave_boundary(replay)
             if self.in_sync:
@@ -488,6 +477,7 @@ class StepCore:
         polls = [poll for poll in self._polls.values() if poll.count == report.count]
         if len(polls) == self.group.group_world_size:
             if report.to_leave:
+                # A donor stays, because it may be the last holder of the state (F35).
                 due = self._attendance.leaving and not self._is_donor()
                 if due and self.ended is None:
                     self._member.leave("asked to leave during a window")
@@ -533,6 +523,7 @@ class StepCore:
     def leave_wanted(self, idle: bool) -> list[Effect]:
         """Leave gracefully: at the next boundary, or immediately if the group is ``idle`` and takes no more steps."""
         self._attendance.want_to_leave(finished=idle)
+        # The next boundary may be far away or never come, so ``tick`` starts to look at once (F39).
         if not idle and self._look_ms is None:
             self._look_ms = 0
         if not self.in_force():
@@ -555,13 +546,15 @@ class StepCore:
         """Let a drained group leave at once if the run cannot depend on its state."""
         attendance, member = self._attendance, self._member
         if attendance.drained and attendance.intent is Intent.STAYING and self.ended is None:
-            left_out = member.fenced_id > member.quorum.id and (attendance.away or self._stalls.is_stuck)
-            if left_out or not self.in_sync or self.adopted is None:
+            # A holder that only waits must stay: the group that it waits for may hang (F70).
+            is_passed_over = member.was_left_out and (attendance.away or self._stalls.is_stuck)
+            if is_passed_over or not self.in_sync or self.adopted is None:
                 return self.leave_wanted(idle=False)
         return self._out.take()
 
     def disk_saved(self, head: Head) -> list[Effect]:
         """Record that a checkpoint of ``head`` is complete on disk."""
+        # A checkpoint of an unverified replay must not become the base after a total loss (rules M15, L5).
         if head != self._replica.suspect:
             self._replica.disk_head = head
             self._member.update_request()
@@ -593,6 +586,7 @@ class StepCore:
             late = attempt.late(member.topology)
             culprit = "the reduction" if late is None else member.names[late]
             reason = f"timed out in step {attempt.step} waiting for {culprit}"
+            # Moving data restarts the deadline, so only the cap on that extension can have expired (rule M18).
             if attempt.moved_ms is not None and now_ms - attempt.moved_ms < self.timeouts.vote_ms:
                 reason += ", although data was still moving: raise busy_timeout_ms to allow a longer transfer"
             member.fail(reason, late)
@@ -633,6 +627,7 @@ class StepCore:
 
     def _give_up_build(self) -> None:
         member, limit_ms = self._member, self._build_ms()
+        # A longer limit (rule M28) would not help if the mesh is missing, or if a rank is paused.
         if member.hellos and not self._attendance.ranks.silent:
             self._build_limit.expire(self.timeouts)
         member.fail(
@@ -653,12 +648,15 @@ class StepCore:
     def _watch_hang(self, now_ms: int) -> None:
         """End a hung group, so that it can be replaced (rule M9)."""
         attempt, progress = self._voting.attempt, self._attendance.progress(self.in_force())
+        # Some ranks have posted, and wait for the rest.
         rank_missing = self.in_force() and bool(attempt.posted) and attempt.phase is Phase.COMPUTING
         stalled = rank_missing or progress.phase not in (*WAITING_PHASES, FINISHED)
         stalled_ms = self._stalled.sample(
             progress.counter, stalled, now_ms, self.timeouts.heartbeat_timeout_ms
         )
+        # A stall ends the group only if it holds something up: its own ranks, a change of the quorum, or its own return.
         awaited = rank_missing or self._attendance.change_wanted or not self.in_force()
+        # A group in a phase or an activity is never overdue, so there the wait of the others counts too (F38).
         is_declared = self._attendance.phases or self._attendance.activities
         awaited |= bool(is_declared and (attempt.heard.posted or attempt.heard.ended))
         awaited |= bool(self._attendance.ranks.silent)
@@ -678,14 +676,13 @@ class StepCore:
         """Return how long this group may hang before it ends itself, or None if it leaves that to the watchdog."""
         member, heard = self._member, self._voting.attempt.heard
         busy_ms = max(self.group.busy_timeout_ms, self.timeouts.timeout_ms)
+        # While this group may be the last holder and has not left, the shorter limit would destroy the state (P14).
         holder_waits = self.in_force() and bool(heard.working & heard.posted or heard.ended)
         if holder_waits or not self.in_sync or self.ended is not None:
             return busy_ms
         if self.group.has_watchdog:
             return None
-        # A later quorum has formed without this group, which takes another holder.
-        is_left_out = member.fenced_id > member.quorum.id
-        return busy_ms if is_left_out else self.timeouts.long_limit_ms(busy_ms)
+        return busy_ms if member.was_left_out else self.timeouts.long_limit_ms(busy_ms)
 
     def _watch_replay(self, now_ms: int) -> None:
         """End a group whose replay of one step hangs, and make later recoveries exact (rule M16).
@@ -693,7 +690,9 @@ class StepCore:
         The limit is below the other groups' deadline, so that they are still connected when the fence arrives.
         """
         replaying, limit_ms = self._attendance.replaying, self.timeouts.timeout_ms * 3 // 4
+        # Each replayed step gets a new number, so the stopwatch restarts when the slowest rank advances.
         oldest = min(replaying.values(), default=None)
+        # A compilation or a paused rank explains a long step (rules M20, M27).
         counts = bool(replaying) and self._attendance.slow_work is None and not self._attendance.ranks.silent
         hung_ms = self._replaying.sample(oldest, counts, now_ms, self.timeouts.heartbeat_timeout_ms)
         if hung_ms >= limit_ms:
@@ -702,6 +701,7 @@ class StepCore:
                 " communicates with other ranks, set manager.state.steps_are_collective = True"
             )
             replaying.clear()
+            # Set before the fence, which tells the other groups.
             self._replica.exact_recovery = True
             self._member.end(reason)
             self._out.add(Exit(reason))
@@ -735,6 +735,7 @@ class StepCore:
             attempt.awaited_ms = None  # The grace time begins afterwards (rule M31).
             attempt.excused_ms = now_ms
             return
+        # The grace time begins once a group has posted a gradient, or its script waits for a result.
         if attempt.awaited_ms is None and (attempt.heard.ended or attempt.heard.working):
             attempt.awaited_ms = now_ms
         since_ms = now_ms - self.timeouts.timeout_ms // 2

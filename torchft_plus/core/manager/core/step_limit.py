@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from statistics import median_low
+from typing import NamedTuple
 
 from lighthouse.common.deadlines.data import LEAST_STEP_LIMIT
 from lighthouse.common.timeouts import Timeouts
@@ -18,6 +19,11 @@ START_UP_STEPS = 20
 RECENT_SAMPLES = 16
 
 
+class _Sample(NamedTuple):
+    step: int
+    first_seen_ms: int
+
+
 class StepLimit:
     """Derives the limit from recent step times, and from pauses that ended by themselves.
 
@@ -29,24 +35,24 @@ class StepLimit:
         self._floor_ms = floor_ms
         self._steps = 0
         """The steps that this process was seen to commit while it was in sync."""
-        self._last: tuple[int, int] | None = None
-        """The last sampled step, and when it was first seen. None while the group is not in sync."""
+        self._last: _Sample | None = None
+        """The last sampled step. None while the group is not in sync."""
         self._step_ms: deque[int] = deque(maxlen=RECENT_SAMPLES)
         self._start_up_pause_ms = self._pause_ms = 0
 
     def begin(self, step: int, now_ms: int) -> None:
         """Count the steps after ``step``, unless steps are being counted already."""
-        self._last = self._last or (step, now_ms)
+        self._last = self._last or _Sample(step, now_ms)
 
     def sample(self, step: int | None, now_ms: int) -> None:
         """Record the last committed step, or None if the group is not in sync."""
-        if step is None or self._last is None or step < self._last[0]:
-            self._last = None if step is None else (step, now_ms)
-        elif steps := step - self._last[0]:
+        if step is None or self._last is None or step < self._last.step:
+            self._last = None if step is None else _Sample(step, now_ms)
+        elif steps := step - self._last.step:
             # The first interval includes the start-up. With many steps in it, it still bounds their time from above.
             if self._steps or steps > WARM_UP_STEPS:
-                self._step_ms.append((now_ms - self._last[1]) // steps)
-            self._steps, self._last = self._steps + steps, (step, now_ms)
+                self._step_ms.append((now_ms - self._last.first_seen_ms) // steps)
+            self._steps, self._last = self._steps + steps, _Sample(step, now_ms)
 
     def paused(self, duration_ms: int) -> None:
         """Record that the group's own ranks made no progress for this long, and then continued."""

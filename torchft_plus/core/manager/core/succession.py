@@ -44,6 +44,7 @@ class Succession:
         """Announce the predecessor's next micro-batches to a successor, or assign them if the predecessor is leaving."""
         if self._other is not None and self.is_successor:
             block = _block(blocks, self._other)
+            # Only such a block ends the quorum with this commit. Until then the predecessor keeps computing them.
             (command.shards if block.leaves and block.change_wanted else command.coming).extend(
                 assignment.get(self._other, ())
             )

@@ -20,9 +20,8 @@ def tally_of(block: pb.ControlBlock, rank: int) -> pb.PeerTally:
     common.CopyFrom(block)
     for name in _ADDED:
         common.ClearField(name)
-    common.weight = float(
-        block.weight > 0
-    )  # Members without weight form a separate cohort, so their values stay out of the sums.
+    # Members without weight form a separate cohort, so their values stay out of the sums.
+    common.weight = float(block.weight > 0)
     cohort.common = common.SerializeToString(deterministic=True)
     total = cohort.total
     total.weight = total.heaviest = block.weight
@@ -45,6 +44,7 @@ def add(tally: pb.PeerTally, others: Sequence[pb.PeerTally]) -> None:
         common, more = cohort.common, cohort.total
         if (into := known.get(common)) is None:
             into = known[common] = tally.cohorts.add(common=common)
+        # Serialized messages are merged by joining them, so a relay need not parse these.
         into.own += cohort.own
         total = into.total
         weight, heaviest, scalars = (
@@ -53,6 +53,7 @@ def add(tally: pb.PeerTally, others: Sequence[pb.PeerTally]) -> None:
             total.scalars,
         )
         sums = [(name, scalars[name] + value) for name, value in more.scalars.items()]
+        # This appends the ranks, but overwrites the numbers, so their sums are computed before and set after.
         total.MergeFrom(more)
         total.weight, total.heaviest = weight, heaviest
         for name, value in sums:
@@ -62,6 +63,7 @@ def add(tally: pb.PeerTally, others: Sequence[pb.PeerTally]) -> None:
 def blocks_of(tally: pb.PeerTally) -> list[pb.ControlBlock]:
     """Return one block per cohort. Its ``ranks`` field lists the members that it represents."""
     return [
+        # Of a field that occurs twice the last value counts, so the total's weight replaces the 0 or 1 of ``common``.
         pb.ControlBlock.FromString(cohort.common + cohort.own + cohort.total.SerializeToString())
         for cohort in tally.cohorts
     ]

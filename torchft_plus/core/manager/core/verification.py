@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from torchft_plus.core.manager.core.control_blocks import ranks_of
+from torchft_plus.core.manager.core.listing import first_few
 from torchft_plus.core.pb import peer_pb2 as pb
 
 MAX_DIGESTS = 16_384
@@ -75,7 +76,7 @@ def explain(items: Sequence[str], step: int) -> str:
         )
     return (
         f"after replaying up to step {step}, this group differs from the others in"
-        f" {_listed(items)}. Its gradient was dropped and it fetches the state again."
+        f" {first_few(items, _NAMED, repr)}. Its gradient was dropped and it fetches the state again."
         " From now on the other groups wait for the download of every returning group. To make the loop replayable,"
         " move code that reads or changes weights between backward() and optimizer.step() into a hook"
         " (optimizer.register_step_pre_hook), and let the step and its hooks depend only on registered state, the"
@@ -87,10 +88,10 @@ def explain_trial(items: Sequence[str], step: int) -> str:
     """Return the error message for a group that failed its trial."""
     return (
         f"this group received the exact state of step {step - 1}, and one step later it differs from the others in"
-        f" {_listed(items)}. The update depends on something that a restarted process does not have, so this group ends"
-        " and should not be restarted; the other groups continue. Take step numbers and random seeds from manager.current_step(),"
-        " and register other counters and generators with manager.state.register_values. An optimizer that is not wrapped"
-        " needs manager.state.register_optimizer"
+        f" {first_few(items, _NAMED, repr)}. The update depends on something that a restarted process does not have, so this"
+        " group ends and should not be restarted; the other groups continue. Take step numbers and random seeds from"
+        " manager.current_step(), and register other counters and generators with manager.state.register_values. An"
+        " optimizer that is not wrapped needs manager.state.register_optimizer"
     )
 
 
@@ -98,15 +99,10 @@ def explain_new_version(items: Sequence[str], step: int) -> str:
     """Return the error message for a group that failed its trial against groups on older code."""
     return (
         f"this group received the exact state of step {step - 1}, and one step later it differs from the old code in"
-        f" {_listed(items)}. All groups must apply a gradient in the same way, so an update cannot change gradient"
+        f" {first_few(items, _NAMED, repr)}. All groups must apply a gradient in the same way, so an update cannot change gradient"
         " clipping or the optimizer's step, even with --results-change: stop the run, and resume it from a checkpoint"
         " with the new code. If that part has not changed, it depends on state that is not registered"
     )
-
-
-def _listed(items: Sequence[str]) -> str:
-    more = f" and {len(items) - _NAMED} more" if len(items) > _NAMED else ""
-    return ", ".join(map(repr, items[:_NAMED])) + more
 
 
 def _holders(blocks: Sequence[pb.ControlBlock]) -> list[pb.ControlBlock]:

@@ -114,9 +114,11 @@ class Voting:
     def move_to(self, base: Head) -> None:
         """Resolve the step in flight by the next quorum's base: repeat, commit or abandon it (rule M5)."""
         replica, open_vote = self._replica, self._replica.open_vote
+        # The outcome of an open vote is unknown until here. The base says whether any member has committed it (F1, L4).
         if replica.must_start_over:
             self._join(base)
         elif same_head(replica.head, base):
+            # The gradients are still valid, so the step is reduced again (P3).
             self._retries += bool(self.attempt.posted)
         elif open_vote and open_vote.vote == Vote(base.step, base.quorum_id):
             self._out.note(f"rolls step {base.step} forward")
@@ -152,10 +154,12 @@ class Voting:
             tally = frame.tally
             heard = self._rounds[tally.step, tally.round]
             heard.complete = blocks_of(tally)
+            # A tally that reaches the core has the blocks of all members.
             heard.note_posted(topology.everybody ^ 1 << topology.rank, now_ms)
         elif body == "progress":
             progress = frame.progress
             heard = self._rounds[progress.step, progress.round]
+            # A neighbour speaks only for the members behind it (rule M12).
             heard.yes |= int.from_bytes(progress.yes) & topology.beyond[rank]
             if progress.watched:
                 heard.working |= int.from_bytes(progress.working)
@@ -173,6 +177,7 @@ class Voting:
         if self.attempt.phase is Phase.VOTED and not member.topology.beyond[rank] & ~yes:
             # All votes from behind that neighbour are here, and the remaining ones may still commit the step.
             return
+        # A broken connection is not a no: the peer may have committed, so the vote stays open (rule M3).
         if lost is not None:
             member.fail(f"connection to {member.names[rank]} broke: {lost}", rank)
             return
@@ -185,6 +190,7 @@ class Voting:
         member, watch = self._member, self._watch
         self._replica.exact_recovery |= fenced.exact_recovery
         ends = fenced.ends and member.standing is not Standing.ENDED
+        # In a tree the verdict has to be passed on, but only once.
         is_new = ends or (fenced.condemned and not watch.condemned)
         if is_new and member.topology.is_tree and not member.in_force():
             member.send(pb.PeerFrame(fenced=fenced))  # This group's own fence was sent without the verdict.
@@ -230,6 +236,7 @@ class Voting:
         attempt, ranks = self.attempt, self._group.group_world_size
         if len(attempt.posted) == ranks and attempt.phase is Phase.COMPUTING:
             self._send_block(now_ms)
+        # During an outage the block may still be sent, since it decides nothing (rule M8).
         if not may_decide:
             return
         heard = attempt.heard
@@ -256,10 +263,12 @@ class Voting:
             replaced |= report.replaced
             compares |= bool(report.digest_slices or report.evidence.options) and not report.warns
         if member.succession.is_successor:
+            # Its predecessor trains on the same batch, which must not count twice (rule M26, F76).
             positions, abstains = {}, abstains or any(weights)
         if not compares:
             replica.returned_at = None  # This run tolerates replicas that differ.
         returned = replica.returned_at is not None
+        # Weighted data is already in the sums, so all members must repeat the attempt (rule M1, F4).
         withdrawn = abstains and any(weight > 0 for weight in weights)
         block = pb.ControlBlock(
             quorum_id=member.quorum.id,
@@ -269,6 +278,7 @@ class Voting:
             weight=mean_weight(weights) if replica.computes and not abstains else 0.0,
             stale=withdrawn or stale,
             finite=finite,
+            # The block is sent before the outcome is known, so this assumes that the step is skipped too (rule M11).
             nonfinite_too_often=self._nonfinite_skips + 1 >= self._group.max_nonfinite_steps,
             fetching=None if replica.base is None else from_head(replica.base),
             fetch_failed=replica.sync is Sync.NEEDS_BASE,
@@ -281,6 +291,7 @@ class Voting:
             unverified=replica.unverified,
             loop_phase=reports[0].loop_phase,
             arriving=replica.arriving,
+            # The first step after an exact recovery makes the update, and the next one checks it (rule M17).
             returned=replica.returned_at == replica.head.step,
             on_trial=returned and replica.returned_at != replica.head.step,
         )
@@ -301,6 +312,7 @@ class Voting:
                 dropped=not finite,
                 fingerprints=[report.fingerprint for report in reports if report.HasField("fingerprint")],
             )
+            # A canary is judged by an audit instead (rule M14).
             if self._group.batch.proves and not self._is_canary:
                 self._proof.fill(block, reports)
         self._speed.fill(block, reports, member.topology.members)
@@ -309,11 +321,12 @@ class Voting:
         attempt.heard.add_block(member.rank, block, member.topology.members)
         member.send(pb.PeerFrame(block=block))
         if self._group.windowed:
-            self.watch_round()
+            self.watch_round()  # Groups end a window early once enough others wait, so they must learn that at once.
 
     def _vote(self, blocks: list[pb.ControlBlock], now_ms: int) -> None:
         """Check the complete round, record the vote, and only then send the yes (rule M2)."""
         attempt, member = self.attempt, self._member
+        # Every member runs these checks on the same blocks, so all reach the same conclusion without another message.
         mismatched = wrong_head(blocks, self._replica.head)
         if mismatched is not None:
             member.fail(
@@ -328,6 +341,7 @@ class Voting:
         summary, coverage = summarise(blocks), self._cover(blocks) if self._group.batch.shards else None
         if not member.in_force():
             return  # The audit has ended this group.
+        # Which micro-batches are missing depends on the assignment, so a short step would not be exact (rule M13).
         if self._group.exact_sums and coverage and coverage.covered < self._group.batch.shards:
             summary = replace(summary, skip=True)
         exponent = next_exponent(self.scale_exponent, [block.heaviest or block.weight for block in blocks])
@@ -335,9 +349,11 @@ class Voting:
             self._await_shards(blocks, coverage.awaited)
         elif coverage and not coverage.is_final:
             self.scale_exponent = exponent
+            # A member must withdraw its micro-batches or compute further ones, which changes every sum (F43, F44).
             self._retry(keep_recorded=False, coverage=coverage)
         elif summary.stale or exponent != self.scale_exponent:
             self.scale_exponent = exponent
+            # A gradient has changed since it was posted, or a weight does not fit the scale of the sums.
             self._retry(keep_recorded=not summary.abstained)
         elif (norms := self._gate.judge(blocks, coverage)) and not self._passes_gate(norms):
             return
@@ -345,7 +361,9 @@ class Voting:
             if norms and norms.action is spikes.Action.SKIPPED:
                 summary = replace(summary, skip=True, spiked=True)
             elif norms and summary.skip and norms.action is spikes.Action.APPLIED:
+                # The step is skipped for another reason, so the event must not say that the spike was applied.
                 norms = norms._replace(action=spikes.Action.SKIPPED)
+            # The next quorum request must report every yes that may have been sent (F2).
             self._replica.open_vote = OpenVote(Vote(attempt.step, member.quorum.id), summary, coverage, norms)
             attempt.phase, attempt.since_ms = Phase.VOTED, now_ms
             attempt.heard.yes |= 1 << member.rank
@@ -376,6 +394,7 @@ class Voting:
         Returns:
             True if the round may go on. Otherwise it is repeated without the arriving members, or they fence.
         """
+        # Only members that have committed a step since they joined show where the run's loop is.
         settled = [block.loop_phase for block in blocks if not block.arriving]
         run_is_within = any(settled)
         late = {
@@ -412,11 +431,13 @@ class Voting:
         """
         attempt, replica = self.attempt, self._replica
         on_trial = attempt.heard.blocks[self._member.rank].on_trial
+        # The first round with such a member has no digests yet.
         if not attempt.checks:
             max_digests = max(1, MAX_DIGESTS // self._group.group_world_size)
             check = pb.CheckCommand(
                 attempt=self._next_round(), max_digests=max_digests, with_names=replica.unverified or on_trial
             )
+            # Nothing is reduced again, so the operations of the round before still count.
             self.attempt.checks, self.attempt.done = True, attempt.done
             self._out.tell(pb.Command(check=check))
             return False
@@ -428,6 +449,7 @@ class Voting:
             items = differing_items([attempt.posted[rank] for rank in sorted(attempt.posted)], blocks)
             is_newer = any(block.version < self._group.version for block in blocks)
             if on_trial:
+                # It had the exact state, so fetching that again would not help (F63).
                 explanation = explain_new_version if is_newer else explain_trial
                 self._member.end_fatally(explanation(items, replica.head.step), exit_status.NOT_REPRODUCIBLE)
                 return False
@@ -454,6 +476,7 @@ class Voting:
         audited = in_regular_audit(work, canaries)
         verdict = judge(audited, rules)
         names = [member.names[rank] for rank in verdict.distrusted]
+        # A step may take several rounds, and its audit is logged once.
         if verdict.compared > 1 and not self.attempt.audited:
             self.attempt.audited = True
             self._out.emit("audit", step=step, groups=verdict.compared, distrusted=names)
@@ -478,8 +501,10 @@ class Voting:
         own = findings.get(member.rank)
         if own is not None and own.outcome is proof.Outcome.FAILED and member.in_force():
             member.end_fatally(self._proof.failed(own, *self._own_proof(own)), exit_status.NOT_REPRODUCIBLE)
+        # A successor has no micro-batches of its own until its predecessor leaves (rule M26).
         takers = [entry for entry in work if entry.replica_rank not in member.succession.successors]
         excluded = [entry.replica_rank for entry in takers if entry.replica_rank in untried and entry.shards]
+        # All members must compute the same assignment, so one that cannot balance turns that off (rule M13).
         by_speed = all(block.balances for block in blocks)
         coverage = cover(policy, takers, verdict.distrusted + excluded, by_speed, proof.kept_out(findings))
         if findings:
@@ -545,6 +570,7 @@ class Voting:
         if own is Trial.DOUBTFUL:
             self._doubt_audit()
         if own is not None and own.admits:
+            # The audit has shown what a proof would (rule M29).
             self._is_canary, self._replica.proof_need = False, pb.Proof.NONE
             self._out.emit(
                 "audit", step=step, groups=sum(bool(entry.fingerprints) for entry in work), distrusted=[]
@@ -634,6 +660,7 @@ class Voting:
         heard = self.attempt.heard
         leaves = heard.blocks[self._member.rank].leaves
         others_stay = leaves and has_staying_holder(heard.complete or (), self._member.succession.successors)
+        # That holder relieves this group only if the quorum ends here. It might announce its own leaving later (rule M10).
         self._attendance.others_stay = others_stay and open_vote.summary.change_wanted
         if others_stay and self._attendance.drained:
             self._attendance.staying_holder_committed(open_vote.summary.change_wanted)
@@ -645,6 +672,7 @@ class Voting:
             fix = "resume from a checkpoint with a lower learning rate or other data"
             member.end_fatally(f"{reason}: {fix}", exit_status.NOT_FINITE)
         elif summary.contributors and self._nonfinite_steps >= self._group.max_nonfinite_steps:
+            # The others can train, so the fault is likely to be this group's, and a restart may cure it.
             reason = f"{self._nonfinite_message('this group')}, while those of other groups were finite"
             member.end_fatally(f"{reason}: check this group's host and data", exit_status.TRY_AGAIN)
         elif summary.contributors and self._gate.dropped_in_a_row >= spikes.MAX_IN_A_ROW:
@@ -655,9 +683,11 @@ class Voting:
         elif summary.change_wanted:
             member.fence("the membership changes after this step")
         elif member.gone:
+            # Its yes has let this step commit, but the next step would wait for it.
             first = min(member.gone)
             member.fail(f"{member.names[first]} left after its vote", first)
         elif member.rank in summary.refetching:
+            # A joiner starts over at the new head without a change of the quorum (rule M6).
             self._join(head)
             member.name_donors(head, Choice(False, "it starts over within a quorum"))
 
@@ -691,6 +721,7 @@ class Voting:
             leaving=leaving and summary.change_wanted,
             retries=retries,
             replaced=summary.replaced,
+            # Until its trial, a group gives the sentinel no evidence (rule M17).
             digest_slices=summary.digest_slices if self._replica.returned_at is None else 0,
             trial=summary.trial and not summary.skip,
             joiners=bool(summary.bases),
@@ -702,11 +733,13 @@ class Voting:
             command.micro_batches, command.audits_canary = coverage.covered, coverage.audits_canary
             command.shards.extend(assignment.get(self._member.rank, ()))
             if not coverage.postponed.isdisjoint(command.shards):
+                # This group computes in the next step what this one has lacked. That data may be what stalled it (rule M20).
                 self._attendance.stalled_batches.taken_over(head.step, head.step + 1)
             self._follow_moves(coverage, command)
             self._follow_proofs(coverage, command)
             if self._replica.in_sync:
                 self._member.succession.inherit(attempt.heard.complete or (), assignment, command)
+            # A group that only waits for its readers or its proof is idle too, but it is no spare.
             spare = assignment.get(self._member.rank) == [] and not command.coming
             spare &= self._member.rank not in proof.kept_out(coverage.proofs)
             sharing = {"micro_batches": coverage.covered, "spare": spare}
@@ -742,7 +775,8 @@ class Voting:
             **self._speed.fields,
         )
         self._retries = 0
-        for key in [key for key in self._rounds if key[0] <= head.step]:
+        # Rounds of later steps stay, because a faster peer may already have sent its next block.
+        for key in [(step, round_) for step, round_ in self._rounds if step <= head.step]:
             del self._rounds[key]
         self._begin()
 
@@ -774,6 +808,7 @@ class Voting:
             self._replica.sync = Sync.NEEDS_BASE
 
     def _count_nonfinite(self, summary: Summary, contributed: bool) -> None:
+        # A step in which no group has posted a gradient neither counts nor ends the series (rule M11).
         self._nonfinite_skips = 0 if summary.contributors else self._nonfinite_skips + bool(summary.nonfinite)
         if self._member.rank in summary.nonfinite:
             self._nonfinite_steps += 1

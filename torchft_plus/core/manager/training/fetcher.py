@@ -166,6 +166,7 @@ class Fetcher:
                 if cancel.is_set():
                     return
                 donors = list(self._donors)
+                # Another try can help only if a new quorum has named other donors meanwhile (F31).
                 if donors == tried or not is_alone:
                     self._head, self.failed = None, True
                     break

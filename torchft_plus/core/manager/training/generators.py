@@ -24,8 +24,11 @@ class GlobalGenerators:
     def __init__(self) -> None:
         self._updates = 0
         self._before: dict[str, tuple[int, torch.Tensor]] = {}
+        """The seed and the state of each generator before a watched update."""
         self._drawn: set[str] = set()
+        """The generators from which an update has drawn."""
         self._at_boundary: dict[str, tuple[int, int, torch.Tensor]] = {}
+        """For those, the step, the seed and the state at the last boundary."""
         self._received: Mapping[str, Any] = {}
 
     def update_begins(self) -> None:

@@ -140,6 +140,7 @@ class Healing:
         reshard_all()
         self._start_over_if_invalidated()
         self._replay_ahead(spare_ms)
+        # The record takes no further step, and the download is still running (rule M6).
         if self._is_full() and self._fetcher.report is None and not self._fetcher.failed:
             self._record_is_full()
         if not self._loop.boundary(
@@ -183,10 +184,12 @@ class Healing:
             self._take_manifest()
         core = self._loop.core
         return self._catch_up.values_taken and self._readers.have_arrived(
+            # A successor follows its predecessor's data, which has advanced since the base (rule M26).
             core.head.step if core.is_successor else None
         )
 
     def _needs_all(self) -> bool:
+        """Return True if no rank of the group may take a step before this one has the state."""
         # A longer record must not hold the group: another rank would wait for a step before it replays more.
         cannot_make_room = self._is_full() and (self._windowed or self._catch_up.peak[0] <= LEAST_STEPS)
         return cannot_make_room or (bool(self._obstacles) and not self._catch_up.abandoned)
@@ -206,11 +209,12 @@ class Healing:
     def _must_wait(self) -> bool:
         """Return True if the next step must wait for the state."""
         if self._catch_up.abandoned:
-            return False
+            return False  # No state is coming. The commit of the next step restarts the fetch (rule M6).
         if self._is_full():
             return True
         if self._obstacles or self._windowed or self._catch_up.values_taken:
             return bool(self._obstacles)
+        # The manifest may name obstacles that only the donors have seen, so no step is taken before it has arrived.
         return not self._take_manifest() or bool(self._obstacles)
 
     def _take_manifest(self) -> bool:
@@ -316,6 +320,7 @@ class Healing:
 
     def fetch_failed(self, reason: str) -> None:
         """Report a failed or unusable fetch, so that the leader starts over at the next head (any thread)."""
+        # Steps, ports and digests differ each time, and would hide that the cause is the same.
         self._failures[re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", reason)] += 1
         self._agent.report(
             pb.RankFrame(fetch_failed=pb.RankFetchFailed(reason=reason, epoch=self._loop.core.join_epoch))

@@ -98,5 +98,6 @@ class Publishing:
         core = self._runtime.loop.core
         if core.quorum is None or core.catching_up or core.unverified or not self._is_applied():
             return None
+        # The first update after an exact recovery is checked only in the next step, unless nobody else could check it.
         on_trial = core.check_comes and self._caught_up_step == core.head.step - 1
         return None if on_trial and core.quorum.replica_world_size > 1 else core.head

@@ -182,6 +182,7 @@ class StepLoop:
                     make_room()
                 fetch_ended, ready = arrived or self._fetcher.failed, has_data() and arrived
                 if fetch_ended or not wait_for_state():
+                    # The other groups wait for the last replay, so an impatient rank first replays ahead.
                     fetched = ready and (patient or self._catch_up.nearly_in_sync)
                     report = pb.RankBoundary(fetched=fetched, patient=patient, whole=whole())
                     self._carry_out(self.core.at_boundary(fetch_ended, report))
@@ -231,6 +232,7 @@ class StepLoop:
         """Start a step. If the communicator is ready, data is posted while it is being computed."""
         if self.exact is not None:
             self.exact.step_begins(self.core.batch)
+        # A check round needs the digests of the head's state, from before this step changes it (rules M15, M17).
         if (self.core.check_may_come or self.core.check_comes) and not self.core.catching_up:
             self._whole.step_begins(self.core.head, at_once=self.core.check_comes)
         if self.core.quorum_id == self._first_quorum_id:
@@ -335,6 +337,7 @@ class StepLoop:
             raise self._retry_failure
         commands = self._commands()
         while (outcome := self._take(command := next(commands))) is None:
+            # Post only once the mailbox is empty, because a queued command may replace the attempt.
             if command is None:
                 if not core.catching_up:
                     self._server.publish(core.head, update_follows=True)
@@ -389,6 +392,8 @@ class StepLoop:
             # The script may be waiting for a result, which needs the joiner.
             self.without_communicator()
             self.carrier.send(quorum)
+        # No further quorum can be configured without the finished rank. In all these cases the script's wait must
+        # end, so that it reaches ``finish``, which takes the command or raises the error.
         hopeless = communicator is None and self._mailbox.finished_rank is not None
         if hopeless or self._mailbox.first() in _ENDS or not self._agent.alive:
             self._recorded.give_up()
@@ -414,6 +419,7 @@ class StepLoop:
         """
         end_ms = 1000 * self._now_s() + timeout_ms
         while True:
+            # Both are read before the queue. So no wake-up is lost, and no command from before a rank's end is missed.
             mark, finished_rank = self._mailbox.mark(), self._mailbox.finished_rank
             command = self._mailbox.take_first(*only) if only else self._mailbox.take()
             yield command
@@ -446,10 +452,11 @@ class StepLoop:
 
     def _communicator(self) -> Communicator | None:
         """Return the communicator of the core's current quorum, or None if it is not ready for reductions or has failed."""
+        # The transfer of the state is the communicator's first use (rule M32).
         if self.core.quorum is not None and self.carrier.is_pending(self.core.quorum):
             return None
-        newest = self._communicators.current()
-        return newest if newest is not None and newest.spec.quorum_id == self.core.quorum_id else None
+        # The builder may already have the communicator of a quorum whose command is still in the mailbox.
+        return self._communicators.current(self.core.quorum_id)
 
     def _send_state(self) -> None:
         if self.core.quorum is not None:
@@ -482,6 +489,7 @@ class StepLoop:
                 assert communicator is not None
                 self._post(communicator)
             else:
+                # The effect is ``Serve``.
                 with self._recorded.after_inputs():
                     self._server.publish(self.core.head)
         return outcome
@@ -492,6 +500,7 @@ class StepLoop:
         for reduction in self.reductions:
             part = reduction.post(communicator)
             operations += part.operations
+            # Stale data is posted again, so it is no reason to drop the batch.
             stale, finite = stale or part.stale, finite and (part.finite or part.stale)
             norm = math.hypot(norm, part.norm)
         report = pb.RankPosted(
@@ -506,6 +515,7 @@ class StepLoop:
         self._sentinel.fill(report)
         self.meter.fill(report, self._recorded.waited_s)
         frames = self.core.posted(report)
+        # A failed operation is watched too, so that ``_Running`` reports its error.
         running = tuple(
             [operation for operation in operations if not operation.poll() or operation.error is not None]
         )
@@ -523,10 +533,12 @@ class StepLoop:
             return self._join()
         if body == "configure":
             self._set_scale(command.configure.scale_exponent)
+            # A new quorum begins with round 0, which inspects nothing.
             self._sentinel.retry(pb.RetryCommand())
         elif body == "retry":
             self._set_scale(command.retry.scale_exponent)
             for reduction in self.reductions:
+                # The script may have seen the results of its own reductions, so they stay if they can (P1).
                 if reduction is not self._recorded or not command.retry.keep_recorded:
                     reduction.retry()
             self._sentinel.retry(command.retry)

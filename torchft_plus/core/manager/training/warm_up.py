@@ -8,6 +8,8 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
+from torchft_plus.core.state.model.memory import is_expanded
+
 
 @contextmanager
 def without_trace(models: Sequence[nn.Module]) -> Generator[None]:
@@ -34,11 +36,6 @@ def without_trace(models: Sequence[nn.Module]) -> Generator[None]:
                 now = getattr(module, name, None)
                 # A buffer that has changed its shape is a cache, whose owner may remember the new size.
                 if isinstance(now, torch.Tensor) and now.shape == saved.shape == buffer.shape:
-                    setattr(module, name, buffer if _is_expanded(buffer) else buffer.copy_(saved))
-
-
-def _is_expanded(tensor: torch.Tensor) -> bool:
-    """Return whether elements of ``tensor`` share memory, so that nothing can have written to it in place."""
-    return tensor.layout is torch.strided and any(
-        size > 1 and stride == 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
-    )
+                    # If elements share memory, nothing can have written to the buffer in place.
+                    is_unwritable = buffer.layout is torch.strided and is_expanded(buffer)
+                    setattr(module, name, buffer if is_unwritable else buffer.copy_(saved))

@@ -93,6 +93,7 @@ class GroupRanks(StepObserver):
         reducers = [attachment for attachment in attached if isinstance(attachment, GradientReducer)]
         parameters = [part._shardable() for part in reducers]
         covered = {id(parameter): parameter.device for some in parameters for parameter in some}
+        # Every reduction must be a reducer with parameters, all on one device, none in two reducers, and all averaged.
         possible = (
             len(reducers) == len(attached)
             and all(parameters)
@@ -101,6 +102,7 @@ class GroupRanks(StepObserver):
             and covered.keys() <= {id(parameter) for _, parameter in self._layout.averaged}
         )
         own = [part.digest() for part in reducers] if possible else None
+        # Every rank takes part in the exchange, also one that cannot shard, so that all decide alike.
         if self.exchange("shards", own) != [own] * self.size or not possible:
             return
         self._shards = GroupShards(self.collectives(), self.size, parameters[0][0].device)

@@ -40,8 +40,8 @@ from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 
 logger = logging.getLogger(__name__)
 
-_POLL_S = (0.005, 0.25)
-"""The shortest and the longest pause between two questions."""
+_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.005, 0.25
+"""The pause between two questions."""
 _BUSY_AFTER_MS = 1_000
 _KEPT_SAVES = 64
 _LONG_LOAD_S = 5.0
@@ -125,7 +125,7 @@ class Meetings:
             if LOADING in link.attendance.reached:
                 patience_s = min((SLOWEST_GROUP - 1) * (time.monotonic() - began_s), OTHER_LOADS.s)
                 logger.info("waiting up to %.0f s for the groups that are still loading", patience_s)
-                self._ask_until(LOADING, time.monotonic() + patience_s, _POLL_S[1])
+                self._ask_until(LOADING, time.monotonic() + patience_s, _LONGEST_POLL_S)
         finally:
             timer.cancel()
             timer.join(deadlines.BOARD_THREAD.s)
@@ -164,6 +164,7 @@ class Meetings:
                 self.attend(wait=False)
                 on_settled()
             return verdict
+        # The board has given no verdict, so each group decides alone, and nobody takes over (rule E2).
         if state != "reached":
             return Verdict.FAILED if state == "failed" else Verdict.CONTINUE
         return Verdict.WRITE if self._role.is_writer_group else Verdict.CONTINUE
@@ -182,7 +183,7 @@ class Meetings:
             while (answer := link.ask(*patience_s, **question)) is not None:
                 if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
                     return answer.verdict is Verdict.WRITE
-                time.sleep(_POLL_S[1])
+                time.sleep(_LONGEST_POLL_S)
             return False
         finally:
             link.update(**self._state())
@@ -212,7 +213,7 @@ class Meetings:
                 among_leavers = self._ask_until(BARRIER, 0.0)
                 if among_leavers is not None and among_leavers.verdict is Verdict.RELIEVED:
                     break
-                time.sleep(_POLL_S[1])
+                time.sleep(_LONGEST_POLL_S)
             return False
         finally:
             link.update(**self._state())
@@ -248,6 +249,8 @@ class Meetings:
         if only_writer and self._role.is_writer_group:
             self.attend(wait=False)
             return
+        # Before the first step the writer is group 0 (rule E1). Without an index no group is, and an absent one is
+        # waited for only once (rule E4).
         if self._role.head is None and (self._writer_is_absent or not self._role.has_index):
             return
         verdict = self._wait(WRITER_BARRIER if only_writer else BARRIER, "a barrier")
@@ -272,6 +275,7 @@ class Meetings:
         role.is_leaving, role.term = True, 0
         self._calls, self._marks, self._barriers = Counter(), {}, 1
         answer = self._ask_until(BARRIER, time.monotonic() + deadlines.OTHER_LEAVERS.s)
+        # The writer has not left in time, or nobody can tell, so this group takes the role (rule M10).
         if answer is None or (answer.verdict is Verdict.WAIT and role.writer in answer.awaited):
             role.writer, role.term = self._settings.replica_id, role.term + 1
             # If several groups do this at once, the board names the first.
@@ -280,7 +284,7 @@ class Meetings:
         self.attend(wait=False)
         return answer is None or answer.verdict is not Verdict.RELIEVED
 
-    def _ask_until(self, what: str, end_s: float, pause_s: float = _POLL_S[1] / 10) -> Answer | None:
+    def _ask_until(self, what: str, end_s: float, pause_s: float = _LONGEST_POLL_S / 10) -> Answer | None:
         """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
         assert self._link is not None
         limit_s = deadlines.OTHER_LEAVERS.s
@@ -368,7 +372,7 @@ class Meetings:
                 if not told and waited_ms >= timeouts.shutdown_ms:
                     told = True
                     logger.warning("%s is waiting for %s in %s", self._settings.replica_id, names, label)
-                time.sleep(min(max(_POLL_S[0], waited_ms / 5000), _POLL_S[1]))
+                time.sleep(min(max(_SHORTEST_POLL_S, waited_ms / 5000), _LONGEST_POLL_S))
 
     def _patience_s(self, what: str) -> tuple[float, float]:
         """Return how long to wait for a Lighthouse that refuses connections, and for one that is silent."""
@@ -393,6 +397,7 @@ class Meetings:
         moved, role.writer, role.term = answer.term > role.term, answer.writer, answer.term
         if moved and role.is_writer_group and not role.is_leaving:
             logger.warning("%s takes over as the writer from %s", answer.writer, answer.previous)
+            # A takeover cannot make up for the script's own code (rule E5).
             is_late = self._link is not None and self._link.attendance.waits_for in self._passed
             complete = answer.complete and not is_late
             self._emit("took_over", step=role.head.step, previous=answer.previous, complete=complete)

@@ -10,8 +10,8 @@ from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
 from lighthouse.core.board import Answer, Verdict
 from lighthouse.core.shared_work import Result
 
-_POLL_S = (0.02, 0.25)
-"""The shortest and the longest pause between two questions."""
+_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.02, 0.25
+"""The pause between two questions."""
 
 
 class Parts:
@@ -60,6 +60,6 @@ class Parts:
             is_overdue = now_s - last_result_s >= patience_s
             if answer.verdict is not Verdict.WAIT or not self._is_patient or is_overdue or must_hurry():
                 break
-            time.sleep(min(max(_POLL_S[0], (now_s - began_s) / 20), _POLL_S[1]))
+            time.sleep(min(max(_SHORTEST_POLL_S, (now_s - began_s) / 20), _LONGEST_POLL_S))
         self._is_patient = self.longest_s is None
         return next((part for part in range(self._count) if part not in self._own | self._others), None)
