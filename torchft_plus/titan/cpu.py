@@ -168,17 +168,15 @@ def _import_utilities_for_cpu() -> None:
         importlib.import_module("torchtitan.tools.utils")
 
 
+@functools.cache
 def _sum_without_premultiplication() -> None:
     """Force a plain sum. torchtitan sets FSDP2's gradient divisor to 1, and FSDP2 then uses PREMUL_SUM, which gloo lacks."""
     original = FSDPModule.set_gradient_divide_factor
-    if hasattr(original, "__wrapped__"):
-        return
 
     def set_gradient_divide_factor(self: FSDPModule, factor: float) -> None:
         self.set_force_sum_reduction_for_comms(True)
         original(self, factor)
 
-    set_gradient_divide_factor.__wrapped__ = original  # type: ignore[attr-defined]
     FSDPModule.set_gradient_divide_factor = set_gradient_divide_factor
 
 

@@ -78,6 +78,16 @@ def with_values(target: Any, values: Mapping[str, Any], *, validate: bool, prefi
     return result
 
 
+def init_values(config: Any) -> dict[str, Any]:
+    """Return the arguments with which the dataclass of ``config`` creates a copy of it."""
+    return {field.name: getattr(config, field.name) for field in dataclasses.fields(config) if field.init}
+
+
+def with_members(config: Any, **members: Any) -> Any:
+    """Return a copy of ``config`` as an instance of a new subclass that has ``members``, such as another ``build``."""
+    return type("Config", (type(config),), members)(**init_values(config))
+
+
 def typed_value(value: Any, kind: Any, name: str) -> Any:
     """Return the TOML value or ``Flag`` of the key ``name`` as the plain type ``kind``. Raises ConfigError."""
     if isinstance(value, dict):

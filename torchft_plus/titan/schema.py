@@ -6,6 +6,7 @@ seconds), and gets the same message under each version.
 
 from __future__ import annotations
 
+import copy
 import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import make_dataclass
@@ -254,7 +255,7 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
     Raises:
         ConfigError: A value is missing.
     """
-    result: dict[str, Any] = {k: _copy(v) for k, v in document.items()}
+    result: dict[str, Any] = copy.deepcopy(dict(document))
     rest: list[str] = []
     for section, key, text in overrides:
         path, leaf = f"{section}.{key}".rsplit(".", 1)
@@ -280,7 +281,3 @@ def _value(text: str | None, kind: Any, name: str) -> Any:
     if kind is Strings and text is not None and not text.startswith("["):
         return [part for part in text.split(",") if part]  # comma-separated, as on torchtitan's command line
     return override_value(text, kind, name)
-
-
-def _copy(value: Any) -> Any:
-    return {k: _copy(v) for k, v in cast(dict[str, Any], value).items()} if isinstance(value, dict) else value

@@ -82,6 +82,7 @@ class Curve:
 
     def log(self, metrics: Mapping[str, Any], step: int) -> None:
         """Record values for ``step``. They are written after the next commit."""
+        # The step has gone back, so those rows belong to a window that was not committed.
         while self._pending and self._pending[-1].step > step:
             self._pending.pop()
         if not self._pending or self._pending[-1].step < step:
@@ -129,12 +130,9 @@ class Curve:
                 self._changed.wait_for(lambda: self._has_update)
                 self._has_update = False
                 rows, term, closing, done = self._rows, self._term, self._closing, self._done
-            if (
-                term
-                and failed_at is not None
-                and time.monotonic() < failed_at + _RETRY_PAUSE_S
-                and not closing
-            ):
+            has_just_failed = failed_at is not None and time.monotonic() < failed_at + _RETRY_PAUSE_S
+            # The rows are kept, so a later try writes them. Closing is the last chance.
+            if term and has_just_failed and not closing:
                 continue
             try:
                 if term is None or term != opened:

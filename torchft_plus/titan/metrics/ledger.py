@@ -60,6 +60,7 @@ class Ledger:
         """Record a committed step, in which all groups together processed ``tokens`` tokens."""
         scalars = outcome.scalars
         seconds = 0.0 if self.committed_at is None else max(0.0, now - self.committed_at)
+        # A group was lost since the last step, or this step had to be repeated in a new quorum.
         failed = outcome.contributors < self.contributors or (
             outcome.retries > 0 and quorum_id != self.quorum_id
         )
@@ -85,6 +86,7 @@ class Ledger:
             cost = self._cost(outcome, tokens, seconds)
             self.costs = [*self.costs, cost][-_USUAL_OF_STEPS:]
             usual = median_low(self.costs)
+            # Of a step that has stalled, only the usual time counts as useful.
             self.useful_s += (
                 (usual if cost > _STALL_FACTOR * usual else cost) * tokens / self.most_contributors
             )

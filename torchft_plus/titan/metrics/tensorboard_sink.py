@@ -14,7 +14,7 @@ from torchft_plus.titan.metrics.curve import Row, Term
 
 # TensorBoard reads files in name order. Its own writer starts the names with the host's time in seconds, which cannot
 # order files created in quick succession, so ours have a sequence number.
-_NAME = re.compile(r"events\.out\.tfevents\.(\d{10})\.([\d-]+)\.\d+")
+_NAME = re.compile(r"events\.out\.tfevents\.(?P<number>\d{10})\.(?P<start_id>[\d-]+)\.\d+")
 _HEADER = struct.Struct("<QI")
 _CHECKSUM_BYTES = 4
 
@@ -36,12 +36,14 @@ class TensorBoardSink:
         self._folder = os.path.join(self._base, term.run_id, self._rank)
         self._gfile.makedirs(self._folder)
         names = self._names()
-        number = int(names[-1][1]) + 1 if names else 0
+        number = int(names[-1]["number"]) + 1 if names else 0
         self._name = f"events.out.tfevents.{number:010d}.{term.start_id}.{os.getpid()}"
         self._wanted = term.start_step + 1
         for name in reversed(names):
             if (last := self._last_step(name[0])) is not None:
-                self._wanted = (last if name[2] == term.start_id else min(last, term.start_step)) + 1
+                # What an earlier start of the run has written beyond the resumed step was rolled back.
+                is_this_start = name["start_id"] == term.start_id
+                self._wanted = (last if is_this_start else min(last, term.start_step)) + 1
                 break
         return self._wanted
 

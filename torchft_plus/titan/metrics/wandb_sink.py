@@ -72,9 +72,8 @@ class WandbSink:
                 self._run.log(dict(row.values), step=row.step, commit=True)
             if self._next_step is None:
                 wanted = self._next_step = int(self._run.step)
-                if (
-                    wanted > row.step + 1
-                ):  # The client has dropped the row, because the server has later ones.
+                if wanted > row.step + 1:
+                    # The client has dropped the row, because the server has later ones.
                     self._warn_if_points_are_kept(wanted)
 
     def _warn_if_points_are_kept(self, wanted: int) -> None:

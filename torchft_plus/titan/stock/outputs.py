@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from torchft_plus.titan.config import TitanConfig
+from torchft_plus.titan.fields import with_members
 from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
 from torchft_plus.titan.training.profiling import Profiler
 from torchft_plus.titan.training.session import Session
@@ -61,8 +62,7 @@ def with_job_profiler(config: Any, session: Session) -> Any:
     def build(own: Any, **named: Any) -> Profiler:
         return job_profiler(session, kind.build, own, **named)
 
-    values = {field.name: getattr(config, field.name) for field in dataclasses.fields(config) if field.init}
-    return type("Config", (kind,), {"build": build})(**values)
+    return with_members(config, build=build)
 
 
 def job_profiler(

@@ -43,8 +43,9 @@ class FaultToleranceMetrics:
         """Scalars to send with the next step that this group contributes to."""
         self._catching_up_since: float | None = None
         self._own_tokens = 0.0
-        self._logged: tuple[float, float] | None = None
-        """The ledger's seconds and tokens at the last logged step."""
+        self._logged_s: float | None = None
+        self._logged_tokens = 0.0
+        """The ledger's seconds and tokens at the last logged step. The seconds are None if this ledger has had none."""
         self._complete: Callable[[Callable[[], object]], None] | None = None
         """Set from the last commit until the last points are written."""
 
@@ -73,7 +74,7 @@ class FaultToleranceMetrics:
         }
 
     def _take_ledger(self, values: dict[str, Any]) -> None:
-        self._ledger, self._logged = Ledger(**values), None
+        self._ledger, self._logged_s = Ledger(**values), None
 
     # --- a step ------------------------------------------------------------------------------------------------------
 
@@ -98,6 +99,7 @@ class FaultToleranceMetrics:
         self._own_tokens = scalars.get("tokens", 0.0) * self._ranks / self._copies
         report = dict(self._unsent)
         report[BATCHES] = batches
+        # The groups agree on the id of this start through the mean of their clocks.
         if not self._ledger.start_id:
             report[CLOCK] = time.time()
         # The run's reports read "data_tokens".
@@ -115,6 +117,7 @@ class FaultToleranceMetrics:
         tokens = outcome.scalars.get("tokens", 0.0) / self._copies
         self._ledger.commit(outcome, quorum_id, tokens, time.time())
         slow = self._throughput.commit(outcome.head.step, outcome.speeds, time.monotonic())
+        # The scalars of a group without weight are not summed, so it sends them again.
         if outcome.contributed:
             self._unsent = {}
         elif tokens and not (self._own_tokens or outcome.catching_up):
@@ -161,11 +164,9 @@ class FaultToleranceMetrics:
         if ledger.committed_at is None:
             return {}
         values = ledger.values(self._batches_read()) | self._throughput.take_values()
-        before, self._logged = self._logged, (ledger.elapsed_s, ledger.tokens)
-        if before is not None and ledger.elapsed_s > before[0]:
-            values["ft/committed_tokens_per_second"] = (ledger.tokens - before[1]) / (
-                ledger.elapsed_s - before[0]
-            )
+        if self._logged_s is not None and (seconds := ledger.elapsed_s - self._logged_s) > 0:
+            values["ft/committed_tokens_per_second"] = (ledger.tokens - self._logged_tokens) / seconds
+        self._logged_s, self._logged_tokens = ledger.elapsed_s, ledger.tokens
         if self._windowed:
             values["ft/syncs"] = self._context.manager.current_step()
         return values

@@ -159,9 +159,8 @@ class Windows:
         self._seek = False
         if self._head != self._context.manager.head():  # Another group has written the checkpoints meanwhile.
             self._head, self._synced = self._context.manager.head(), False
-        if (
-            self._context.manager.is_participating()
-        ):  # The run may have ended while this group was catching up.
+        # The run may have ended while this group was catching up.
+        if self._context.manager.is_participating():
             self._reader.seek()
         self._partial = self.loop.joined
         self._own_tokens = 0
@@ -197,6 +196,7 @@ class Windows:
         outcome = self.loop.inner_step_done(lambda: self._scalars(positions), positions, float(tokens))
         if outcome is None:
             return
+        # A committed sync has been recorded by ``_committed``.
         if outcome.refused:
             self.metrics.finished(outcome, self._context.manager.quorum_id())
         if self.loop.joined:
@@ -210,6 +210,7 @@ class Windows:
             for optimizer in self._port.optimizers:
                 optimizer.state.clear()
         elif (self._partial or outcome._as_successor) and not outcome.contributed:  # pyright: ignore[reportPrivateUsage]
+            # The window did not count, so its batches are read again.
             self._take_over()
         self._partial = False
         self._clear_losses()

@@ -188,6 +188,7 @@ class GradientSteps:
             manager.state.register_optimizer(f"optimizer_{index}", optimizer)
         manager.state.register_values("titan", self._state.get, self._state.set)
         manager.attach(gradient_reducer(parameters, port.gradients_change_late(), manager.wire_options()))
+        # Only then is a parameter that is no DTensor known to be the same on all ranks.
         only_replicates = 1 < port.layout.dp_replicate == dist.get_world_size()
         manager.ranks.declare(compared_layout(parameters, only_replicates))
         self._experts.join(manager, port.optimizers)
@@ -315,6 +316,7 @@ class GradientSteps:
         self._port.tokens = self._state.tokens = before + tokens
         if self._budget is not None:
             left = self._budget.steps_left(before + tokens)
+            # The schedule follows the tokens too, so a short step may not advance it.
             self._schedule_steps = self._budget.steps_left(before) - left
             self._port.total_steps = step + left
 

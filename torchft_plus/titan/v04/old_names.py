@@ -69,9 +69,8 @@ def local_dataset_path(dataloader: Any) -> str | None:
     source: Any = getattr(_single_dataset(dataloader), "source", None)
     if type(source) is not HuggingFaceRandomAccessSource.Config:
         return None
-    if (
-        path := source.path
-    ) != "json":  # A name on the hub looks like a relative path with at most one slash.
+    if (path := source.path) != "json":
+        # A name on the hub looks like a relative path with at most one slash.
         return path if path.count("/") > 1 or os.path.isdir(path.partition("/")[0] or "/") else None
     file = source.load_dataset_kwargs.get("data_files")
     return file if isinstance(file, str) and not re.search(r"[*?\[]|://", file) else None

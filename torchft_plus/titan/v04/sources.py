@@ -14,16 +14,13 @@ from torchtitan.components.data.sources import (
     IndexedJsonlSource,
 )
 
+from torchft_plus.titan.fields import init_values
 from torchft_plus.titan.training.sources import opened_once
-
-
-def _fields_of(config: Any) -> dict[str, Any]:
-    return {field.name: getattr(config, field.name) for field in dataclasses.fields(config) if field.init}
 
 
 def _opening_once(stock: Any) -> type:
     def build(config: Any) -> Any:
-        values = _fields_of(config)
+        values = init_values(config)
         arguments = {name: copy.copy(value) for name, value in values.items()}
         return opened_once((stock, arguments), stock(**values).build)
 
@@ -41,14 +38,14 @@ def with_shared_sources(config: Any) -> Any:
     kind: Any = type(config)
     if kind is SingleDatasetConfig:
         shared = _SHARED.get(config.source.__class__)
-        return dataclasses.replace(config, source=shared(**_fields_of(config.source))) if shared else config
+        return dataclasses.replace(config, source=shared(**init_values(config.source))) if shared else config
     if kind in (list, tuple):
         items = list(map(with_shared_sources, config))
         return config if all(map(operator.is_, items, config)) else kind(items)
     if not dataclasses.is_dataclass(kind):
         return config
     result = config
-    for name, part in _fields_of(config).items():
+    for name, part in init_values(config).items():
         if (changed := with_shared_sources(part)) is not part:
             result = copy.copy(result)
             object.__setattr__(result, name, changed)  # It may be frozen.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
@@ -22,6 +21,7 @@ from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.adapters import StockLoaders
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import torchtitan_validation
+from torchft_plus.titan.fields import with_members
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.stock import outputs
 from torchft_plus.titan.stock.loggers import curves_for_loggers, with_curves
@@ -178,19 +178,13 @@ def _configs_in(model: Any) -> list[object]:
     return [part for _, part, _, _ in model.traverse(Configurable.Config, recurse=True)]
 
 
-def _copy_as(kind: type, config: Any) -> Any:
-    return kind(
-        **{field.name: getattr(config, field.name) for field in dataclasses.fields(config) if field.init}
-    )
-
-
 def _sharded(config: Any, session: Session) -> Any:
     """Return a copy of the dataloader config that builds the loader for one virtual group's data."""
 
     def build(_: object, **named: Any) -> Any:
         return session.build_shares(with_shared_sources(config).build, **named)
 
-    return _copy_as(type("Config", (type(config),), {"build": build}), config)
+    return with_members(config, build=build)
 
 
 def settings(config: TitanConfig) -> Any:
@@ -207,7 +201,7 @@ def settings(config: TitanConfig) -> Any:
         refuse_features_of_0_5(made)
         refuse_qk_clip(config, _configs_in(made.model))
         trainer = type(made._owner.__name__, (FaultTolerantTrainer, made._owner), {"plugin": config})
-        return _copy_as(type("Config", (type(made),), {"_owner": trainer}), made)
+        return with_members(made, _owner=trainer)
 
 
 def stock_loaders(settings: Any) -> StockLoaders:
