@@ -30,7 +30,7 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.chaos import SIGNALS
 from torchft_plus.core.config.workers import WorkerPool
 from torchft_plus.core.launch.cluster.fleet import Fleet
-from torchft_plus.core.launch.cluster.incarnations import signal_name
+from torchft_plus.core.launch.cluster.incarnations import describe_exit
 from torchft_plus.core.pb import host_pb2 as pb
 
 _LOCAL = "local"
@@ -181,7 +181,7 @@ class Workers:
             at_s for at_s in worker.failures_s if at_s > now_s - self._options.failure_window_s
         ]
         worker.failures_s += [now_s] * counts
-        how = signal_name(exit_.status) or f"exit status {exit_.status}"
+        how = describe_exit(exit_.status)
         fields = {
             "failure": f"{'died' if exit_.status else 'left'} ({how}{', injected' * worker.injected})",
             "counted": counts,

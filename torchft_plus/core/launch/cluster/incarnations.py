@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Process
 from lighthouse.history.event import Event
+from torchft_plus.core.launch.cluster.exit_cause import cause_of
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 from torchft_plus.core.pb import host_pb2 as pb
@@ -91,6 +92,13 @@ class Incarnation:
         ]
         self.seen_exits.update(exit_.rank for exit_ in exits)
         return exits
+
+    def take_failure(self) -> str:
+        """Return why a standby or a successor can no longer take over, or an empty string. Any exit of a rank is a reason."""
+        if exits := self.take_exits():
+            first = exits[0]
+            return describe_exit(first.status, cause_of(first.rank, first.status, (), first.last_lines))
+        return "its host was lost" if self.lost else ""
 
 
 class Incarnations:
@@ -227,6 +235,13 @@ class Incarnations:
     def kill_standby(self, replica_id: str) -> None:
         """Kill the standby, and forget it."""
         self._discard(self.standbys.pop(replica_id))
+
+    def terminate(self, replica_id: str) -> None:
+        """Ask the ranks of the current incarnation to exit."""
+        incarnation = self.current[replica_id]
+        incarnation.stop_requested = True
+        self.signal(incarnation, "SIGTERM")
+        self.signal(incarnation, "SIGCONT")  # A stopped process cannot exit.
 
     def signal(self, incarnation: Incarnation, name: str, rank: int | None = None) -> None:
         """Send the signal of this name to all ranks, or to one."""
@@ -434,6 +449,11 @@ class Incarnations:
             self._report_exit(Process(incarnation.replica_id, incarnation.id))
         if incarnation.is_gone and "discarded" in incarnation.handled:
             self._all.pop(incarnation.id, None)
+
+
+def describe_exit(status: int, cause: str = "") -> str:
+    """Return the name of the signal that ended a process, or else ``cause``, or else its exit status."""
+    return signal_name(status) or cause or f"exit status {status}"
 
 
 def signal_name(status: int) -> str:

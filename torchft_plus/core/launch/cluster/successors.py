@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from lighthouse.history.progress import RunProgress
-from torchft_plus.core.launch.cluster.exit_cause import cause_of
-from torchft_plus.core.launch.cluster.incarnations import Incarnations, signal_name
+from torchft_plus.core.launch.cluster.incarnations import Incarnations
 from torchft_plus.core.launch.policy.interface import PolicyEvent, PredecessorGone, SuccessorExited, TookOver
 
 
@@ -31,12 +30,8 @@ class SuccessorWatch:
                 continue
             if self._progress.replicas[name].logged_incarnation == incarnation.id:
                 yield TookOver(name)
-            elif exits := incarnation.take_exits():
-                status = exits[0].status
-                last_line = cause_of(exits[0].rank, status, (), exits[0].last_lines)
-                yield SuccessorExited(name, signal_name(status) or last_line or f"exit status {status}")
-            elif incarnation.lost:
-                yield SuccessorExited(name, "its host was lost")
+            elif why := incarnation.take_failure():
+                yield SuccessorExited(name, why)
         for name, incarnation in list(incarnations.predecessors.items()):
             if incarnation.is_gone or now_s >= self._until_s.setdefault(incarnation.id, now_s + self._exit_s):
                 self._until_s.pop(incarnation.id, None)

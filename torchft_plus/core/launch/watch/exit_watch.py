@@ -1,0 +1,171 @@
+"""Logs the exits of the groups' ranks, standbys and successors, and tells the restart policy what each one means."""
+
+from __future__ import annotations
+
+from lighthouse.history.faults import is_crash_while_leaving
+from lighthouse.history.pulse import Pulse
+from torchft_plus.core.launch.cluster.exit_cause import cause_of, is_own_error
+from torchft_plus.core.launch.cluster.incarnations import Incarnation, describe_exit, signal_name
+from torchft_plus.core.launch.cluster.successors import SuccessorWatch
+from torchft_plus.core.launch.job_end import JobEnd
+from torchft_plus.core.launch.policy.faults import Fault, StartFault, fault_of_exit
+from torchft_plus.core.launch.policy.interface import (
+    GroupGone,
+    RankExited,
+    StandbyExited,
+    SuccessorExited,
+    Unwound,
+)
+from torchft_plus.core.launch.run_state import Decide, RunState
+from torchft_plus.core.launch.updates.updater import Updater
+from torchft_plus.core.pb import host_pb2 as pb
+
+
+class ExitWatch:
+    """Turns the hosts' reports about incarnations into the policy's events.
+
+    Args:
+        state: the run.
+        job_end: knows whether a group has done its work.
+        updater: may blame an exit on a new version of the program.
+        decide: passes an event to the policy.
+    """
+
+    def __init__(self, state: RunState, job_end: JobEnd, updater: Updater | None, decide: Decide) -> None:
+        self._state = state
+        self._job_end = job_end
+        self._updater = updater
+        self._decide = decide
+        self._successors = SuccessorWatch(
+            state.incarnations, state.history.progress, state.run.fault_tolerance.busy_timeout_ms / 1000
+        )
+        self.last_lines: dict[str, list[str]] = {}
+        """The last output of the ranks that failed unexpectedly, by the name of their log."""
+
+    def poll(self, now_s: float) -> None:
+        """Handle what has changed since the last call. Each decision may replace the incarnations that are left to do."""
+        incarnations = self._state.incarnations
+        for change in self._successors.poll(now_s):
+            if isinstance(change, SuccessorExited):
+                self._lose_replacement(
+                    incarnations.successors[change.replica_id], change, change.reason, now_s
+                )
+            else:
+                self._decide(change, now_s)
+        # Check the standbys first, so that a dead one is not promoted.
+        for standby in list(incarnations.standbys.values()):
+            if standby is incarnations.standbys.get(standby.replica_id):  # A revert drops several.
+                self._watch_standby(standby, now_s)
+        for incarnation in incarnations.take_changed():
+            if not incarnation.number:  # It is a standby.
+                continue
+            self._state.is_saved = False
+            exits = incarnation.take_exits()
+            for exit_ in exits:
+                self._on_exit(incarnation, exit_, len(exits) == 1 and not incarnation.doomed, now_s)
+            if incarnation is not incarnations.current[incarnation.replica_id]:
+                continue
+            if incarnation.origin == "rank" and incarnation.is_ready and incarnation.once("unwound"):
+                self._decide(Unwound(incarnation.replica_id), now_s)
+            if incarnation.is_gone and incarnation.once("gone"):
+                self._decide(GroupGone(incarnation.replica_id, incarnation.injected), now_s)
+
+    def _watch_standby(self, standby: Incarnation, now_s: float) -> None:
+        fields = {"replica_id": standby.replica_id, "pids": standby.pids}
+        if why := standby.take_failure():
+            self._state.log.emit("standby", **fields, state="lost", reason=why)
+            self._state.incarnations.kill_standby(standby.replica_id)
+            self._lose_replacement(standby, StandbyExited(standby.replica_id), why, now_s)
+        elif standby.is_ready and standby.once("ready"):
+            self._state.log.emit("standby", **fields, state="ready")
+
+    def _lose_replacement(
+        self, incarnation: Incarnation, event: StandbyExited | SuccessorExited, why: str, now_s: float
+    ) -> None:
+        self._decide(event, now_s)
+        if self._updater is not None:
+            self._updater.replacement_failed(incarnation, why)
+
+    def _on_exit(self, incarnation: Incarnation, exit_: pb.RankExit, alone: bool, now_s: float) -> None:
+        history = self._state.history
+        cause = cause_of(exit_.rank, exit_.status, incarnation.errors, exit_.last_lines)
+        self._log_exit(incarnation, exit_, cause)
+        if self._state.incarnations.current[incarnation.replica_id] is not incarnation:
+            return  # Another rank's exit has already promoted the standby.
+        description = describe_exit(exit_.status, cause)
+        fault = self._fault_of(incarnation, exit_, description)
+        exited = RankExited(
+            incarnation.replica_id,
+            exit_.rank,
+            status=self._announced_status(incarnation, exit_) or exit_.status,
+            finished=self._job_end.is_done(incarnation) and fault is None,
+            injected=incarnation.injected,
+            alone=alone,
+            is_behind=history.progress.replicas[incarnation.replica_id].step < history.record.step,
+            fault=fault,
+        )
+        if self._updater is not None:
+            exited = self._updater.judge_exit(incarnation, exited, description)
+        self._decide(exited, now_s)
+
+    def _log_exit(self, incarnation: Incarnation, exit_: pb.RankExit, cause: str) -> None:
+        launch = self._state.run.launch
+        status, host = exit_.status, incarnation.hosts[exit_.rank // launch.ranks_per_host]
+        is_failure = (
+            is_crash_while_leaving(max(status, 0), signal_name(status))
+            if incarnation.stop_requested
+            else status != 0
+        )
+        is_cause = is_failure and not incarnation.failed
+        incarnation.failed |= is_failure
+        self._state.log.emit(
+            "exit",
+            replica_id=incarnation.replica_id,
+            rank=exit_.rank,
+            incarnation=incarnation.id,
+            host=host,
+            status=max(status, 0),
+            signal=signal_name(status),
+            injected=incarnation.injected,
+            first=is_cause,
+            last_line=cause,
+        )
+        # The rank with the traceback may exit after those that have lost it.
+        crashed = next((error.group_rank for error in incarnation.errors if is_own_error(error)), None)
+        if (is_cause or (is_failure and exit_.rank == crashed)) and not incarnation.injected:
+            place = "" if launch.is_local else f"hosts/{host}/"
+            self.last_lines[f"{place}logs/{incarnation.replica_id}.{exit_.rank}"] = list(exit_.last_lines)
+
+    def _announced_status(self, incarnation: Incarnation, exit_: pb.RankExit) -> int:
+        """Return the status with which the group has said that it would exit, or 0."""
+        announced = self._state.history.progress.replicas[incarnation.replica_id].status
+        if announced or exit_.status <= 0 or not self._state.run.launch.patch_trainers:
+            return announced
+        # The command may be a wrapper, which replaces its child's status.
+        return next(
+            (error.integer("status") for error in incarnation.errors if error.group_rank == exit_.rank), 0
+        )
+
+    def _fault_of(self, incarnation: Incarnation, exit_: pb.RankExit, description: str) -> Fault | None:
+        """Return the program's own fault that explains this exit, if there is one."""
+        progress, policy = self._state.history.progress, self._state.policy
+        replica = progress.replicas[incarnation.replica_id]
+        has_manager = replica.logged_incarnation == incarnation.id
+        has_left = replica.done is False and not any(error.kind == "fatal" for error in incarnation.errors)
+        if has_left or incarnation.made_to_leave:
+            return None
+        if exit_.status == 0:
+            if has_manager or policy.is_ending or not policy.groups[incarnation.replica_id].has_trained:
+                return None
+            trains_on = any(
+                group.trains and not group.incarnation.finishing for group in policy.groups.values()
+            )
+            has_ended = any(other.done for other in progress.replicas.values())
+            if has_ended and not trains_on:
+                return None  # The script may be right that nothing is left to do.
+            # A restarted script that returns at once has probably taken the run's files for a finished job.
+            return StartFault("it exited with status 0 before training", refuses_output=True)
+        statuses = [other.status for part in incarnation.parts.values() for other in part.exits]
+        statuses += [error.integer("status", 1) for error in incarnation.errors if is_own_error(error)]
+        pulse = replica.pulse if has_manager else Pulse()
+        return fault_of_exit(statuses, pulse, progress.step, description, exit_.last_lines)
