@@ -13,6 +13,15 @@ A crash or a hang may be due to a passing outage, so for some minutes it neither
 Injected faults do not count against the budgets. Once training is over, nothing is restarted, because a restarted group
 might find no peer to fetch the state from. The scripts then have ``launch.finish_timeout_s`` to end.
 
+A group's life is a cycle of phases. ``_enter`` sets the phase and its deadline, and ``_expire`` acts when that has passed:
+
+    WAITING, WAITING_FOR_HOST    ``_place`` starts an incarnation
+    RUNNING                      a failure kills it; a stop, a removal or the end of training asks it to end
+    STOPPING                     it has got SIGTERM, and is killed if it fails or stays too long
+    KILLED                       once its ranks are gone, ``_restart_or_give_up`` chooses between WAITING and an end
+
+The run is over when every group is FINISHED, STOPPED, GIVEN_UP or IDLE. Only then is ``End`` returned, and only once.
+
 The policy knows all groups up to ``launch.max_replicas``. Those that are not part of the run are idle, and have no hosts.
 """
 
@@ -141,12 +150,15 @@ class RestartPolicy:
         self._ending = False
         """Whether the run is ending, so that no group is started any more."""
         self._ended = False
+        """Whether ``End`` has been returned."""
         self.needed_groups = 0
         """The number of groups without which the script's loader takes no step, or 0 if it has named none."""
         self.is_scaled = False
         """Whether groups have been added or removed since the run began."""
         self._status = 0
+        """A trainer's exit status that the run ends with: ``REFUSED`` or one of ``ENDS_THE_RUN``. Otherwise 0."""
         self._stop_reason = ""
+        """Empty unless the run is being stopped. A run that ends because training is over has no such reason."""
         self._effects: list[PolicyEffect] = []
         self._decision_log: deque[str] = deque(maxlen=DECISION_LOG_LINES)
         self._migrations = Migrations(self._placement, limits, lambda effect: self._effects.append(effect))
@@ -329,22 +341,18 @@ class RestartPolicy:
 
     def _rank_exited(self, group: SupervisedGroup, event: RankExited) -> None:
         if group.phase not in ACTIVE:
-            return
+            return  # Only the first failure of an incarnation counts. The other ranks die of the kill.
         self._count_fault(group, event.fault, event.injected, event.status == exit_status.REFUSED)
         if event.status == 0:
             self._rank_ended(group, event)
             return
         group.suspect = group.hosts[event.rank * len(group.hosts) // self._ranks]
+        # How a group takes SIGTERM says nothing about its health or its configuration.
         if group.phase is Phase.RUNNING and not event.injected:
             self._charge(group)
             group.refused = event.status == exit_status.REFUSED and group.incarnation.progressed
-            all_refused = all(other.refused for other in self.groups.values() if other.phase not in ENDED)
-            if event.status == exit_status.REFUSED and group.incarnation.completed:
-                self._status = self._status or event.status
-            elif event.status == exit_status.REFUSED and group.is_new:
-                group.failures = self._options.max_restarts + 1
-            elif event.status == exit_status.REFUSED and (all_refused or not group.has_trained):
-                self._status = event.status
+            if event.status == exit_status.REFUSED:
+                self._judge_refusal(group)
         group.suspect.failed_audits += event.status == exit_status.FAILED_AUDIT
         if event.status == exit_status.NOT_REPRODUCIBLE:
             group.incarnation.depart(Departure.NOT_REPRODUCIBLE)
@@ -362,6 +370,19 @@ class RestartPolicy:
             # A large process takes seconds to exit, and a standby need not wait for that.
             self._begin_incarnation(group)
 
+    def _judge_refusal(self, group: SupervisedGroup) -> None:
+        """Decide whether exit status 2 is final. Otherwise it is an ordinary failure, since the group has trained before."""
+        # State that is created lazily is refused only after the first step, but then in every group.
+        all_refused = all(other.refused for other in self.groups.values() if other.phase not in ENDED)
+        if group.incarnation.completed:  # No restart follows that could show the error to be transient.
+            self._status = self._status or exit_status.REFUSED
+        elif (
+            group.is_new
+        ):  # Scaling up must not end a healthy run, so only this group's restarts are used up.
+            group.failures = self._options.max_restarts + 1
+        elif all_refused or not group.has_trained:
+            self._status = exit_status.REFUSED
+
     def _hung(self, group: SupervisedGroup, event: Hung) -> None:
         if group.phase not in ACTIVE:
             return
@@ -376,6 +397,7 @@ class RestartPolicy:
 
     def _group_gone(self, group: SupervisedGroup, injected: bool) -> None:
         if group.incarnation.departs(Departure.LAST_HOLDER) and group.phase is Phase.STOPPING:
+            # The newest state is saved now, if it could be. Only its other holders may still be writing.
             for other in self.groups.values():
                 if not other.incarnation.departs(Departure.LAST_HOLDER):
                     self._hurry(other)
@@ -384,6 +406,8 @@ class RestartPolicy:
         elif group.phase in ACTIVE and all(group.incarnation.ended_ranks.values()):
             self._finish(group)
         elif group.phase in ACTIVE:
+            # It has left early with status 0. That is free only if it has trained or was made to leave:
+            # otherwise a script that returns at once would be restarted for ever.
             if not (group.incarnation.progressed or injected or group.phase is Phase.STOPPING):
                 self._charge(group)
             self._restart_or_give_up(group)
@@ -402,10 +426,12 @@ class RestartPolicy:
                 self._release_removed(group)
         elif group.phase is Phase.STOPPING and not group.incarnation.departs(Departure.LAST_HOLDER):
             group.incarnation.steps_since_stop += self.is_stopping
+            # A script that obeys commits at most the running step and one more, so this one ignores the stop.
             if group.incarnation.steps_since_stop > 2:
                 self._hurry(group)
 
     def _charge(self, group: SupervisedGroup) -> None:
+        """Count a failure against the group, the host on which it began, and the run."""
         group.failures += 1
         if group.outage_restarts > self._options.max_restarts:
             return  # The further attempts during an outage use up no budget.
@@ -413,6 +439,10 @@ class RestartPolicy:
             budget.charge(self._now_ms)
 
     def _stop(self, reason: str) -> None:
+        """End the run early. A second stop kills the groups that have been asked to end.
+
+        Groups that train get the long limit, in which they can save. With a fatal status, all get the short one.
+        """
         self._effects.append(Say(reason))
         for group in self.groups.values():
             if self._stop_reason and group.phase is Phase.STOPPING:
@@ -424,6 +454,7 @@ class RestartPolicy:
         self._ending, self._stop_reason = True, reason
 
     def _left_with_state(self, group: SupervisedGroup) -> None:
+        """Give the last holder of the state the full time for its save, however long its last step has taken."""
         group.incarnation.depart(Departure.LAST_HOLDER)
         if group.phase is Phase.STOPPING:
             self._enter(group, Phase.STOPPING, max(self._limits.stop_grace_ms, self._limits.busy_timeout_ms))
@@ -434,6 +465,7 @@ class RestartPolicy:
             group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
 
     def _expire(self, group: SupervisedGroup) -> None:
+        """Act on a deadline that has passed. Every branch sets a new deadline or phase, so none is handled twice."""
         if group.phase is Phase.WAITING:
             self._place(group)
         elif group.phase is Phase.WAITING_FOR_HOST:
@@ -443,6 +475,7 @@ class RestartPolicy:
         elif group.phase is Phase.STOPPING:
             self._kill(group)
         elif group.phase is Phase.KILLED:
+            # A process that outlives SIGKILL still holds its memory and devices, so the group needs other hosts.
             self._enter(group, Phase.KILLED, KILL_DEADLINE_MS)
             self._effects.append(BlockHosts(group.replica_id))
         elif group.incarnation.unwinding:
@@ -453,7 +486,7 @@ class RestartPolicy:
             self._kill(group)
         elif group.incarnation.ended_ranks or group.incarnation.finishing:
             self._end_overdue(group)
-        else:
+        else:  # The run is ending, and the group has used up the time that ``_grant_grace`` gave it.
             self._ask_to_end(group)
 
     def _begin_incarnation(self, group: SupervisedGroup) -> None:
@@ -487,6 +520,7 @@ class RestartPolicy:
             self._announce("by an operator")
         if order.warning:
             text += f". Warning: {order.warning}"
+        # The run cannot rely on a group that is out of sync, so it need not wait if another one trains on.
         is_safe = any(
             other.is_wanted and keeps_training(other, order.out_of_sync) for other in self.groups.values()
         )
@@ -495,6 +529,7 @@ class RestartPolicy:
         self._effects.append(Emit("answer", {"id": order.id, "refused": False, "text": text}))
 
     def _refusal(self, order: Scale, added: list[SupervisedGroup], changes: bool) -> str:
+        """Return why the order cannot be carried out, or "" if it can."""
         count, least = order.replicas, max(order.least, self._limits.min_replicas)
         if self._ending:
             return "the run is ending"
@@ -554,10 +589,12 @@ class RestartPolicy:
 
     def _ask_to_leave(self, group: SupervisedGroup, keeps_standby: bool = False) -> None:
         """Stop a group that may have to finish a step or a window, serve its state to a joiner, or save it."""
-        limits = self._limits
-        for_ms = max(limits.stop_grace_ms, limits.busy_timeout_ms * group.incarnation.progressed)
+        busy_ms = self._limits.busy_timeout_ms if group.incarnation.progressed else 0
         if not keeps_standby:
             self._kill_standby(group)
+        self._terminate(group, max(self._limits.stop_grace_ms, busy_ms))
+
+    def _terminate(self, group: SupervisedGroup, for_ms: int) -> None:
         self._enter(group, Phase.STOPPING, for_ms)
         self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
 
@@ -620,6 +657,7 @@ class RestartPolicy:
         """Start an incarnation if all of the group's hosts are up, or can be replaced."""
         self._effects += self._placement.replace_lost(group, self._now_ms)
         self._placement.assign(group, self._now_ms)
+        # A host with a notice is about to go. While all groups save, a new one would start from an older checkpoint.
         is_held = group.has_notice or self._migrations.is_saving
         if group.hosts and not is_held and all(host.state is HostState.UP for host in group.hosts):
             self._begin_incarnation(group)
@@ -713,7 +751,11 @@ class RestartPolicy:
     # --- escalation -----------------------------------------------------------------------------------------
 
     def _is_harmless(self, group: SupervisedGroup) -> bool:
-        """Return whether the group's failure needs only an immediate restart on the same hosts."""
+        """Return whether the group's failure needs only an immediate restart on the same hosts.
+
+        Replacing one rank and promoting a standby early both bypass ``_restart_or_give_up``, so they are ruled out
+        if the group is to leave, move, wait or be given up.
+        """
         escalates = (
             self._run_excess()
             or group.incarnation.departs(Departure.NOT_REPRODUCIBLE)
@@ -726,13 +768,18 @@ class RestartPolicy:
         return not (self._ending or leaves or escalates or self._delay_ms(group))
 
     def _restart_or_give_up(self, group: SupervisedGroup) -> None:
+        """Decide what follows an incarnation that is gone without having finished.
+
+        The order is the precedence: the end of the run, then the reasons never to start the group again, then the
+        moves that were planned, and last an ordinary failure.
+        """
         if group.incarnation.completed:
             group.incarnation.fail_after_completion()
         elif not self._ending and (excess := self._repeated_fault(group) or self._run_excess()):
             self._stop(f"The run ends: {excess}.")
         if self._ending or group.incarnation.completed:
             self._enter(group, Phase.STOPPED)
-        elif self._status:
+        elif self._status:  # It is ``REFUSED``, because the other statuses have already ended the run.
             self._give_up(group, "rejected its configuration")
         elif group.incarnation.departs(Departure.REMOVED):
             self._make_idle(group)
@@ -751,15 +798,19 @@ class RestartPolicy:
             group.incarnation.stay(Departure.SLOW)
             self._enter(group, Phase.WAITING, 0)
         else:
-            if moves := self._placement.move(group, self._now_ms):
-                self._kill_standby(group)
-                self._effects += moves
-            if group.may_be_in_outage(self._now_ms):  # It keeps its last restart.
-                group.failures = min(group.failures, self._options.max_restarts)
-            if why := self._placement.hopeless(group):
-                self._give_up(group, why)
-            else:
-                self._await_restart(group)
+            self._escalate(group)
+
+    def _escalate(self, group: SupervisedGroup) -> None:
+        """Handle an ordinary failure. The move comes first, because a group on a new host gets another chance."""
+        if moves := self._placement.move(group, self._now_ms):
+            self._kill_standby(group)
+            self._effects += moves
+        if group.may_be_in_outage(self._now_ms):  # It keeps its last restart.
+            group.failures = min(group.failures, self._options.max_restarts)
+        if why := self._placement.hopeless(group):
+            self._give_up(group, why)
+        else:
+            self._await_restart(group)
 
     def _await_restart(self, group: SupervisedGroup) -> None:
         delay_ms = self._delay_ms(group)
@@ -775,6 +826,7 @@ class RestartPolicy:
         self._enter(group, Phase.WAITING, delay_ms)
 
     def _delay_ms(self, group: SupervisedGroup) -> int:
+        """The first failure since the group's last progress costs no delay, unless its budget is used up."""
         options, excess = self._options, max(group.failures - 1, group.budget.excess)
         if not excess:
             return 0
@@ -784,6 +836,7 @@ class RestartPolicy:
     def _count_fault(
         self, group: SupervisedGroup, fault: Fault | None, injected: bool, is_refusal: bool = False
     ) -> None:
+        """Remember a fault of the program itself, so that its repetition can be recognized."""
         if fault is None or injected or group.has_notice or self._ending:
             return
         if group.phase is not Phase.RUNNING or group.incarnation.ended_ranks:
@@ -822,10 +875,10 @@ class RestartPolicy:
         return f"its groups {self._budget.describe()}, more than launch.max_run_failures" if is_over else None
 
     def _give_up(self, group: SupervisedGroup, why: str) -> None:
-        self._enter(
-            group,
-            Phase.STOPPED if group.is_new or group.incarnation.departs(Departure.REMOVED) else Phase.GIVEN_UP,
-        )
+        """Abandon the group, and end the run if it cannot continue without it."""
+        # GIVEN_UP fails the run. A group that was only just added, or was to leave anyway, must not.
+        is_optional = group.is_new or group.incarnation.departs(Departure.REMOVED)
+        self._enter(group, Phase.STOPPED if is_optional else Phase.GIVEN_UP)
         self._effects.append(Say(f"{group.replica_id} {why}, and will not be restarted; see its log."))
         self._keep_removed(group)
         wanted = [other for other in self.groups.values() if other.is_wanted]
@@ -843,6 +896,7 @@ class RestartPolicy:
     # --- the end --------------------------------------------------------------------------------------------
 
     def _finishing(self, group: SupervisedGroup, event: Finishing) -> None:
+        """Follow ``JobEnd``'s view of whether the group has steps left. A later step can prove that view wrong."""
         incarnation = group.incarnation
         is_restart_due = False
         if event.completed:
@@ -855,6 +909,7 @@ class RestartPolicy:
             incarnation.train_on(outlasts=False)
             self._wind_down([group])
         elif group.phase is Phase.RUNNING and incarnation.finishing:
+            # It has further steps after all, so ``launch.finish_timeout_s`` no longer runs.
             incarnation.train_on(outlasts=self._ending)
             is_awaited = self._ending or incarnation.ended_ranks or incarnation.unwinding
             group.until_ms = self._now_ms + self._limits.stop_grace_ms if is_awaited else None
@@ -911,7 +966,7 @@ class RestartPolicy:
                 Say(f"{name}: rank {min(missing)} did not exit within {grace_s:g} s after the others.")
             )
         self._kill(group)
-        if not missing and all(incarnation.ended_ranks.values()):
+        if not missing and all(incarnation.ended_ranks.values()):  # Its work is done all the same.
             self._finish(group)
         else:
             self._charge(group)
@@ -928,6 +983,7 @@ class RestartPolicy:
         self._wind_down(self.groups.values())
 
     def _wind_down(self, ending: Iterable[SupervisedGroup]) -> None:
+        """Let those groups end by themselves that can. One that is still joining may find no peer with the state."""
         groups = self.groups.values()
         # If the groups have resumed from the last step, each is about to end, although none has trained.
         took_no_step = any(group.incarnation.completed for group in groups) and not any(
@@ -950,11 +1006,11 @@ class RestartPolicy:
             )
 
     def _ask_to_end(self, group: SupervisedGroup) -> None:
+        """Stop a group within the short limit. Unlike ``_ask_to_leave``, this allows no time for a long step."""
         if group.phase in WAITS:
             self._enter(group, Phase.STOPPED)
         elif group.phase is Phase.RUNNING:
-            self._enter(group, Phase.STOPPING, self._limits.stop_grace_ms)
-            self._effects += [Emit("stopping", {"replica_id": group.replica_id}), Terminate(group.replica_id)]
+            self._terminate(group, self._limits.stop_grace_ms)
         elif group.phase is Phase.STOPPING and group.until_ms is not None:
             group.until_ms = min(group.until_ms, self._now_ms + self._limits.stop_grace_ms)
 
@@ -969,6 +1025,7 @@ class RestartPolicy:
             self._kill_standby(group)
 
     def _take_effects(self) -> list[PolicyEffect]:
+        """Draw the conclusions that depend on all groups, and return the effects. Every event and tick ends here."""
         groups = self.groups.values()
         completed = any(group.incarnation.completed for group in groups)
         # While another group trains on, the script that shut down may only have left early.
