@@ -50,6 +50,11 @@ class Incident:
     count: int = 0
 
 
+def _names_cause(exit_: Event) -> bool:
+    """Whether this is the exit with which a group's failure began, and has the rank's last output."""
+    return bool(exit_.fields.get("first") and exit_.text("last_line"))
+
+
 class RunRecord:
     """Accumulates the events of all logs, which must arrive roughly in time order.
 
@@ -141,7 +146,17 @@ class RunRecord:
         if event.replica_id != "lighthouse":  # The Lighthouse may run long before and after the job.
             self._began = event.time if self._began is None else self._began
             self.seconds = max(self.seconds, event.time - self._began)
-        if not self.workers.add(event):
+        self._feed_parts(event)  # They need ``step`` as it was before the event.
+        self._follow_survivors(event)
+        self._follow_leavers(event)
+        self._follow_steps(event)
+        self._follow_chaos(event)
+        self._keep_facts(event)
+        if (text := self._incident_text(event)) is not None:
+            self._count(event, text)
+
+    def _feed_parts(self, event: Event) -> None:
+        if not self.workers.add(event):  # A worker takes no steps, so it cannot be absent from one.
             self.absences.add(event)
         self.communicator_failures.add(event, self.step)
         if self.unit.is_sync or event.kind != "commit":
@@ -152,11 +167,9 @@ class RunRecord:
         self.output.add(event)
         if difference := self.programs.add(event):
             self._count(event, difference)
-        self._follow_survivors(event)
-        self._follow_leavers(event)
-        if event.kind == "chaos":
-            self.unfired_chaos.pop(event.integer("entry", -1), None)
-            self.fired_chaos[event.integer("entry", -1)] += 1
+
+    def _follow_steps(self, event: Event) -> None:
+        """Keep ``step`` current. Only a total loss sets it back, and the next quorum shows how far."""
         match event.kind:
             case "commit":
                 self._commit(event)
@@ -164,25 +177,41 @@ class RunRecord:
                 self.step = max(self.step, event.integer("step"))
             case "announce" if event.text("cause") == "total_loss":
                 self._total_loss(event.text("text"), event.integer("lost_steps"))
-            case "announce" if event.text("cause") == "failed_together":
-                self._count(event, event.text("text"))
             case "quorum" if event.fields.get("reload") and "lighthouse" not in self._writers:
                 self._reload(event)
-            case "stock_comparison":
-                self.stock_comparison = StockComparison.read(event)
-            case "autosaving":
-                self.autosave_folders.append(event)
             case "autoresumed":
                 self._autoresumed_step = event.integer("step") if event.fields.get("exact") else None
             case "formed":
                 self._resume(event.integer("base_step"))
+            case _:
+                pass
+
+    def _follow_chaos(self, event: Event) -> None:
+        """Track which ``[[chaos]]`` entries have fired. A launcher that adopts the run does not arm them anew."""
+        if event.kind == "run" and not event.fields.get("adopted"):
+            self.unfired_chaos = dict(enumerate(event.texts("chaos")))
+        elif event.kind == "chaos":
+            self.unfired_chaos.pop(event.integer("entry", -1), None)
+            self.fired_chaos[event.integer("entry", -1)] += 1
+        elif event.kind == "over" and "unfired" in event.fields:
+            # A restarted Lighthouse has missed earlier "chaos" events, so the launcher has the last word.
+            unfired = event.texts("unfired")
+            self.unfired_chaos = {n: text for n, text in self.unfired_chaos.items() if str(n) in unfired}
+
+    def _keep_facts(self, event: Event) -> None:
+        """Keep what the verdict quotes, and count the incidents that need more than ``_incident_text``."""
+        match event.kind:
+            case "stock_comparison":
+                self.stock_comparison = StockComparison.read(event)
+            case "autosaving":
+                self.autosave_folders.append(event)
             case "fatal":
                 self.fatal_messages[event.integer("status")] = event.text("reason")
                 if event.integer("status") == exit_status.NOT_REPRODUCIBLE:
                     self.kept_out[event.replica_id] = "its results differed after a restart"
             case "kept_out":
                 self.kept_out[event.subject] = event.text("reason")
-            case "exit" if event.fields.get("first") and event.text("last_line"):
+            case "exit" if _names_cause(event):  # A trainer's own "fatal" message takes precedence.
                 self.fatal_messages.setdefault(event.integer("status"), event.text("last_line"))
             case "killing" if event.text("cause") == "unfinished":
                 self._count(
@@ -192,33 +221,13 @@ class RunRecord:
                 self._skipped_step = event.integer("step")
                 self.skipped_samples += event.integer("samples")
                 self._count(event, "the batch of an absent group was skipped", event.integer("groups"))
-            case "took_over":
-                self._count(
-                    event, f"{event.replica_id} took over as the writer from {event.text('previous')}"
-                )
             case "dropped":
                 self.unseen_events += event.integer("unseen")
                 self._count(event, "a line could not be written to the event logs", event.integer("lines"))
-            case "exit" if event.subject == "lighthouse":
-                self._count(event, "the Lighthouse died and was restarted")
-            case "chaos" if event.subject == "lighthouse" and event.text("action") == "stop":
-                self._count(event, "the Lighthouse was frozen")
-            case "chaos" if (kind := injected_kind(event)) and kind.effect == "passes":
-                self._count(event, f"{event.text('target')} {kind.participle}, injected")
-            case "chaos" if event.subject in self.workers and event.text("action") == "stop":
-                self._count(event, f"worker {event.subject} was frozen")
-            case "worker" if event.text("failure"):
-                self._count(event, f"worker {event.text('name')} {event.text('failure')}")
-            case "migration" if event.text("state") not in ("notice", "started"):
-                self._count(event, event.text("text"))
-            case "ordered" if event.text("order") == "drain":
-                self._count(event, f"{event.replica_id} was drained by an operator")
             case "scale" if set(event.texts("groups")) != self._wanted:  # A launcher repeats the event.
                 self._wanted = set(event.texts("groups"))
                 groups = f"{len(self._wanted)} group{'s' * (len(self._wanted) != 1)}"
                 self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
-            case "update" if event.text("state") in ("completed", "reverted", "failed"):
-                self._count(event, event.text("text").rstrip("."))
             case "stacks":
                 self.recent_stacks.append(event)
                 self.hangs.extend([finding_of(event)] * (event.text("cause") != REQUESTED))
@@ -228,28 +237,45 @@ class RunRecord:
                 self.reservations[Reservation(code, event.text("reservation"), is_guess)] = None
             case "spike":
                 self._spike(event)
-            case "slow":
-                self._count(event, slow_message(event))
-            case "host_check" if not event.fields.get("passed"):
-                self._count(
-                    event, f"host {event.text('host')} failed launch.host_check: {event.text('reason')}"
-                )
-            case "run" if event.fields.get("adopted"):
-                self._count(event, "a new launcher took the run over")
-            case "run":
-                self.unfired_chaos = dict(enumerate(event.texts("chaos")))
-            case "over" if (
-                "unfired" in event.fields
-            ):  # A restarted Lighthouse has missed earlier "chaos" events.
-                unfired = event.texts("unfired")
-                self.unfired_chaos = {n: text for n, text in self.unfired_chaos.items() if str(n) in unfired}
-            case "host" if event.text("state") == "lost":
-                self._count(event, f"host {event.text('host')} was lost: {event.text('reason')}")
             case _:
                 pass
-        if event.kind in _INCIDENTS and event.fields.get("activity") != "":
-            fields = {name: event.text(name) for name in ("reason", "activity", "text")}
-            self._count(event, _INCIDENTS[event.kind].format(group=event.replica_id, **fields))
+
+    def _incident_text(self, event: Event) -> str | None:
+        """Return the verdict's line for an event that is only counted, or None. Equal texts share one line."""
+        match event.kind:
+            case "announce" if event.text("cause") == "failed_together":
+                return event.text("text")
+            case "took_over":
+                return f"{event.replica_id} took over as the writer from {event.text('previous')}"
+            case "exit" if event.subject == "lighthouse" and not _names_cause(event):
+                return "the Lighthouse died and was restarted"
+            case "chaos" if event.subject == "lighthouse" and event.text("action") == "stop":
+                return "the Lighthouse was frozen"
+            case "chaos" if (kind := injected_kind(event)) and kind.effect == "passes":
+                return f"{event.text('target')} {kind.participle}, injected"
+            case "chaos" if event.subject in self.workers and event.text("action") == "stop":
+                return f"worker {event.subject} was frozen"
+            case "worker" if event.text("failure"):
+                return f"worker {event.text('name')} {event.text('failure')}"
+            case "migration" if event.text("state") not in ("notice", "started"):
+                return event.text("text")
+            case "ordered" if event.text("order") == "drain":
+                return f"{event.replica_id} was drained by an operator"
+            case "update" if event.text("state") in ("completed", "reverted", "failed"):
+                return event.text("text").rstrip(".")
+            case "slow":
+                return slow_message(event)
+            case "host_check" if not event.fields.get("passed"):
+                return f"host {event.text('host')} failed launch.host_check: {event.text('reason')}"
+            case "run" if event.fields.get("adopted"):
+                return "a new launcher took the run over"
+            case "host" if event.text("state") == "lost":
+                return f"host {event.text('host')} was lost: {event.text('reason')}"
+            case kind if kind in _INCIDENTS and event.fields.get("activity") != "":  # "" ends a busy block.
+                fields = {name: event.text(name) for name in ("reason", "activity", "text")}
+                return _INCIDENTS[kind].format(group=event.replica_id, **fields)
+            case _:
+                return None
 
     def _spike(self, event: Event) -> None:
         action = event.text("action")
@@ -264,6 +290,7 @@ class RunRecord:
             self.applied_outliers.add(event.replica_id)
 
     def _total_loss(self, text: str, lost_steps: int) -> None:
+        """Open a total loss, which ``_resume`` closes. If one is still open, its lost steps are not counted twice."""
         self.total_losses.append(text)
         self.unrepaired_losses += self._open_loss is None
         self._skipped_step = 0
@@ -318,6 +345,7 @@ class RunRecord:
                 self._count(replace(event, kind="crashed"), text)
 
     def _count(self, event: Event, text: str, times: int = 1) -> None:
+        # Texts may contain anything, so beyond the limit they are merged by kind to bound the memory.
         if text not in self.incidents and len(self.incidents) >= KEPT:
             text = f"another event {event.kind!r}"
         # The step of a save is the trainer's own.
@@ -325,7 +353,8 @@ class RunRecord:
         step = event.integer("commit" if is_in_steps else "step", self.step)
         incident = self.incidents.setdefault(text, Incident(event.kind, text, step, step))
         # Every group logs the same skip, and one save may consist of several busy blocks.
-        if not (event.kind in ("skip", "busy") and incident.count and incident.last_step == step):
+        is_repeat = event.kind in ("skip", "busy") and incident.count and incident.last_step == step
+        if not is_repeat:
             incident.count, incident.last_step = incident.count + times, step
 
     def _commit(self, event: Event) -> None:
@@ -335,12 +364,11 @@ class RunRecord:
         self.first_step = step - 1 if self.first_step is None else min(self.first_step, step - 1)
         if step >= self.step:
             self.step, self.last_commit = step, event
-        # A step that is too old to be remembered is committed again if a newer quorum commits it.
-        oldest = next(iter(self._quorum_of_step.items()), (0, 0))
-        again = step < oldest[0] and quorum_id > oldest[1]
-        if (
-            again or self._quorum_of_step.setdefault(step, quorum_id) != quorum_id
-        ) and step not in self.forked_steps:
+        # A step is forked if two quorums commit it. If it is too old to be remembered, a newer quorum shows that.
+        oldest_step, oldest_quorum_id = next(iter(self._quorum_of_step.items()), (0, 0))
+        is_old_fork = step < oldest_step and quorum_id > oldest_quorum_id
+        is_fork = is_old_fork or self._quorum_of_step.setdefault(step, quorum_id) != quorum_id
+        if is_fork and step not in self.forked_steps:
             self.forked_steps.append(step)
         if len(self._quorum_of_step) > KEPT:
             self._quorum_of_step.popitem(last=False)
