@@ -67,6 +67,7 @@ def lost_hosts(
         if not incarnation.is_gone
     }
     cut_off = {running[host].replica_id for host in silences if host in running}
+    # Only a reachable group that is not stuck can show that the run continues without the silent hosts.
     others = [
         progress.replicas[name].pulse for name in progress.members.intersection(progress.training) - cut_off
     ]
@@ -83,6 +84,7 @@ def lost_hosts(
         is_out = incarnation.replica_id not in progress.members
         others_train = newest_step >= (progress.replicas[incarnation.replica_id].pulse.held_step or 0)
         is_given_up = silence.has_ended or (silence.for_s > patience.paused_s and incarnation not in needed)
+        # Ranks that are being ended anyway, or have committed nothing, are not worth waiting for.
         if incarnation.ending == "SIGKILL" or (
             silence.has_ended and (incarnation.ending or not progress.step)
         ):

@@ -98,6 +98,7 @@ class Updater:
             return replace(event, status=exit_status.TRY_AGAIN)  # Its files are at fault, and not its hosts.
         elif not (is_new and self._has_crashed(incarnation, event)):
             return event
+        # The policy charges nothing for an injected fault, and TRY_AGAIN never ends the run.
         return replace(event, status=exit_status.TRY_AGAIN, finished=False, injected=True)
 
     def _has_crashed(self, incarnation: Incarnation, event: RankExited) -> bool:
@@ -163,18 +164,18 @@ class Updater:
                 # After an adoption, a standby that is ordered before the agents have reconnected would count as lost.
                 is_reachable = all(host.state is HostState.UP for host in group.hosts)
                 found[name] = GroupState(
-                    incarnation.version if group.phase in ACTIVE else 0,
-                    is_reachable
+                    version=incarnation.version if group.phase in ACTIVE else 0,
+                    trains=is_reachable
                     and group.trains
                     and incarnation.proven
                     and not (group.incarnation.departs(Departure.DRAINED) or name in out_of_sync),
-                    progress.replicas[name].furthest_step,
-                    standby.version if standby else 0,
-                    standby is not None and standby.is_ready,
-                    group.phase is Phase.RUNNING and not incarnation.proven,
-                    successor.version if successor else 0,
-                    self._policy.may_renew(name, now_ms),
-                    bool(group.vacated),
+                    step=progress.replicas[name].furthest_step,
+                    standby=standby.version if standby else 0,
+                    standby_is_ready=standby is not None and standby.is_ready,
+                    is_on_trial=group.phase is Phase.RUNNING and not incarnation.proven,
+                    successor=successor.version if successor else 0,
+                    may_renew=self._policy.may_renew(name, now_ms),
+                    is_vacating=bool(group.vacated),
                 )
         return found
 
