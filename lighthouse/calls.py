@@ -95,18 +95,13 @@ def report_exit(
     return pb.ReportExitReply.FromString(reply).known
 
 
-def tell_events(
-    address: str, job_id: str, lines: Sequence[bytes], *, timeout_s: float, security: Security | None = None
-) -> None:
-    """Send lines of a launcher's event log to the Lighthouse. Raises the same errors as ``report_exit``."""
-    events = wire.Events(0, tuple((0, line) for line in lines))
-    tell_events_of(None, address, job_id, events, timeout_s=timeout_s, security=security)
-
-
 def exchange_events(
     address: str, job_id: str, lines: Sequence[bytes], *, timeout_s: float, security: Security | None = None
 ) -> list[pb.ScaleOrder]:
-    """Like ``tell_events``, and return the orders that the launcher has not answered yet."""
+    """Send lines of a launcher's event log, and return the orders that it has not answered yet.
+
+    Raises the same errors as ``report_exit``.
+    """
     left = deque((0, line) for line in lines if len(line) <= wire.MAX_EVENT_BYTES)
     while True:
         batch = wire.take_batch(left)
@@ -120,7 +115,7 @@ def exchange_events(
 
 
 def tell_events_of(
-    process: Process | None,
+    process: Process,
     address: str,
     job_id: str,
     events: wire.Events,
@@ -129,12 +124,11 @@ def tell_events_of(
     security: Security | None = None,
     repeated: wire.Events | None = None,
 ) -> None:
-    """Send the events of a group whose stream has ended, or of a launcher if ``process`` is None.
+    """Send the events of a group whose stream has ended.
 
     ``repeated`` holds earlier lines that were sent on the stream, but may not have arrived. The Lighthouse skips the lines
     that it has already received.
     """
-    sender = process and wire.process_out(process)
     number = events.first_line
     left = deque(line for line in events.lines if len(line[1]) <= wire.MAX_EVENT_BYTES)
     earlier = repeated and wire.events_out(repeated)
@@ -142,7 +136,7 @@ def tell_events_of(
         request = pb.TellRequest(
             job_id=job_id,
             events=wire.events_out(wire.Events(number, batch)),
-            process=sender,
+            process=wire.process_out(process),
             repeated=earlier,
         )
         earlier = None
@@ -185,17 +179,17 @@ def exchange_weights(
 
 def scale(address: str, job_id: str, replicas: int, *, security: Security | None = None) -> str:
     """Ask the job's launcher for ``replicas`` groups, and return its confirmation. Raises ValueError if it refuses."""
-    request = pb.ActRequest(job_id=job_id, action="scale", replicas=replicas).SerializeToString()
-    timeout_s = _SCALE_S * (address.count(",") + 1)
-    reply = _call(address, ACT, request, timeout_s, security or Security(), wait=False)
-    return pb.ActReply.FromString(reply).sentence
+    return _ask_launcher(address, pb.ActRequest(job_id=job_id, action="scale", replicas=replicas), security)
 
 
 def fetch_stacks(address: str, job_id: str, *, security: Security | None = None) -> str:
     """Ask the job's launcher for the stacks of all ranks, and return them as text. Raises ValueError if it cannot."""
-    request = pb.ActRequest(job_id=job_id, action="stacks").SerializeToString()
-    timeout_s = _SCALE_S * (address.count(",") + 1)
-    reply = _call(address, ACT, request, timeout_s, security or Security(), wait=False)
+    return _ask_launcher(address, pb.ActRequest(job_id=job_id, action="stacks"), security)
+
+
+def _ask_launcher(address: str, request: pb.ActRequest, security: Security | None) -> str:
+    timeout_s = _SCALE_S * (address.count(",") + 1)  # ``_call`` divides it among the addresses.
+    reply = _call(address, ACT, request.SerializeToString(), timeout_s, security or Security(), wait=False)
     return pb.ActReply.FromString(reply).sentence
 
 

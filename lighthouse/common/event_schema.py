@@ -316,15 +316,3 @@ def events_of(writer: str) -> Mapping[str, Fields]:
     if writer == "lighthouse":
         return LIGHTHOUSE_EVENTS
     return LAUNCHER_EVENTS if writer in ("launcher", "agent") else RANK_EVENTS
-
-
-def violations(writer: str, kind: str, fields: Mapping[str, object]) -> list[str]:
-    """Return the ways in which an event differs from the schema."""
-    types = events_of(writer).get(kind)
-    if types is None:
-        return [f"{writer} has no event {kind!r}"]
-    return [f"{kind} has no field {name!r}" for name in fields if name not in types] + [
-        f"{kind}.{name} is {fields.get(name)!r}, expected {expected}"
-        for name, expected in types.items()
-        if not isinstance(fields.get(name), expected)
-    ]

@@ -346,7 +346,7 @@ def process_in(process: pb.Process, field: str = "process", *, any_incarnation: 
 
 def job_id_in(job_id: str) -> str:
     """Check a job_id; raises WireError."""
-    return _own_name(job_id, "job_id")
+    return own_name_in(job_id, "job_id")
 
 
 def shorten(text: str) -> str:
@@ -486,7 +486,7 @@ def _open_in(message: pb.Open) -> Open:
     size = hello.group_world_size
     if not 1 <= size <= MAX_GROUP_WORLD_SIZE:
         raise WireError(f"hello.group_world_size is {size}: give 1 to {MAX_GROUP_WORLD_SIZE}")
-    _own_name(message.process.replica_id, "process.replica_id")
+    own_name_in(message.process.replica_id, "process.replica_id")
     return Open(
         job_id_in(message.job_id),
         process_in(message.process),
@@ -562,7 +562,8 @@ def name_in(value: str, field: str) -> str:
     return value
 
 
-def _own_name(value: str, field: str) -> str:
+def own_name_in(value: str, field: str) -> str:
+    """Check a name of this protocol against ``NAME_RULE``. Raises WireError."""
     if not is_name(value):
         raise WireError(f"{field} is {value[:40]!r}: give {NAME_RULE}")
     return value

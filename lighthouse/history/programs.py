@@ -7,8 +7,8 @@ from typing import NamedTuple, cast
 
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
+from lighthouse.history.units import first_few
 
-_NAMED = 4
 _MOST_PARTS = 100_000
 _MOST_GROUPS = 64
 _UNAPPLIED = {"reverted": "was reverted", "failed": "is unfinished"}
@@ -21,9 +21,7 @@ def changed_parts(first: Mapping[str, object], own: Mapping[str, object]) -> lis
 
 def some(names: Iterable[str]) -> str:
     """List the first few of ``names``."""
-    listed = sorted(names)
-    more = len(listed) - _NAMED
-    return ", ".join(listed[:_NAMED]) + (f" and {more} more" if more > 0 else "")
+    return first_few(sorted(names))
 
 
 class _Contribution(NamedTuple):

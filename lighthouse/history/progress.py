@@ -45,7 +45,6 @@ class ReplicaProgress:
     step: int = 0
     loss: float | None = None
     quorum_id: int = 0
-    participants: int = 0
     lives: int = 0
     incarnation: str = ""
     """The incarnation that the launcher started last."""
@@ -150,8 +149,6 @@ class RunProgress:
                 self._adopt(event)
                 replica.is_away = False
                 replica.quorum_id = event.integer("quorum_id")
-                members = event.fields.get("members")
-                replica.participants = len(members) if isinstance(members, list) else 0
                 if event.fields.get("in_sync") and replica.state is not Activity.TRAINING:
                     replica.state = Activity.TRAINING
             case "catching_up":
@@ -223,7 +220,6 @@ class RunProgress:
         replica.exited = replica.failed = False  # A replaced process may have logged its exit here.
         replica.step = event.integer("step")
         replica.quorum_id = event.integer("quorum_id")
-        replica.participants = event.integer("contributors")
         replica.loss = replica.loss if (loss := loss_of(event)) is None else loss
         if event.did_its_part:
             replica.state = Activity.TRAINING

@@ -21,6 +21,7 @@ from lighthouse.history.stack_text import REQUESTED, Finding, finding_of
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stock_comparison import StockComparison
 from lighthouse.history.stragglers import slow_message
+from lighthouse.history.units import count_of
 from lighthouse.history.workers import WorkerRecords
 
 _KEPT_STACKS = 5
@@ -226,7 +227,7 @@ class RunRecord:
                 self._count(event, "a line could not be written to the event logs", event.integer("lines"))
             case "scale" if set(event.texts("groups")) != self._wanted:  # A launcher repeats the event.
                 self._wanted = set(event.texts("groups"))
-                groups = f"{len(self._wanted)} group{'s' * (len(self._wanted) != 1)}"
+                groups = count_of(len(self._wanted), "group")
                 self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
             case "stacks":
                 self.recent_stacks.append(event)

@@ -9,12 +9,13 @@ from typing import Any
 
 from lighthouse.history.event import Event
 from lighthouse.history.stacks import HOLDS_GIL, STOPPED, Doing, Frame, Stack, printable, stacks_in
+from lighthouse.history.units import first_few
 
 REQUESTED = "requested"
 """The ``cause`` of stacks that an operator has asked for."""
 _MOST_BYTES = 200_000
 """An event must fit into one message to the Lighthouse."""
-_MOST_NAMES, _MOST_HOSTS, _BRIEF_STACKS, _LAST_FRAMES = 4, 2, 4, 3
+_MOST_HOSTS, _BRIEF_STACKS, _LAST_FRAMES = 2, 4, 3
 _VERBS = {
     Doing.COLLECTIVE: "in a collective",
     Doing.BACKWARD: "in the backward pass",
@@ -79,10 +80,8 @@ def describe(stack: Stack) -> str:
     """Return a sentence such as "replica_1.0 on node7 is at train.py:42 in load_batch"."""
     hosts = list(dict.fromkeys(rank.host for rank in stack.ranks))
     where = " and ".join(hosts) if len(hosts) <= _MOST_HOSTS else f"{len(hosts)} hosts"
-    more = len(stack.ranks) - _MOST_NAMES
-    names = ", ".join(map(str, stack.ranks[:_MOST_NAMES])) + (f" and {more} more" if more > 0 else "")
     parts = [
-        f"{names} on {where} {'is' if len(stack.ranks) == 1 else 'are'}",
+        f"{first_few(stack.ranks)} on {where} {'is' if len(stack.ranks) == 1 else 'are'}",
         _STATES.get(stack.state) or _VERBS.get(stack.doing),
         stack.place and f"at {stack.place}",
         f"(inside {stack.inside})" if stack.inside and stack.doing is not Doing.WAITING else "",

@@ -1,6 +1,8 @@
-"""Formats numbers for display. An unknown value is shown as a dash. Pure."""
+"""Formats numbers and lists for display. An unknown value is shown as a dash. Pure."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 _TIMES = (("d", 86_400, 172_800), ("h", 3_600, 7_200), ("min", 60, 120))
 
@@ -28,3 +30,13 @@ def transfer(size_bytes: float, seconds: float) -> str:
     if size_bytes < 1e6:
         return f"{size_bytes / 1e3:.1f} kB"
     return f"{size_bytes / 1e6:.1f} MB" + (f", {size_bytes / seconds / 1e6:.0f} MB/s" if seconds > 0 else "")
+
+
+def count_of(count: int, noun: str) -> str:
+    """Format as "1 group" or "2 groups"."""
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+def first_few(names: Sequence[object], most: int = 4) -> str:
+    """Format as "a, b, c, d and 2 more"."""
+    return ", ".join(map(str, names[:most])) + (f" and {len(names) - most} more" if len(names) > most else "")

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.event import Event
+from lighthouse.history.units import first_few
 
 MOST_WORKERS = 10_000
 _KEPT_FAILURES = 1_000
@@ -60,7 +61,6 @@ class WorkerRecords(dict[str, WorkerRecord]):
             ("waiting", Code.WORKER_WITHOUT_HOST, "had no host for"),
         ):
             if names := [name for name, worker in self.items() if worker.state == state]:
-                more = f" and {len(names) - 4} more" if len(names) > 4 else ""
-                text = f"it {verb} the worker{'s' * (len(names) > 1)} {', '.join(names[:4])}{more}"
+                text = f"it {verb} the worker{'s' * (len(names) > 1)} {first_few(names)}"
                 found.append(Reservation(code, text))
         return found

@@ -44,7 +44,7 @@ from lighthouse.history.report import report_of
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVER_OPTIONS, SERVICE, is_loopback, server_credentials
 from lighthouse.server.board import BoardService
-from lighthouse.server.guard import TokenGuard
+from lighthouse.server.guard import Context, TokenGuard
 from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session
 from lighthouse.server.legacy import LegacyTrainers
@@ -82,8 +82,6 @@ NOT_OURS = (
     f"job_id {TORCHFT_JOB!r} is reserved for torchft's managers, which cannot train with ours: set another job_id "
     "(TORCHFT_PLUS_JOB_ID)"
 )
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class BindError(RuntimeError):

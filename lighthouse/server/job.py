@@ -216,18 +216,14 @@ class Job:
             match effect:
                 case Store():
                     self._store(effect)
+                case Send() | SendPing() | Close() if (effect.process, effect.session) not in self.sessions:
+                    pass  # The stream has ended in the meantime.
                 case Send():
-                    session = self.sessions.get((effect.process, effect.session))
-                    if session is not None:
-                        session.put(self._encode(effect.message))
+                    self.sessions[effect.process, effect.session].put(self._encode(effect.message))
                 case SendPing():
-                    session = self.sessions.get((effect.process, effect.session))
-                    if session is not None:
-                        session.put(PING)
+                    self.sessions[effect.process, effect.session].put(PING)
                 case Close():
-                    session = self.sessions.get((effect.process, effect.session))
-                    if session is not None:
-                        session.end(effect.reason)
+                    self.sessions[effect.process, effect.session].end(effect.reason)
                 case NewRun():
                     self.history.begin_run()
                 case Emit():

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import logging
-
 from lighthouse.common import wire
 from lighthouse.common.versions import describe_protocol
 from lighthouse.server.job import Job
-
-logger = logging.getLogger(__name__)
 
 
 def give_order(job: Job, order: str, replica_id: str, now_ms: int, min_replicas: int) -> str:

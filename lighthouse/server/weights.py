@@ -10,7 +10,7 @@ from dataclasses import asdict
 import grpc
 
 from lighthouse.common import wire
-from lighthouse.common.addresses import NAME_RULE, is_address, is_name
+from lighthouse.common.addresses import is_address
 from lighthouse.common.messages import Head
 from lighthouse.core.weights import REPORT_EVERY_MS, Held, Learner, Reader, Topic, WeightsDirectory, position
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -36,7 +36,7 @@ class WeightsService:
         self._directory.expire(now_ms)
         try:
             request = pb.WeightsRequest.FromString(data)
-            topic = (wire.job_id_in(request.job_id), _name(request.name, "name"))
+            topic = (wire.job_id_in(request.job_id), wire.own_name_in(request.name, "name"))
             if (request.address or request.HasField("learner")) and not is_address(request.address):
                 raise wire.WireError(f"address is {request.address[:60]!r}: give host:port")
             if request.HasField("learner"):
@@ -48,8 +48,10 @@ class WeightsService:
                 return b""
             sent = request.reader
             version = _held(sent.version, now_ms) if sent.HasField("version") else None
-            reader = Reader(_name(sent.worker, "reader.worker"), version, now_ms)
-            self._directory.note_reader(topic, _name(sent.id, "reader.id"), reader, request.leaving)
+            reader = Reader(wire.own_name_in(sent.worker, "reader.worker"), version, now_ms)
+            self._directory.note_reader(
+                topic, wire.own_name_in(sent.id, "reader.id"), reader, request.leaving
+            )
         except (wire.DecodeError, ValueError) as error:
             return await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         if not sent.HasField("query"):
@@ -96,12 +98,6 @@ class WeightsService:
         )
 
 
-def _name(value: str, field: str) -> str:
-    if not is_name(value):
-        raise wire.WireError(f"{field} is {value[:40]!r}: give {NAME_RULE}")
-    return value
-
-
 def _held(held: pb.WeightsHeld, now_ms: int) -> Held:
     head = Head(
         wire.number_in(held.head.step, "head.step"),
@@ -110,7 +106,7 @@ def _held(held: pb.WeightsHeld, now_ms: int) -> Held:
     )
     published_ms = now_ms - wire.number_in(held.age_ms, "age_ms")
     first_quorum_id = wire.number_in(held.first_quorum_id, "first_quorum_id")
-    return Held(head, _name(held.digest, "digest"), published_ms, first_quorum_id)
+    return Held(head, wire.own_name_in(held.digest, "digest"), published_ms, first_quorum_id)
 
 
 def _learner(request: pb.WeightsRequest, now_ms: int) -> Learner:
@@ -122,5 +118,5 @@ def _learner(request: pb.WeightsRequest, now_ms: int) -> Learner:
     if len(sent.parts) > MAX_PARTS:
         raise wire.WireError(f"learner.parts has {len(sent.parts)} entries, more than {MAX_PARTS}")
     parts = tuple(_held(part, now_ms) for part in sent.parts)
-    name = _name(sent.replica_id, "learner.replica_id")
+    name = wire.own_name_in(sent.replica_id, "learner.replica_id")
     return Learner(name, sent.group_rank, sent.group_world_size, request.address, parts, now_ms)

@@ -9,12 +9,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import grpc
-import grpc.aio
 
 from lighthouse.common import wire
 from lighthouse.common.events import EventLog
 from lighthouse.core.interface import Effect
-from lighthouse.server.guard import TORCHFT_HAS_NO_TOKEN, TokenGuard
+from lighthouse.server.guard import TORCHFT_HAS_NO_TOKEN, Context, TokenGuard
 from lighthouse.server.job import Job
 from lighthouse.server.storage import Storage
 from lighthouse.server.turns import Turns
@@ -35,8 +34,6 @@ from lighthouse.torchft.wire import answer_out, heartbeat_in, question_in
 SERVICE = "torchft.LighthouseService"
 HEARTBEAT_ANSWER = b""
 """A LighthouseHeartbeatResponse: it has no fields."""
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class TorchftJob(Job):

@@ -8,11 +8,11 @@ import time
 from pathlib import Path
 
 import pytest
+from event_logs import violations
 from forks import Forked
 
 from lighthouse.calls import fetch_report, give_order
 from lighthouse.common import wire
-from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
 from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.report import report_of

@@ -53,13 +53,11 @@ def test_a_dead_rank_restarts_only_its_own_group() -> None:
     policy = Policy(ranks=2)
     assert policy.at(5_000, exited(B, 1), exited(B, 0)) == [Kill(B)]
     assert policy.tick(6_000) == [], "not before the last rank is gone"
+    assert policy.groups[B].phase is Phase.KILLED
     assert policy.at(7_000, gone(B)) == []
+    assert policy.groups[B].phase is Phase.WAITING
     assert policy.next_at(7_000) == [start(B)]
-    assert policy.decision_log()[3:] == [
-        "5000 ms: b is killed",
-        "7000 ms: b is waiting to start",
-        "7000 ms: b is running",
-    ]
+    assert policy.groups[B].phase is Phase.RUNNING
 
 
 def test_delays_double_and_progress_resets_them() -> None:
@@ -98,12 +96,11 @@ def test_too_few_groups_left_ends_the_run() -> None:
 
 
 @pytest.mark.parametrize("status", [-9, 0, 2])
-def test_injected_faults_do_not_count_and_the_decision_log_is_bounded(status: int) -> None:
+def test_injected_faults_do_not_count(status: int) -> None:
     policy = Policy(max_restarts=0)
     for now_ms in range(0, 10_000, 100):
         policy.die(B, now_ms, status, injected=True)
         assert policy.next_at(now_ms) == [start(B)]
-    assert len(policy.decision_log()) == 200
 
 
 def test_a_wrong_configuration_is_not_tried_again() -> None:
@@ -157,7 +154,7 @@ def test_a_group_that_waits_for_its_restart_is_not_started_after_the_work_is_don
     policy = Policy((A, B), trained="ab")
     policy.die(B, 1)
     assert policy.finish(A, 2) == [End(True, "all groups have ended")]
-    assert policy.decision_log()[-2:] == ["2 ms: a is finished", "2 ms: b is stopped with the run"]
+    assert [group.phase for group in policy.groups.values()] == [Phase.FINISHED, Phase.STOPPED]
 
 
 def test_a_stop_before_the_first_tick_is_announced_and_starts_nothing() -> None:

@@ -12,9 +12,9 @@ from typing import Any
 
 import launching
 import pytest
+from event_logs import violations
 from launching import Launched, eventually, launch
 
-from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
 from lighthouse.history.stacks import RankName
 from torchft_plus.core.launch.host import stack_reader

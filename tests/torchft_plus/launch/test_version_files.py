@@ -12,6 +12,7 @@ import pytest
 
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.config.strict_table import as_toml
 from torchft_plus.core.launch.host.rank_environment import common_environment, with_own_python
 from torchft_plus.core.launch.updates import project_files, versions
 
@@ -78,7 +79,7 @@ def write(files: dict[str, str]) -> None:
 
 
 def run_with(command: list[str], *arguments: str) -> RunFile:
-    return RunFile.load(NO_FILE, [f"--launch.command={versions.as_toml(command)}", *arguments])
+    return RunFile.load(NO_FILE, [f"--launch.command={as_toml(command)}", *arguments])
 
 
 def make(number: int, run: RunFile) -> RunFile:

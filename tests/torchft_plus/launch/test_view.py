@@ -82,7 +82,7 @@ def progress() -> RunHistory:
     run = history.progress
     run.step = 7
     run.replicas["replica_0"] = ReplicaProgress(
-        "replica_0", Activity.TRAINING, step=7, loss=3.25, quorum_id=(9 << 32) + 4, participants=2
+        "replica_0", Activity.TRAINING, step=7, loss=3.25, quorum_id=(9 << 32) + 4
     )
     return history
 

@@ -10,10 +10,10 @@ import time
 from pathlib import Path
 
 import pytest
+from event_logs import violations
 from launching import NO_LIGHTHOUSE, eventually, launch
 from summaries import texts_of
 
-from lighthouse.common.event_schema import violations
 from lighthouse.common.events import EventLog
 from lighthouse.common.security import Security
 from torchft_plus.core.config import ConfigError, RunFile

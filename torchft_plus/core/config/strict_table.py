@@ -1,6 +1,7 @@
 """Strict reading of TOML tables into dataclasses, and of overrides from the command line."""
 
 import difflib
+import json
 import math
 import re
 import types
@@ -264,3 +265,8 @@ def override_value(text: str | None, kind: Any, name: str) -> Any:
             raise ConfigError(f"--{name} {error}.") from error
         value = text
     return text if wants_text and not isinstance(value, str) else respell(value, kind)
+
+
+def as_toml(words: list[str]) -> str:
+    """Return ``words`` as a TOML array. TOML's strings are JSON's, except that they may not contain DEL."""
+    return json.dumps(words, ensure_ascii=False).replace("\x7f", r"\u007f")

@@ -6,7 +6,6 @@ Flags and the program become overrides, so that a launcher, its agents and a ren
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import re
 import shlex
@@ -17,7 +16,7 @@ from pathlib import Path
 
 from lighthouse.common.command_line import PROGRAM, BadUse, Parser, whole
 from torchft_plus.core.config.run_file import NO_FILE, Launch
-from torchft_plus.core.config.strict_table import parse_overrides
+from torchft_plus.core.config.strict_table import as_toml, parse_overrides
 from torchft_plus.core.launch.updates.program import entry_point
 
 _RENDEZVOUS = "the launcher chooses each group's address and port"
@@ -238,16 +237,11 @@ def _settings(options: argparse.Namespace, command: list[str] | None) -> dict[st
     """Return the keys of ``[launch]`` that the flags and the command set, as an override spells them."""
     settings = {key: getattr(options, key) for key in _PLAIN_KEYS} | _layout(options)
     if command is not None or options.module or options.no_python:
-        text = _as_toml(_program(options, command or []))
+        text = as_toml(_program(options, command or []))
         settings |= {"command": text, "expand_command": "false"}  # The shell has done that.
     if options.stock:
-        settings["stock_command"] = _as_toml(options.stock)
+        settings["stock_command"] = as_toml(options.stock)
     return {key: value for key, value in settings.items() if value is not None}
-
-
-def _as_toml(words: list[str]) -> str:
-    """TOML's strings are JSON's, except that they may not contain DEL."""
-    return json.dumps(words, ensure_ascii=False).replace("\x7f", r"\u007f")
 
 
 def _layout(options: argparse.Namespace) -> dict[str, int | None]:

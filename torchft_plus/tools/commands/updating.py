@@ -15,6 +15,7 @@ from lighthouse.common.command_line import FAILED, GOOD, BadUse, Parser, seconds
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.tools import ADDRESS_FILE, Command
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.strict_table import as_toml
 from torchft_plus.core.launch.run_paths import for_host
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.tools.commands.run_arguments import read_command
@@ -58,7 +59,7 @@ def _add_version(folder: Path, stable: int, command: list[str]) -> int:
     arguments = list(origin["arguments"])
     if command:
         words = read_command(command)
-        arguments += [f"--launch.command={versions.as_toml(words)}", "--launch.expand_command=false"]
+        arguments += [f"--launch.command={as_toml(words)}", "--launch.expand_command=false"]
     with contextlib.chdir(origin["directory"]):
         run = RunFile.load(Path(origin["file"]), arguments)
         if changed := refused_keys(versions.described_by(folder, stable), run):

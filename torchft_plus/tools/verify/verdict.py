@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
+from lighthouse.history.units import count_of, first_few
 from torchft_plus.core.launch.compared.results import Finding
 from torchft_plus.core.process.verify_orders import ALL
 from torchft_plus.tools.verify.compare import Difference, distance
@@ -291,9 +292,9 @@ def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Differen
     if sizes and evidence.tolerance:
         closeness = closeness.replace("up to rounding", "within the tolerance")
     headline = (
-        f"after {_count(len(killed.landed), 'kill')} in {killed.last_step - killed.first_step} steps,"
-        f" {_count(comparison.files, 'file')} with {_count(comparison.tensors, 'tensor')} and"
-        f" {_count(comparison.curves, 'curve')} were compared, and match the undisturbed run. The tensors are equal {closeness}"
+        f"after {count_of(len(killed.landed), 'kill')} in {killed.last_step - killed.first_step} steps,"
+        f" {count_of(comparison.files, 'file')} with {count_of(comparison.tensors, 'tensor')} and"
+        f" {count_of(comparison.curves, 'curve')} were compared, and match the undisturbed run. The tensors are equal {closeness}"
     )
     headline += ". See above for what was not covered" * bool(notes)
     return Verdict(Outcome.SAFE, headline, not_covered=notes)
@@ -330,7 +331,7 @@ def _judge_control(evidence: Evidence, notes: list[str]) -> Verdict | None:
 
 
 def _elastic(evidence: Evidence, notes: list[str]) -> Verdict:
-    steps = _count(evidence.killed.short_steps, "sync" if evidence.killed.windowed else "step")
+    steps = count_of(evidence.killed.short_steps, "sync" if evidence.killed.windowed else "step")
     if evidence.killed.windowed:
         cause, advice = "DiLoCo and LocalSGD continue without a group that is down", []
     else:
@@ -518,8 +519,4 @@ def _name(difference: Difference) -> str:
 
 
 def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return first_few(names, 3)

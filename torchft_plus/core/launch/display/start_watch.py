@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.history.event import Event
+from lighthouse.history.units import first_few
 
 PATIENCE_S = deadlines.SLOW_START.s
 _REMIND_EVERY_S = 300.0
-_NAMED = 4
 UNPATCHED = (
     "--patch-trainers covers only transformers.Trainer and Lightning's Trainer, in a Python that keeps the launcher's"
     " PYTHONPATH; port any other loop (docs/pytorch.md)"
@@ -41,7 +41,7 @@ class StartWatch:
         if all(now_s < at_s for at_s in self._remind_at_s.values()):
             return ""
         self._remind_at_s = dict.fromkeys(awaited, now_s + _REMIND_EVERY_S)
-        return f"Still waiting for {_some(awaited)} to be ready."
+        return f"Still waiting for {first_few(awaited)} to be ready."
 
     def warning(self, now_s: float) -> str:
         """Return the message to show now, or an empty string."""
@@ -52,11 +52,7 @@ class StartWatch:
         for name in late:
             del self._spawned_s[name]
         return (
-            f"WARNING: no Manager after {self._patience_s:.0f} s in {_some(late)}. If the program is still loading, ignore this."
-            " If it is training, each group trains a separate copy with no fault tolerance:"
+            f"WARNING: no Manager after {self._patience_s:.0f} s in {first_few(late)}. If the program is still loading,"
+            " ignore this. If it is training, each group trains a separate copy with no fault tolerance:"
             f" {self._advice}."
         )
-
-
-def _some(names: list[str]) -> str:
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")

@@ -25,7 +25,7 @@ from lighthouse.history.slowdown import Slowdown
 from lighthouse.history.stack_text import REQUESTED, stacks_message
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stragglers import slow_message
-from lighthouse.history.units import duration, percent, transfer
+from lighthouse.history.units import duration, first_few, percent, transfer
 from torchft_plus.core.launch.display.echo import Echo
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.refusals import Refusals
@@ -33,7 +33,7 @@ from torchft_plus.core.launch.display.titan import Figures, LogPlace
 
 _REFRESH_EVERY_S = 0.5
 _PLAIN_LINE_EVERY_S = 5.0
-_MOST_NAMES = 4
+_MOST_MEMBERS = 8
 _MODEL_STYLE = "bold red"
 _SINGLE_STEPS = StepUnit()
 
@@ -156,12 +156,7 @@ def _member_names(members: object) -> str:
         for member in cast(list[object], members):
             name = cast(dict[str, Any], member).get("replica_id") if isinstance(member, dict) else member
             names.append(str(name).partition("/")[0])
-    return f"{len(names)} groups" if len(names) > 2 * _MOST_NAMES else ", ".join(names) or "no members"
-
-
-def _some(names: list[str]) -> str:
-    more = len(names) - _MOST_NAMES
-    return ", ".join(names[:_MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
+    return f"{len(names)} groups" if len(names) > _MOST_MEMBERS else ", ".join(names) or "no members"
 
 
 def _notes(history: RunHistory) -> list[str]:
@@ -302,7 +297,7 @@ class View:
         if self._live is not None:
             status = Text("\n").join(self._status(history))
             if codes := labels_of(one.as_json() for one in known_so_far(history.record)):
-                status.append(f"\nreservations about the model: {_some(codes)}", _MODEL_STYLE)
+                status.append(f"\nreservations about the model: {first_few(codes)}", _MODEL_STYLE)
             self._printer.submit(partial(self._live.update, status, refresh=True), len(status))
         elif progress.step and not all(group.done for group in progress.included.values()):
             self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
@@ -329,7 +324,7 @@ class View:
             Text(", ".join(parts + _notes(history))),
             *([Text(figures)] if figures else []),
             *(
-                Text(f"{_some(names)}: {state}", style=_STYLES.get(activity, "yellow"))
+                Text(f"{first_few(names)}: {state}", style=_STYLES.get(activity, "yellow"))
                 for (activity, state), names in others.items()
             ),
         ]

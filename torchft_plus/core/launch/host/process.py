@@ -114,7 +114,8 @@ class ChildProcess:
         """The descendant that gets SIGTERM in this process's place, because a wrapper would not pass it on."""
         _owned.add(pid)
         self._status: int | None = None
-        self._reaped = False
+        self.reaped = False
+        """Whether the process is gone and has released all its resources."""
         self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
         self.pidfd = open_pidfd(pid)
 
@@ -122,11 +123,6 @@ class ChildProcess:
     def forked(self) -> bool:
         """Whether ``fork`` created the process."""
         return self._popen is None
-
-    @property
-    def reaped(self) -> bool:
-        """Whether the process is gone and has released all its resources."""
-        return self._reaped
 
     def exit_status(self) -> int | None:
         """Return the exit status (negative for a signal) as soon as the process is dying, else None. Never blocks."""
@@ -136,7 +132,7 @@ class ChildProcess:
 
     def reap(self) -> bool:
         """Return whether the process is gone. The rest of its session is killed before its id can be reused."""
-        if self._reaped:
+        if self.reaped:
             return True
         if os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return False
@@ -144,7 +140,7 @@ class ChildProcess:
         self._status = (
             self._popen.wait() if self._popen else os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         )
-        self._reaped = True
+        self.reaped = True
         _owned.discard(self.pid)
         self.output.close()
         os.close(self._stat)
@@ -156,7 +152,7 @@ class ChildProcess:
 
         SIGTERM goes to the process alone: it needs its data loader's workers to finish its step.
         """
-        if not self._reaped:
+        if not self.reaped:
             with contextlib.suppress(ProcessLookupError):
                 if number == signal.SIGTERM:
                     os.kill(self.training_pid or self.pid, number)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import queue
 import threading
@@ -15,8 +14,6 @@ from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.rpc import Login, Unproved, open_channel, target_of
 from torchft_plus.core.pb import host_pb2 as pb
-
-logger = logging.getLogger(__name__)
 
 SERVICE = "torchft_plus.v1.Launcher"
 

@@ -27,11 +27,11 @@ The policy knows all groups up to ``launch.max_replicas``. Those that are not pa
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from lighthouse.common import exit_status
 from lighthouse.common.deadlines import launcher as deadlines
+from lighthouse.history.units import count_of
 from torchft_plus.core.launch.policy.budgets import Budget, Host, HostState, doubled
 from torchft_plus.core.launch.policy.faults import (
     START_ADVICE,
@@ -94,7 +94,7 @@ from torchft_plus.core.launch.policy.interface import (
 )
 from torchft_plus.core.launch.policy.migrations import Migrations
 from torchft_plus.core.launch.policy.placement import HostDemand, Placement
-from torchft_plus.core.launch.policy.scaling import choose, count_of, keeps_training, names_of
+from torchft_plus.core.launch.policy.scaling import choose, keeps_training, names_of
 from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
 
 ENDS_THE_RUN = {
@@ -113,7 +113,6 @@ GROUP_WIDE = (
 """Exit statuses that concern the whole group, so that replacing one rank would not help."""
 KILL_DEADLINE_MS = deadlines.KILLED_RANK.ms
 """How long a killed process may take to disappear (freeing memory takes about 0.2 s per GB)."""
-DECISION_LOG_LINES = 200
 
 
 class RestartPolicy:
@@ -160,7 +159,6 @@ class RestartPolicy:
         self._stop_reason = ""
         """Empty unless the run is being stopped. A run that ends because training is over has no such reason."""
         self._effects: list[PolicyEffect] = []
-        self._decision_log: deque[str] = deque(maxlen=DECISION_LOG_LINES)
         self._migrations = Migrations(self._placement, limits, lambda effect: self._effects.append(effect))
 
     def handle(self, event: PolicyEvent, now_ms: int) -> list[PolicyEffect]:
@@ -317,10 +315,6 @@ class RestartPolicy:
             elif group.until_ms is not None and group.phase is not Phase.WAITING:
                 group.until_ms = max(group.until_ms, now_ms + KILL_DEADLINE_MS)
         self._migrations.resume()
-
-    def decision_log(self) -> list[str]:
-        """Return the most recent decisions, one line each."""
-        return list(self._decision_log)
 
     def validate(self) -> None:
         """Raise AssertionError if the state breaks an invariant."""
@@ -1020,7 +1014,6 @@ class RestartPolicy:
 
     def _enter(self, group: SupervisedGroup, phase: Phase, for_ms: int | None = None) -> None:
         group.phase, group.until_ms = phase, None if for_ms is None else self._now_ms + for_ms
-        self._decision_log.append(f"{self._now_ms} ms: {group.replica_id} is {phase.value}")
         if phase in ENDED:
             self._kill_standby(group)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from lighthouse.history.units import count_of
 from torchft_plus.core.launch.policy.groups import Phase, SupervisedGroup
 from torchft_plus.core.launch.policy.incarnation import Departure
 
@@ -39,11 +40,6 @@ def choose(groups: Collection[SupervisedGroup], count: int, out_of_sync: Collect
         key=lambda group: (group.is_wanted, group.phase is Phase.IDLE),
     )
     return Change(others[: max(0, count - len(live))], live[count:])
-
-
-def count_of(number: int, noun: str) -> str:
-    """Return "1 group" or "2 groups"."""
-    return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def names_of(groups: Collection[SupervisedGroup]) -> str:

@@ -163,8 +163,3 @@ def read(path: Path) -> dict[str, Any] | None:
 def write(path: Path, values: dict[str, Any]) -> None:
     """Replace the file atomically. Raises OSError."""
     ownership.write_own(path, json.dumps({"format": FORMAT, **values}, indent=1))
-
-
-def as_toml(words: list[str]) -> str:
-    """Return ``words`` as a TOML array. TOML's strings are JSON's, except that they may not contain DEL."""
-    return json.dumps(words, ensure_ascii=False).replace("\x7f", r"\u007f")
