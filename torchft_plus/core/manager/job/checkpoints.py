@@ -149,12 +149,9 @@ class _Repeatable:
 
 
 @dataclass(slots=True)
-class _Pending:
+class _Pending(_Repeatable):
     """A save that this group has left to the writer."""
 
-    call: _Call
-    write: Callable[[RunningSave], object]
-    weights_changed: Callable[[], bool]
     moment: Moment | None
     """None if the state could not be read."""
 

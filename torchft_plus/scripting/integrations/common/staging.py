@@ -8,7 +8,6 @@ completes the update. A crash at any point therefore leaves all the old files or
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import re
 import shutil
@@ -19,6 +18,7 @@ from pathlib import Path
 import xxhash
 
 from lighthouse.common import ownership
+from torchft_plus.core.manager.job.saves.storage import sync
 from torchft_plus.core.manager.settings import SettingsError
 
 UPDATE = ".torchft_plus.new"
@@ -68,7 +68,7 @@ class Staging:
     def commit(self, source: Path) -> None:
         """Move ``source``, which is ``path`` or lies in it, to the target."""
         for path in (source, *source.rglob("*")):
-            _sync(path)
+            sync(path)
         _remove_preview(self.target)  # A writer has died before it could.
         if source.is_dir() and self.target.is_dir():
             complete_update(self.target)
@@ -83,7 +83,7 @@ class Staging:
             elif source.is_dir():
                 ownership.remove_superseded(self.target, source)
             ownership.put_in_place(source, self.target)
-        _sync(self.target.parent)
+        sync(self.target.parent)
         self.discard()
 
     def discard(self) -> None:
@@ -210,17 +210,3 @@ def remove(path: Path) -> None:
     with contextlib.suppress(OSError):
         if os.path.lexists(path):
             ownership.remove_own(path)
-
-
-def _sync(path: Path) -> None:
-    """Write ``path`` to the disk, or a power failure could leave a renamed file without its content."""
-    if not path.exists():
-        return
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):  # Some file systems cannot sync at all.
-            raise
-    finally:
-        os.close(descriptor)

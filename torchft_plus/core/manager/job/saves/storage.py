@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import uuid
@@ -129,11 +130,7 @@ class LocalStorage:
         ownership.put_in_place(staged, path)
         for folder in Path(path).parents[:2]:
             with contextlib.suppress(OSError):  # Some network file systems cannot sync a folder.
-                descriptor = os.open(folder, os.O_RDONLY)
-                try:
-                    os.fsync(descriptor)
-                finally:
-                    os.close(descriptor)
+                sync(folder)
 
     def discard(self, staged: str) -> None:
         with contextlib.suppress(OSError):
@@ -235,6 +232,20 @@ class RemoteStorage:
                 _remove(f"{folder}/{name}", by, self._files)
         if self._has_folders and not keeps_folder:
             ownership.remove_if_empty(folder, self._files)
+
+
+def sync(path: Path) -> None:
+    """Write ``path`` to the disk, or a power failure could leave a renamed file without its content."""
+    if not path.exists():
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):  # Some file systems cannot sync at all.
+            raise
+    finally:
+        os.close(descriptor)
 
 
 def _remove(path: str, by: str, files: Any = None) -> None:
