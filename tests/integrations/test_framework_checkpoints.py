@@ -323,7 +323,7 @@ def test_only_a_group_without_peers_waits_for_a_silent_folder(new_manager, monke
     answers, storage = threading.Event(), Storage(new_manager())
     monkeypatch.setattr(deadlines, "LISTING", replace(deadlines.LISTING, s=0.1))
     monkeypatch.setattr(loading, "peers_hold_state", lambda *_: answers.set() or has_peers)
-    chosen = storage.resume(lambda: answers.wait(60) and ["newest"], lambda _: None)
+    chosen = storage.resume(lambda _: None, lambda: answers.wait(60) and ["newest"])
     assert (chosen, storage.from_peers) == (None if has_peers else "newest", has_peers)
 
 

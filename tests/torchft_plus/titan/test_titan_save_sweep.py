@@ -33,7 +33,7 @@ from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import load_adapter
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
-from torchft_plus.titan.training.disk import Disk, claim_checkpoint
+from torchft_plus.titan.training.disk import Disk, claim
 
 pytestmark = [pytest.mark.titan, pytest.mark.filterwarnings("ignore:Detected an existing checkpoint")]
 
@@ -72,8 +72,7 @@ class TitanSweep(Sweep):
         stock.close()
         stock.purge_queue.put = lambda path: shutil.rmtree(path, ignore_errors=True)
         port = StockCheckpoints(stock, write_timeout_s=-1)
-        context = SimpleNamespace(manager=manager, port=SimpleNamespace(checkpoints=port, device="cpu"))
-        self._disk = Disk(context, CommittedCheckpoints(port))
+        self._disk = disk_of(manager, port)
         self.is_last = False
 
     @property
@@ -157,15 +156,37 @@ def test_the_save_on_leaving_removes_no_checkpoint(sweep):
     assert port.complete_steps() == [NEW, OLD, OLDEST]
 
 
-@pytest.mark.parametrize("is_claimed", [False, True], ids=["an earlier run's claim", "another group's claim"])
-def test_without_the_lighthouse_only_one_leaving_group_writes(sweep, writer, monkeypatch, is_claimed):
-    port, job = sweep._disk._context.port.checkpoints, job_of(writer)
-    port._checkpointer.interval = 1000
-    assert claim_checkpoint(port.path_of(NEW), writer.head().quorum_id - (not is_claimed))
+@pytest.mark.parametrize("other", ["is of an earlier run", "completes", "fails", "dies"])
+def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
+    sweep, writer, monkeypatch, other
+):
+    def end_other_save(_):
+        waits.append(other)
+        if other == "completes":
+            (folder / ".metadata").touch()
+        elif other == "fails":
+            shutil.rmtree(folder)
+
+    context, job, folder, waits = sweep._disk._context, job_of(writer), sweep.root / f"step-{NEW}", []
+    context.port.checkpoints._checkpointer.interval = 1000
+    context.plugin.fault_tolerance.busy_timeout_ms = 5000
+    quorum_id = writer.head().quorum_id - (other == "is of an earlier run")
+    assert claim(str(folder / f"torchft_plus.claim-{quorum_id}"))
     monkeypatch.setattr(job._meetings._link, "ask", lambda *_, **__: None)
+    clock = SimpleNamespace(monotonic=lambda: len(waits), sleep=end_other_save)
+    monkeypatch.setattr("torchft_plus.titan.training.disk.time", clock)
     assert job.meet_leavers(holds_state=True)
     sweep._disk.save_before_leaving(NEW)
-    assert port.complete_steps() == ([] if is_claimed else [NEW])
+    assert len(waits) == {"is of an earlier run": 0, "completes": 1, "fails": 1, "dies": 5}[other]
+    assert bool(list(folder.glob("*.distcp"))) == (other == "is of an earlier run")
+
+
+def test_a_group_that_leaves_alone_overwrites_no_checkpoint(sweep):
+    sweep.save(OLD)
+    sweep._disk._context.port.checkpoints._checkpointer.interval = 1000
+    sweep._fill(NEW)
+    sweep._disk.save_before_leaving(NEW)
+    assert sweep.resume() == OLD
 
 
 def test_what_a_dead_writer_has_left_is_not_among_the_checkpoints_to_keep(sweep):
@@ -214,7 +235,9 @@ def disk_of(writer, port):
     context = SimpleNamespace(
         manager=writer,
         port=SimpleNamespace(checkpoints=port, device="cpu"),
-        plugin=SimpleNamespace(fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000)),
+        plugin=SimpleNamespace(
+            replica_name="replica_0", fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000)
+        ),
     )
     return Disk(context, CommittedCheckpoints(port))
 

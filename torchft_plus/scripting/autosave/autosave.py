@@ -30,6 +30,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
+from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, await_storage, resume
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.omissions import checksums, find_omissions, untrained
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
@@ -132,9 +133,9 @@ class Autosave(StepObserver):
         self._covered_step = 0
         """The job would resume from this step or a later one, as far as this process knows."""
         self._is_due = False
-        self._took_own_checkpoint = False
         job.automatic_saves = self
         job.expected_positions = {} if self._record is None else self._record.positions
+        job.ledger.noted = () if self._record is None else self._record.checkpoints
         fixed_settings.watch_loads()
 
     @property
@@ -168,26 +169,6 @@ class Autosave(StepObserver):
         if not self.is_named:
             self._stage = _Stage.NOTES_ONLY
             logger.warning("this run writes no autosaves, because %s", reason)
-
-    def own_checkpoints(self) -> list[tuple[int, str]]:
-        """Return the step and the path of the framework's checkpoints from which the job can resume, newest first.
-
-        There are none while other groups hold the state. Call on all ranks, before the first step.
-        """
-
-        def find() -> list[tuple[int, str]]:
-            if self._record is None or not self._record.checkpoints or self._job.peers_hold_state():
-                return []
-            return [(step, path) for step, _, path in self._record.checkpoints if os.path.exists(path)]
-
-        return [(step, path) for step, path in self._job.from_leader(find)]
-
-    def require_own(self, progress: Mapping[str, Any]) -> None:
-        """Call with the progress of one of ``own_checkpoints``. Raise StateError if another job has used its path since."""
-        noted = [] if self._record is None else self._record.checkpoints
-        if (progress.get("step"), progress.get("quorum_id")) not in [entry[:2] for entry in noted]:
-            raise StateError("another job has replaced it")
-        self._took_own_checkpoint = True
 
     def note_checkpoint(self, path: str | os.PathLike[str], progress: Mapping[str, Any]) -> None:
         """Record a complete checkpoint that the framework can resume from. Call on rank 0, before any pruning."""
@@ -228,10 +209,8 @@ class Autosave(StepObserver):
         reading = start_reading(
             lambda: records.read_record(self._folder) or records.read_earlier_record(self._given)
         )
-        while not ends_within(reading, deadlines.LISTING.s):
-            logger.warning("%s does not answer", self._folder.name)
-            if self._job.peers_hold_state():
-                return None
+        if not await_storage(reading, self._folder.name, self._job.peers_hold_state):
+            return None
         try:
             return reading.result()
         except (OSError, FormatError) as error:
@@ -250,7 +229,6 @@ class Autosave(StepObserver):
         """
         job, state = self._job, self._job.state
         windowed = job.status.windowed
-        job.saved_files.restore()
         if windowed and self.is_named:
             raise SettingsError(
                 "autosave does not support DiLoCo and LocalSGD: use save_checkpoint and load_checkpoint"
@@ -268,11 +246,8 @@ class Autosave(StepObserver):
                 lambda: shutil.disk_usage(os.path.dirname(self._given.root)).free
             )
         has_saved = any(job.exchange(self._record is not None))
-        if job.from_leader(job.peers_hold_state):
-            if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
-                job.forgo_own_state()
-            return None
-        try:
+
+        def check_and_load(*_: object) -> Head | None:
             if self.is_named:
                 self.proof.compare_start(self._record, state)
             if problem := self._obstacle(has_saved):
@@ -280,12 +255,20 @@ class Autosave(StepObserver):
             head = self._load() if has_saved else None
             self.proof.loaded((head or self._job.status.head).step, state, self._parameters())
             return head
+
+        try:
+            loaded = resume(job.ledger, Format(check_and_load, asks_peers_first=True))
         except (OSError, StateError, FormatError, SettingsError) as error:
             if self.is_named:
                 raise SettingsError(str(error)) from error
             self._stage = _Stage.OFF
             job.warn(f"autosave is off: {error}")
             return None
+        if not isinstance(loaded, FromPeers):
+            return loaded
+        if has_saved:  # If the peers are lost first, this group restarts and loads the autosave.
+            job.forgo_own_state()
+        return None
 
     def _parameters(self) -> list[torch.Tensor]:
         return [tensor for part in self._attached for _, tensor in part.held_parameters()]
@@ -330,22 +313,21 @@ class Autosave(StepObserver):
 
     def _load(self) -> Head | None:
         job, loaded = self._job, self._job.status.head.step
-        search = Search(job, self._job.state, self._folder, lambda: None)
+        search = Search(job, self._folder)
         found = search.newer_than(loaded)
         self._writer.damaged.update(search.damaged)
         if found is None and any(job.exchange(self._continues_earlier)):
-            found = Search(job, self._job.state, self._given, lambda: None).newer_than(loaded)
+            found = Search(job, self._given).newer_than(loaded)
         if found is None:
-            if self._took_own_checkpoint:
+            if job.ledger.has_loaded_noted:
                 self._report_resumed(self._job.status.head)
             else:
                 self.proof.resumed(None)
             return None
-        head = found.plan.manifest.head
-        self._report_resumed(head)
-        logger.info("resuming from step %d of the autosave %s", head.step, found.name)
+        self._report_resumed(found.head)
+        logger.info("resuming from step %d of the autosave %s", found.head.step, found.name)
         found.apply(self._job.state)
-        return head
+        return found.head
 
     def _report_resumed(self, head: Head) -> None:
         """Log that the job continues from ``head`` although its script has not asked for that. Raises SettingsError."""

@@ -11,7 +11,6 @@ import torch
 
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch, NoUsableCheckpoint
 from torchft_plus.core.manager.job.saves.omissions import Joined, checksums
 from torchft_plus.core.manager.job.services import JobServices
@@ -33,6 +32,7 @@ class Verified:
 
     path: str
     name: str
+    head: Head
     plan: LoadPlan
     data: Joined
 
@@ -52,13 +52,13 @@ class Verified:
 class Search:
     """One search of all ranks of a group. They get the same result, and raise together.
 
-    ``register`` completes ``state``. It is called only if there is a file to compare that with.
+    ``register`` completes the registered state. It is called only if there is a file to compare that with.
     """
 
     def __init__(
-        self, job: JobServices, state: StateRegistry, folder: RankFolder, register: Callable[[], object]
+        self, job: JobServices, folder: RankFolder, register: Callable[[], object] = lambda: None
     ) -> None:
-        self._job, self._state, self._folder, self._register = job, state, folder, register
+        self._job, self._state, self._folder, self._register = job, job.state, folder, register
         self.is_named = False
         """The location is one checkpoint, not a folder of them."""
         self.damaged: list[str] = []
@@ -128,8 +128,7 @@ class Search:
                 f"{cause}. A checkpoint that is named is never replaced by an older one: name an intact one, or pass"
                 " the folder that holds all checkpoints"
             ) from error
-        head = found.plan.manifest.head
-        if not common_heads(self._job.exchange([(head.step, head.quorum_id)])):
+        if not common_heads(self._job.exchange([(found.head.step, found.head.quorum_id)])):
             raise CheckpointMismatch(f"the ranks' files of {self._folder.name} are from different steps")
         return found
 
@@ -176,8 +175,7 @@ class Search:
                     raise
                 raise CheckpointMismatch(f"{error}. The newer {describe(first)} is damaged") from error
 
-        with self._job.loading_together():
-            path = loading.newest_usable(files, verify, self._job.warn, self._job.exchange, describe)
+        path = self._job.newest_usable(files, verify, describe)
         self.damaged = list(files)[: list(files).index(str(path))]
         return verified[0]
 
@@ -210,7 +208,7 @@ class Search:
             path, manifest.head, omissions.replicated
         )
         parts = [omitted[spec.name] for spec in manifest.tensors if spec.name in omissions]
-        return Verified(path, name, plan, Joined([data, *parts]))
+        return Verified(path, name, manifest.head, plan, Joined([data, *parts]))
 
     def _report_lacking(self, name: str, lacking: Collection[Source]) -> None:
         stored = [source for source in self._state.sources.values() if source not in lacking]

@@ -16,17 +16,14 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 
-from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
-from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
-from torchft_plus.core.manager.job.saves.storage_errors import is_failure
+from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
-from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.scripting.checkpoints import folder_save, unrequested_saves
 from torchft_plus.scripting.checkpoints.contents import Selection
@@ -65,6 +62,17 @@ class _Order:
     """See ``Request``. A save in the background, or one that the script has not asked for, cannot be strict."""
     failure: OSError | None = None
     """The error of a write in the foreground. Its ``errno`` is the same on all ranks."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    """The checkpoint that ``load_checkpoint`` has chosen, if any."""
+
+    found: Verified | None
+    is_replacement: bool
+    """The run has saved it since the checkpoint that the script names."""
+    has_unrequested: bool
+    """The folder has a usable save on leaving of this job."""
 
 
 class ScriptCheckpoints(StepObserver):
@@ -233,71 +241,74 @@ class ScriptCheckpoints(StepObserver):
 
     # --- loading ---
 
-    def leave_to_peers(self, folder: str | os.PathLike[str]) -> bool:
-        """If ``folder`` does not answer and other groups hold the state, prepare to fetch that, and return True.
+    def load(
+        self,
+        folder: str | os.PathLike[str],
+        register: Callable[[], object],
+        restore: Callable[[Head], object],
+    ) -> bool:
+        """Load a checkpoint, and return whether the job resumes. See ``Manager.load_checkpoint``.
 
-        A checkpoint is read if possible. The script may derive from it what peers do not send, such as a frozen copy of
-        the model, and a loader takes its layout from it.
+        Args:
+            folder: the script's argument.
+            register: completes the registered state before the load.
+            restore: called with the head of the checkpoint after the load.
         """
         job = self._job
         place = RankFolder(folder, job.settings.group_rank)
-
-        def is_silent() -> bool:
-            if place.looks_named() or not job.peers_hold_state():
-                return False
-            return not ends_within(start_reading(place.listing), deadlines.LISTING.s)
-
-        problem = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
-        if not (job.from_leader(is_silent) and job.rely_on_peers(problem)):
-            return False
-        self._is_first = False
-        self._searched = place
-        return True
-
-    def load(self, folder: str | os.PathLike[str], register: Callable[[], object]) -> Head | None:
-        """Load a checkpoint, and return its head. ``register`` completes the registered state before that."""
-        job, state = self._job, self._job.state
-        place = RankFolder(folder, job.settings.group_rank)
-        job.saved_files.restore()
         if job.is_writer_group:
             job.attend()  # The board can then tell a pause from a death, even before the first save.
-        search = Search(job, state, place, register)
-        try:
+        search = Search(job, place, register)
+
+        def probe() -> bool:
+            """Only shows that the storage answers. Each rank lists its own files later, and they report errors together."""
+            with contextlib.suppress(OSError):
+                return place.looks_named() or bool(place.listing())
+            return False
+
+        def choose(replacements: list[str], _: bool) -> _Choice:
             left = None if place.looks_named() else self._find_unrequested(place, register)
-            newer = self._find_replacement(place, register)
-            found = newer or left or search.run()
-        except BaseException as error:
-            if isinstance(error, ManagerError) or not (is_failure(error) and job.rely_on_peers(str(error))):
-                raise
+            newer = self._find_replacement(replacements, register)
+            return _Choice(newer or left or search.run(), newer is not None, left is not None)
+
+        silence = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
+        # Only the search shows whether the location is one checkpoint, so it counts as named until then.
+        choice = resume(job.ledger, Format(choose, probe, place.name, head_in, silence))
+        if isinstance(choice, FromPeers):
             self._is_first = False
             self._searched = None if search.is_named else place
-            self._named_start.forget()
-            return None
-        self._searched = None if search.is_named or newer else place
+            job.ledger.forget_named()
+            if choice is FromPeers.UNREAD:
+                register()
+            return choice is FromPeers.UNREAD
+        found = choice.found
+        self._searched = None if search.is_named or choice.is_replacement else place
         if self._searched is not None:
-            self._named_start.forget()
-        self._report_unfinished(search.unfinished, 0 if found is None else found.plan.manifest.head.step)
+            job.ledger.forget_named()
+        self._report_unfinished(search.unfinished, 0 if found is None else found.head.step)
         if found is None:
-            return None
-        if self._searched is not None and left is None:
-            self._report_newer(place, found.plan.manifest.head.step)
-        found.apply(state)
+            return False
+        if self._searched is not None and not choice.has_unrequested:
+            self._report_newer(place, found.head.step)
+        found.apply(job.state)
         if self.windows is not None:
             self.windows.resume()
-        self._resumed, self._is_first = (found.plan.manifest.head, found.path), False
+        self._resumed = (found.head, found.path)
+        self._is_first = False
         self._writer.damaged.update(search.damaged)
         if self._searched is None:  # The next launch loads the named one again.
             self._writer.spared.add(place.named_file() or found.path)
-        self._named_start.script_has_loaded(newer is not None)
-        logger.info("resuming from step %d of the checkpoint %s", self._resumed[0].step, found.name)
-        return self._resumed[0]
+        self._named_start.script_has_loaded(choice.is_replacement)
+        logger.info("resuming from step %d of the checkpoint %s", found.head.step, found.name)
+        restore(found.head)
+        return True
 
-    def _find_replacement(self, named: RankFolder, register: Callable[[], object]) -> Verified | None:
-        """Return the newest checkpoint that this run has saved, if it began with the single checkpoint ``named``."""
+    def _find_replacement(self, paths: list[str], register: Callable[[], object]) -> Verified | None:
+        """Return the first usable one of the checkpoints that this run has saved since a named one."""
         job = self._job
-        for path in self._named_start.replacements(named.name, head_in):
+        for path in paths:
             try:
-                return Search(job, self._job.state, RankFolder(path, job.settings.group_rank), register).run()
+                return Search(job, RankFolder(path, job.settings.group_rank), register).run()
             except StateError as error:
                 job.warn(f"{path} is skipped: {error.__cause__ or error}")
         return None
@@ -315,13 +326,13 @@ class ScriptCheckpoints(StepObserver):
         found: list[Verified | None] = []
         for place in self._unrequested:
             try:
-                found.append(Search(job, self._job.state, place, register).run())
+                found.append(Search(job, place, register).run())
             except NoUsableCheckpoint as error:
                 job.warn(f"the state that was saved on leaving is skipped: {error.__cause__ or error}")
-        newest = max(filter(None, found), key=lambda save: save.plan.manifest.head.order, default=None)
+        newest = max(filter(None, found), key=lambda save: save.head.order, default=None)
         if newest is not None and job.is_writer_group:
             job.warn(
-                f"the job continues from step {newest.plan.manifest.head.step}, which it saved on leaving: remove "
+                f"the job continues from step {newest.head.step}, which it saved on leaving: remove "
                 f"{folder.subfolder(OWN_FOLDER).name} to use only the script's checkpoints"
             )
         return newest

@@ -658,14 +658,14 @@ class Accelerator(_Accelerator):
         """
         manager, seed, loaded = self._job.manager, torch.initial_seed(), {}
         if input_dir is not None:
-            parent, named = None, [local_path(input_dir, "the folder of load_state()").expanduser()]
+            parent, named = None, str(local_path(input_dir, "the folder of load_state()").expanduser())
         elif self.project_configuration.automatic_checkpoint_naming:
-            parent, named = Path(self.project_dir, "checkpoints"), []
+            parent, named = Path(self.project_dir, "checkpoints"), None
         else:
             raise SettingsError("load_state() needs a folder, or automatic_checkpoint_naming")
 
         def find() -> list[Path]:
-            return named if parent is None else list(checkpoint_folder.numbered(parent, _PREFIX).values())
+            return list(checkpoint_folder.numbered(Path(self.project_dir, "checkpoints"), _PREFIX).values())
 
         def load(folder: str) -> None:
             with unchanged(Path(folder), PROGRESS_FILE):
@@ -684,14 +684,12 @@ class Accelerator(_Accelerator):
             raise ManagerError(
                 "load_state() was called after the first step: call it before training starts, or load only the weights"
             )
-        start = named_start_of(manager)
-        newer = start.replacements(str(named[0]) if named else None, checkpoint_folder.head_in)
-        named = [*map(Path, newer)] or named
-        if (folder := self._job.storage.resume(find, load, parent)) is not None:
+        folder = self._job.storage.resume(load, find, parent, named, checkpoint_folder.head_in)
+        if folder is not None:
             self._shuffle_seed.load(loaded["progress"])
             self._job.load_progress(loaded["progress"])
             self._guard.counted = manager.current_step()
-        start.script_has_loaded(bool(newer))
+        named_start_of(manager).script_has_loaded(self._job.storage.is_replaced)
         self._has_loaded = folder is not None or self._job.storage.from_peers
         has_own_random_state = (
             folder and Path(folder, f"random_states_{self.state.process_index}.pkl").exists()

@@ -797,27 +797,30 @@ class FaultTolerantMixin(HubUploads):
 
     def _find_own_checkpoint(self, wanted: object) -> str | None:
         """Return the newest checkpoint that an autosave has noted, unless the script asks for one that is as new."""
-        storage = self._job.storage
-        own = storage.own_checkpoints()
+        ledger = self._job.services.ledger
+        own = ledger.noted_checkpoints()
         asked_step = Path(str(wanted)).name.removeprefix(_PREFIX) if wanted else ""
-        if not own or wanted is True or (asked_step.isdecimal() and int(asked_step) >= own[0][0]):
+        if (
+            not own
+            or wanted is True
+            or (asked_step.isdecimal() and int(asked_step) >= next(iter(own.values())))
+        ):
             return None
 
         def check(name: str) -> None:
             complete_update(Path(name))
             self._progress = checkpoint_folder.read_progress(Path(name))
-            storage.require_own(self._progress)
+            ledger.require_noted(self._progress)
 
-        return storage.resume(lambda: [path for _, path in own], check)
+        return self._job.storage.resume(check, own.keys)
 
     def _find_checkpoint(self, wanted: bool | str | os.PathLike[str]) -> str | None:
         """Return the checkpoint that is named, or the newest intact one. None means a new run, or the peers' state."""
         parent = Path(self.args.output_dir) if isinstance(wanted, bool) else None
+        named = None if isinstance(wanted, bool) else str(local_path(wanted, "resume_from_checkpoint"))
 
         def find() -> list[Path]:
-            if isinstance(wanted, bool):
-                return list(checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX).values())
-            return [*map(Path, newer)] or [named]
+            return list(checkpoint_folder.numbered(Path(self.args.output_dir), _PREFIX).values())
 
         def check(name: str) -> None:
             folder = Path(name)
@@ -828,11 +831,7 @@ class FaultTolerantMixin(HubUploads):
                 )
             self._progress = self._read_progress(folder)
 
-        named = Path() if isinstance(wanted, bool) else local_path(wanted, "resume_from_checkpoint")
-        newer = named_start_of(self.manager).replacements(
-            None if parent else str(named), checkpoint_folder.head_in
-        )
-        return self._job.storage.resume(find, check, parent)
+        return self._job.storage.resume(check, find, parent, named, checkpoint_folder.head_in)
 
     def _read_progress(self, folder: Path) -> dict[str, Any]:
         """Return the progress in an intact checkpoint. The stock Trainer's has none."""

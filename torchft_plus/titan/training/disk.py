@@ -6,8 +6,9 @@ import contextlib
 import json
 import logging
 import os
+import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,8 +20,9 @@ from lighthouse.common.formats import FormatError
 from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
-from torchft_plus.core.manager.job.resuming.named_start import OwnSaves, replacement_message
+from torchft_plus.core.manager.job.resuming.procedure import Format, resume
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.job.services import job_of
@@ -35,7 +37,7 @@ from torchft_plus.titan.training.port import CheckpointPort
 logger = logging.getLogger(__name__)
 
 _MAX_TRIES = 100
-_ANSWER_BYTES = 24 * _MAX_TRIES
+_POLL_S = 0.2
 
 
 class Disk:
@@ -49,12 +51,18 @@ class Disk:
     def __init__(self, context: Context, checkpoints: CommittedCheckpoints) -> None:
         self._context, self._checkpoints = context, checkpoints
         self._has_staged = False
-        self._own: OwnSaves | None = None
-        """On rank 0, the saves that replace the checkpoint of ``load_step``."""
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
         self.source: str | None = None
         """The checkpoint that is being loaded, or was loaded last."""
+        # It needs no peers, because the session does not call ``load`` if they hold the state.
+        group = StartingGroup(
+            context.plugin.replica_name,
+            partial(by_leader, device=context.port.device),
+            self.warnings.append,
+            self._restore,
+        )
+        self._ledger = Ledger(group)
 
     # --- loading -----------------------------------------------------------------------------------------------------
 
@@ -62,7 +70,7 @@ class Disk:
         """Call with ``load_step``, also in a group that loads nothing."""
         port = self._context.port.checkpoints
         if port is not None and step != -1 and dist.get_rank() == 0:
-            self._own = OwnSaves(port.path_of(step), self._context.plugin.replica_name)
+            self._ledger.begin_with(port.path_of(step))
 
     def load(self, step: int) -> bool:
         """Load the checkpoint of ``step``, or a newer one of this run. For -1, load the newest intact one.
@@ -72,9 +80,19 @@ class Disk:
         """
         if (port := self._context.port.checkpoints) is None:
             return False
+        checkpoints = Format(
+            partial(self._load_newest, port, step),
+            find=lambda: port.complete_steps()[:_MAX_TRIES],
+            named=None if step == -1 else port.path_of(step),
+            head_in=head_in,
+        )
+        return resume(self._ledger, checkpoints) is True
+
+    def _restore(self) -> None:
         if dist.get_rank() == 0:
-            self.warnings += restore_without_manager()
-        steps: list[int] = by_leader(lambda: port.complete_steps()[:_MAX_TRIES], self._context.port.device)
+            self.warnings.extend(restore_without_manager())
+
+    def _load_newest(self, port: CheckpointPort, step: int, newer: list[str], steps: list[int]) -> bool:
         if not steps and (step == -1 or not port.is_export(step)):
             self.source = port.initial_path
             try:
@@ -88,7 +106,7 @@ class Disk:
                     " format."
                 ) from error
         if step != -1:
-            steps = [*by_leader(self._own_steps, self._context.port.device), step]
+            steps = [*(int(path.rpartition("-")[2]) for path in newer), step]
         # Do not fall back to a seed checkpoint: it holds only a model, and would leave the optimizer with parts of a
         # damaged checkpoint.
         steps = [saved_step for saved_step in steps if saved_step] or steps
@@ -108,12 +126,6 @@ class Disk:
         except NoUsableCheckpoint as error:
             raise ConfigError(f"{error}: restore one, or set another checkpoint.folder.") from error
         return True
-
-    def _own_steps(self) -> list[int]:
-        if self._own is None or not (paths := self._own.newest(head_in)):
-            return []
-        self.warnings.append(replacement_message(self._own.named, paths[0]))
-        return [int(path.rpartition("-")[2]) for path in paths]
 
     def _load(self, port: CheckpointPort, step: int, excluded: Sequence[str]) -> None:
         """torch raises a ``CheckpointException`` on all ranks of the group, so they need not compare their results."""
@@ -148,8 +160,7 @@ class Disk:
             return False
         if is_verifying() and "://" in port.path_of(step):
             raise ConfigError(f"{remote_refusal('checkpoints at a URL')}.")
-        if self._own is not None:
-            self._own.add(port.path_of(step), self._context.manager.head())
+        self._ledger.requested(port.path_of(step), self._context.manager.head())
         may_take_over = job.checkpoints.stands_by and not last_step
         as_requested = None
         if may_take_over:
@@ -228,30 +239,32 @@ class Disk:
             # The checkpoint process may be dead, and a group that takes over would have to pin its memory first.
             port.stop_writing_in_background()
             is_missing = not port.is_due(step, False) or job.checkpoints.must_repeat("", step)
-            if is_missing and job.role.is_leaving:
-                if by_leader(lambda: self._may_write_as_leaver(port.path_of(step)), context.port.device):
-                    with port.made_due():
-                        self.save(step, False)
-            elif is_missing and by_leader(lambda: self._claim(port.path_of(step)), context.port.device):
+            if is_missing and job.from_leader(lambda: self._may_write_as_leaver(port, step)):
                 with port.made_due():
-                    self.save(step, False, every_group=True)
+                    self.save(step, False, every_group=not job.role.is_leaving)
             self._await_upload(port)
 
-    def _may_write_as_leaver(self, path: str) -> bool:
-        """Without the Lighthouse every leaving group is the writer, and they would ruin each other's files."""
-        manager = self._context.manager
-        if not job_of(manager).role.is_self_appointed or claim_checkpoint(path, manager.head().quorum_id):
+    def _may_write_as_leaver(self, port: CheckpointPort, step: int) -> bool:
+        """Where the Lighthouse names no writer, the leaving groups would ruin each other's files. So one claims the save."""
+        manager, path = self._context.manager, port.path_of(step)
+        role = job_of(manager).role
+        if role.is_leaving and not role.is_self_appointed:
+            return True
+        if "://" in path:  # An object store has no exclusive creation.
+            return role.is_leaving or manager.is_writer_group()
+        if not role.is_leaving:  # Other groups keep the state, so no existing folder is worth overwriting.
+            return claim(path)
+        # The quorum id keeps an earlier run's claim from counting.
+        mark = os.path.join(path, f"torchft_plus.claim-{manager.head().quorum_id}")
+        if claim(mark):
             return True
         logger.info("another group writes %s", path)
-        return False
-
-    def _claim(self, path: str) -> bool:
-        if "://" in path:
-            return self._context.manager.is_writer_group()
+        # Whatever stops the job may kill the writer once this group has exited. A failed save removes its claim.
+        end_s = time.monotonic() + self._context.plugin.fault_tolerance.busy_timeout_ms / 1000
         with contextlib.suppress(OSError):
-            os.makedirs(path)
-            return True
-        return not os.path.exists(path)  # Saving will then fail too, and report why.
+            while os.path.exists(mark) and step not in port.complete_steps() and time.monotonic() < end_s:
+                time.sleep(_POLL_S)
+        return False
 
     def _await_upload(self, port: CheckpointPort) -> None:
         """Wait for an asynchronous save. ``Checkpoints`` reports how it has ended."""
@@ -260,22 +273,20 @@ class Disk:
             port.upload(forget=True)
 
 
-def claim_checkpoint(path: str, quorum_id: int) -> bool:
-    """Return False if another group has claimed the checkpoint at ``path``. An earlier run's claim does not count."""
-    if "://" in path:
-        return True  # An object store has no exclusive creation.
-    claim = Path(path, f"torchft_plus.claim-{quorum_id}")
+def claim(folder: str) -> bool:
+    """Create ``folder``. Return False if it exists, so that only one of the groups that try gets True."""
     with contextlib.suppress(OSError):
-        claim.parent.mkdir(parents=True, exist_ok=True)
-        claim.touch(exist_ok=False)
+        os.makedirs(folder)
         return True
-    return not os.path.exists(claim)  # Saving will then fail too, and report why.
+    return not os.path.exists(folder)  # Saving will then fail too, and report why.
 
 
 def by_leader(decide: Callable[[], Any], device: torch.device) -> Any:
-    """Run ``decide`` on rank 0 and broadcast its result, a list of integers or a bool, to the group. Collective."""
+    """Run ``decide`` on rank 0 and broadcast its JSON result to the group. Collective."""
     text = json.dumps(decide()) if dist.get_rank() == 0 else ""
-    data = torch.tensor(list(text.ljust(_ANSWER_BYTES).encode()), dtype=torch.uint8, device=device)
+    length = torch.tensor([len(text)], device=device)
+    dist.broadcast(length, 0)
+    data = torch.tensor(list(text.ljust(int(length)).encode()), dtype=torch.uint8, device=device)
     dist.broadcast(data, 0)
     return json.loads(bytes(data.tolist()))
 

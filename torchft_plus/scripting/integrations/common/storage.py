@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from lighthouse.common.deadlines import storage as deadlines
+from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Reservation
 from torchft_plus.core.data.randomness.seeding import generator_states, generators_kept, restore_generators
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch, recognizing_mismatch
-from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_failure, is_storage_error
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.state.errors import StateError
@@ -30,8 +30,6 @@ from torchft_plus.scripting.torchft_api.manager import Manager
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 
 class Storage:
     """The saves and loads of one rank."""
@@ -42,6 +40,8 @@ class Storage:
         """A save or load is running. Only this group may be in it, so the framework's barriers must not wait for others."""
         self.from_peers = False
         """No checkpoint could be loaded, so this group has no state until it has fetched that of the others."""
+        self.is_replaced = False
+        """The last ``resume`` has tried the run's newer checkpoints in place of the named one."""
 
     @contextmanager
     def within_group(self) -> Generator[None]:
@@ -107,7 +107,7 @@ class Storage:
             entry: the checkpoint's name within ``staging.path``, if that holds more.
             after_commit: called on rank 0 once the checkpoint is in its place.
             surplus: returns the checkpoints that rank 0 then removes.
-            resumes_by_itself: the front end loads ``own_checkpoints`` if its script names none.
+            resumes_by_itself: the front end loads ``Ledger.noted_checkpoints`` if its script names none.
         """
 
         def write(save: RunningSave) -> None:
@@ -157,54 +157,43 @@ class Storage:
 
     # --- loading ---
 
-    def own_checkpoints(self) -> list[tuple[int, str]]:
-        """See ``Autosave.own_checkpoints``. There are none without an autosave."""
-        self._services.saved_files.restore()
-        autosave = autosave_of(self._manager)
-        return [] if autosave is None else autosave.own_checkpoints()
-
-    def require_own(self, progress: Mapping[str, Any]) -> None:
-        """See ``Autosave.require_own``."""
-        if (autosave := autosave_of(self._manager)) is not None:
-            autosave.require_own(progress)
-
     def resume(
-        self, find: Callable[[], Sequence[object]], load: Callable[[str], object], folder: Path | None = None
+        self,
+        load: Callable[[str], object],
+        find: Callable[[], Iterable[object]] = tuple,
+        folder: Path | None = None,
+        named: str | None = None,
+        head_in: Callable[[str], Head] | None = None,
     ) -> str | None:
         """Load the first usable checkpoint, and return it. Return None if there is none, or the peers' state is needed.
 
         Args:
-            find: returns the candidates, newest first. It runs on rank 0.
             load: raises if the checkpoint is damaged.
+            find: returns the candidates if none is named, newest first. It runs on rank 0.
             folder: where the script looks for its newest checkpoint, unless it has named one.
+            named, head_in: see ``Format``.
         """
         services = self._services
 
         def list_checkpoints() -> tuple[list[str], bool]:
-            return [str(path) for path in find()], folder is not None and bool(leftovers(folder))
+            candidates = [named] if named else [str(path) for path in find()]
+            return candidates, folder is not None and bool(leftovers(folder))
 
-        def list_unless_silent() -> tuple[list[str], bool] | None:
-            services.saved_files.restore()
-            listing = start_reading(list_checkpoints)
-            if not ends_within(listing, deadlines.LISTING.s) and services.peers_hold_state():
-                return None
-            return listing.result()
-
-        # The checkpoint is read if possible, because a framework also restores state from it that peers do not send.
-        while (listed := services.from_leader(list_unless_silent)) is None:
-            if services.rely_on_peers("the storage of the checkpoints does not answer"):
-                self.from_peers = True
-                return None
-        candidates, interrupted = listed
-        with self.within_group():
-            chosen = services.newest_usable(candidates, load)
-        self.from_peers = bool(candidates) and chosen is None
-        if interrupted and not candidates:
-            problem = f"the only checkpoint in {folder} is incomplete"
-            self.from_peers = services.rely_on_peers(problem)
-            if not self.from_peers:
+        def load_newest(newer: list[str], found: tuple[list[str], bool]) -> str | FromPeers | None:
+            candidates, has_unfinished = found
+            self.is_replaced = bool(newer)
+            with self.within_group():
+                chosen = services.newest_usable(newer or candidates, load)
+            if has_unfinished and not candidates:
+                problem = f"the only checkpoint in {folder} is incomplete"
+                if services.rely_on_peers(problem):
+                    return FromPeers.UNUSABLE
                 self.warn(f"{problem}, so training starts from step 0")
-        return chosen
+            return chosen
+
+        result = resume(services.ledger, Format(load_newest, list_checkpoints, named, head_in))
+        self.from_peers = isinstance(result, FromPeers)
+        return None if isinstance(result, FromPeers) else result
 
     def load_more(self, checkpoint: str, load: Callable[[], object]) -> bool:
         """Load a part of the checkpoint that ``resume`` has chosen, which the writer may have pruned since.

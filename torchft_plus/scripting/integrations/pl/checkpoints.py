@@ -256,7 +256,7 @@ class Checkpointing(_Base):
 
     def _own_checkpoints(self, path: Any) -> list[str]:
         """Return the checkpoints that an autosave has noted, unless the script asks for the newest itself."""
-        own = [found for _, found in self._job.storage.own_checkpoints()]
+        own = list(self._job.services.ledger.noted_checkpoints())
         finds_last = self._wants_last and any(saver.save_last for saver in self._savers)
         return [] if finds_last or (path and own and os.path.abspath(path) == own[0]) else own
 
@@ -275,24 +275,20 @@ class Checkpointing(_Base):
             file = os.path.join(candidate, "meta.pt") if os.path.isdir(candidate) else candidate
             return head_of(self.checkpoint_io.load_checkpoint(file, **kwargs)[PROGRESS_KEY])
 
-        newer = named_start_of(self._job.manager).replacements(
-            str(path) if path and not own else None, head_in
-        )
-
         def load(candidate: str) -> None:
             with unchanged(Path(candidate), "meta.pt"):  # A sharded checkpoint is a folder.
                 start(candidate, *args, **kwargs)
             if own:
-                storage.require_own(connector._loaded_checkpoint.get(PROGRESS_KEY, {}))
-            if own or newer or not path:  # A user who names a checkpoint may want to keep the later ones.
+                self._job.services.ledger.require_noted(connector._loaded_checkpoint.get(PROGRESS_KEY, {}))
+            # A user who names a checkpoint may want to keep the later ones.
+            if own or storage.is_replaced or not path:
                 progress = connector._loaded_checkpoint.get(PROGRESS_KEY, {})
                 self._file_names.resumes(progress.get(STAMP_KEY, ""))
 
         savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None
-        chosen = storage.resume(
-            lambda: own or newer or ([path] if path else _last_checkpoints(savers)), load, folder
-        )
+        named = str(path) if path and not own else None
+        chosen = storage.resume(load, lambda: own or _last_checkpoints(savers), folder, named, head_in)
         if chosen is None:
             _forget_checkpoint(connector)
             if not (storage.from_peers or any(saver.save_last for saver in savers)):

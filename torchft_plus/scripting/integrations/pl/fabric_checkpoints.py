@@ -78,15 +78,13 @@ class Checkpointing(_Base):
             return head_of(inherited(candidate, None, *args, **kwargs)[PROGRESS_KEY])
 
         named = str(local_path(path, "the path of fabric.load()"))
-        start = named_start_of(job.manager)
-        newer = start.replacements(named, head_in)
-        if job.storage.resume(lambda: newer or [named], load) is not None:
+        if job.storage.resume(load, named=named, head_in=head_in) is not None:
             job.load_progress(rest.pop(PROGRESS_KEY))
             self._guard.counted = job.manager.current_step()
             if job.loader is not None:
                 job.loader.set_epoch(job.loader.epoch)
         self._loaded_keys = frozenset([*state, *rest]) - {PROGRESS_KEY}
-        start.script_has_loaded(bool(newer))
+        named_start_of(job.manager).script_has_loaded(job.storage.is_replaced)
         return rest
 
 

@@ -1,0 +1,192 @@
+"""Which checkpoints belong to this run. ``Ledger`` answers that from three records, which last for different times.
+
+| Record | Lists | Lasts |
+| --- | --- | --- |
+| the shelter | complete saves, to put them back if a starting script removes them | as long as the run folder |
+| ``OwnSaves`` | the saves that were asked for since a named checkpoint | for a run, or a SLURM chain |
+| the autosave's ``job.json`` | a framework's last checkpoints | across launches, until the job is complete |
+
+Steps and times cannot tell this run's checkpoints from those of an earlier run that the user has rolled back. And a save
+may fail, or another job may reuse its path. So a listed checkpoint is resumed from only if it holds the listed commit.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import logging
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lighthouse.common.formats import check_format
+from lighthouse.common.messages import Head
+from lighthouse.common.ownership import write_own
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.manager.job.saves.storage_errors import is_failure
+from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, run_name
+from torchft_plus.core.state.errors import StateError
+
+logger = logging.getLogger(__name__)
+
+FORMAT = 1
+_MAX_BYTES = 1 << 20
+_KEPT = 32
+_CANDIDATES = 2
+
+
+@dataclass(frozen=True, slots=True)
+class StartingGroup:
+    """What resuming needs from a rank. TorchTitan loads before it has a Manager, so this is not ``JobServices``.
+
+    The members are those of ``JobServices`` and ``SavedFiles``. By default the group has no peers.
+    """
+
+    replica_id: str
+    from_leader: Callable[[Callable[[], Any]], Any]
+    warn: Callable[[str], object]
+    restore: Callable[[], object]
+    peers_hold_state: Callable[[], bool] = lambda: False
+    rely_on_peers: Callable[[str], bool] = lambda problem: False
+
+
+class Ledger:
+    """One rank's view of the run's checkpoints."""
+
+    def __init__(self, group: StartingGroup) -> None:
+        self.group = group
+        self.own_saves: OwnSaves | None = None
+        """None on other ranks than 0, and if the saves of this process replace no named checkpoint."""
+        self.noted: Sequence[tuple[int, int, str]] = ()
+        """The step, the quorum id and the path of the checkpoints that an autosave had noted at the start, newest first."""
+        self.has_loaded_noted = False
+
+    def begin_with(self, named: str) -> OwnSaves:
+        """List the run's saves from now on, because they replace the checkpoint ``named``. Call on rank 0."""
+        self.own_saves = OwnSaves(named, self.group.replica_id)
+        return self.own_saves
+
+    def forget_named(self) -> None:
+        """List no saves, for example because the script finds its newest checkpoint itself."""
+        self.own_saves = None
+
+    def requested(self, path: str, head: Head) -> None:
+        """Call in every group before a save from which the front end can resume."""
+        if self.own_saves is not None:
+            self.own_saves.add(path, head)
+
+    def replacements(self, named: str | None, head_in: Callable[[str], Head | None]) -> list[str]:
+        """Return the checkpoints to try in place of ``named``, newest first. Call on all ranks. See ``Format``."""
+        self.forget_named()
+        if named is None:
+            return []
+
+        def find() -> list[str]:
+            own = self.begin_with(named)
+            if own.is_empty or self.group.peers_hold_state():
+                return []
+            paths = own.newest(head_in)
+            if not paths or paths[0] == own.named:
+                return []
+            text = f"resuming from {paths[0]}, which this run has saved since it began with {own.named}"
+            logger.warning("%s", text)
+            self.group.warn(text)
+            return paths
+
+        return self.group.from_leader(find)
+
+    def noted_checkpoints(self) -> dict[str, int]:
+        """Return the path and the step of each of ``noted`` that exists, newest first.
+
+        There are none while other groups hold the state. Call on all ranks, before the first step.
+        """
+
+        def find() -> list[tuple[str, int]]:
+            if not self.noted or self.group.peers_hold_state():
+                return []
+            return [(path, step) for step, _, path in self.noted if os.path.exists(path)]
+
+        self.group.restore()
+        return dict(self.group.from_leader(find))
+
+    def require_noted(self, progress: Mapping[str, Any]) -> None:
+        """Call with the progress of one of ``noted_checkpoints``. Raise StateError if another job has used its path since."""
+        commits = [(step, quorum_id) for step, quorum_id, _ in self.noted]
+        if (progress.get("step"), progress.get("quorum_id")) not in commits:
+            raise StateError("another job has replaced it")
+        self.has_loaded_noted = True
+
+
+class OwnSaves:
+    """The saves of a run that began with the checkpoint ``named``, as rank 0 of the group ``replica_id`` knows them."""
+
+    def __init__(self, named: str, replica_id: str) -> None:
+        self.named = _absolute(named)
+        self._folder = os.environ.get(OWN_SAVES_VARIABLE, "")
+        self._replica_id = replica_id
+        self._saves: list[tuple[Head, str]] = []
+        """Newest first."""
+        if self._folder:
+            found = {save for file in Path(self._folder).glob("*.json") for save in self._read(file)}
+            self._saves = sorted(found, key=lambda save: (save[0].order, save[1]), reverse=True)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the run has asked for no save yet."""
+        return not self._saves
+
+    def add(self, path: str, head: Head) -> None:
+        """List a checkpoint that is about to be written."""
+        save = (Head(head.step, head.quorum_id), _absolute(path))
+        if not self._folder or save in self._saves:
+            return
+        self._store([save, *self._saves][:_KEPT])
+
+    def withdraw(self, path: str) -> None:
+        """Take a checkpoint off the list."""
+        if self._folder:
+            self._store([save for save in self._saves if save[1] != _absolute(path)])
+
+    def _store(self, saves: list[tuple[Head, str]]) -> None:
+        self._saves = saves
+        rows = [[saved.step, saved.quorum_id, place] for saved, place in self._saves]
+        text = json.dumps({"format_version": FORMAT, "run": run_name(), "named": self.named, "saves": rows})
+        try:
+            os.makedirs(self._folder, exist_ok=True)
+            write_own(Path(self._folder, f"{self._replica_id}.json"), text)
+        except OSError as error:
+            logger.warning("a restart of all groups may go back to %s: %s", self.named, error)
+
+    def newest(self, head_in: Callable[[str], Head | None]) -> list[str]:
+        """Return the paths of the newest few that were written. ``head_in`` reads a checkpoint, and may raise."""
+        return list(itertools.islice(self._written(head_in), _CANDIDATES))
+
+    def _written(self, head_in: Callable[[str], Head | None]) -> Iterator[str]:
+        head_in = functools.cache(head_in)
+        for listed, path in self._saves:
+            try:
+                head = head_in(path)
+            except BaseException as error:
+                if not is_failure(error):
+                    raise
+                continue
+            if head == listed:
+                yield path
+
+    def _read(self, file: Path) -> list[tuple[Head, str]]:
+        try:
+            with file.open("rb") as stream:
+                content = json.loads(stream.read(_MAX_BYTES))
+            check_format(str(file), content["format_version"], FORMAT)
+            saves = [(Head(int(step), int(quorum)), str(path)) for step, quorum, path in content["saves"]]
+            return saves if (content["run"], content["named"]) == (run_name(), self.named) else []
+        except Exception as error:  # noqa: BLE001 - The named checkpoint is still right.
+            logger.warning("the list of this run's checkpoints in %s cannot be read: %s", file, error)
+            return []
+
+
+def _absolute(path: str) -> str:
+    return without_password(path) if "://" in path else os.path.abspath(path)
