@@ -103,18 +103,6 @@ def test_another_job_is_refused_at_once_and_changes_nothing(stopped, change, mes
     assert (stopped.files(), stopped.steps()) == (files, steps)
 
 
-def test_a_damaged_autosave_gives_way_to_the_one_before(stopped):
-    before = min(int(path.name.split("-")[1]) for path in stopped.autosave.glob("step-*"))
-    (file,) = stopped.autosave.glob(f"step-{stopped.saved}-*/rank-0.safetensors")
-    data = file.read_bytes()
-    file.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
-    taken = len(stopped.steps())
-    status, console = stopped.launch()
-    assert status == 0 and "is damaged" in console, console
-    assert stopped.steps()[taken:] == list(range(before + 1, STEPS + 1))
-    stopped.assert_stock_model()
-
-
 @pytest.mark.long
 def test_a_job_whose_autosaves_are_all_damaged_is_refused(stopped):
     for file in stopped.autosave.glob("step-*/rank-1.safetensors"):

@@ -217,9 +217,8 @@ def test_a_save_on_rank_0_alone_is_refused(tmp_path, then, saved_before):
 
 # --- choosing a checkpoint ---
 
+# What only this format detects. storage_faults.py has the damage that every format must survive.
 DAMAGE = {
-    "empty": lambda path: path.write_bytes(b""),
-    "cut": lambda path: os.truncate(path, path.stat().st_size // 2),
     "tensor": flip_bit,
     "length": lambda path: flip_bit(path, 7),
     "value": lambda path: flip_bit(path, path.read_bytes().index(b"0.9") + 2),

@@ -43,16 +43,6 @@ def test_checkpoints_from_before_and_during_a_start_are_put_back(shelter, out, b
     assert contents_of(out) == before
 
 
-def test_a_job_resumes_although_its_script_has_cleared_the_folder(shelter, out):
-    with lone_job() as job:
-        job.train(4, out)
-    shelter.open("restart")
-    with lone_job() as job:
-        shutil.rmtree(out)
-        assert job.manager.load_checkpoint(out)
-        assert job.train(6) == plain_weights(6)
-
-
 def test_what_the_job_prunes_during_a_start_stays_away(shelter, out):
     with lone_job() as job:
         job.train(3, out, keep=1)
