@@ -377,13 +377,11 @@ class Manager(NativeManager):
                 "load_checkpoint() was called after the first step: call it before training starts"
                 + (", and before `with DiLoCo`" if self.windowed else "")
             )
-        if self._checkpoints.leave_to_peers(folder):
-            self.script_state.register_found()
-            return True
-        head = self._checkpoints.load(folder, self.script_state.register_found)
-        if head is not None:
-            self.restore_head(head, self.positions, self.reader_states)
-        return head is not None
+        return self._checkpoints.load(
+            folder,
+            self.script_state.register_found,
+            lambda head: self.restore_head(head, self.positions, self.reader_states),
+        )
 
     # --- state -----------------------------------------------------------------------------------------------------
 

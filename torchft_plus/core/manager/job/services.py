@@ -27,9 +27,9 @@ from torchft_plus.core.manager.job.peers.meetings import Meetings
 from torchft_plus.core.manager.job.peers.prelude import PRELUDE
 from torchft_plus.core.manager.job.peers.shared_work import Parts
 from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
 from torchft_plus.core.manager.job.saves.automatic import AutomaticSaves
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
-from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.settings import Settings
@@ -93,6 +93,16 @@ class JobServices:
         PRELUDE.hand_over(self._meetings)
         self.saved_files = SavedFiles(member, self.notes)
         self.saved_files.restore()
+        self.ledger = Ledger(
+            StartingGroup(
+                runtime.settings.replica_id,
+                self.from_leader,
+                self.warn,
+                self.saved_files.restore,
+                self.peers_hold_state,
+                self.rely_on_peers,
+            )
+        )
         self.checkpoints = Checkpoints(member, self._meetings, self.saved_files)
         self.script_writes_output = True
         """False if all output goes through ``saving``, so that nothing depends on how the writer's process ends."""
@@ -176,17 +186,9 @@ class JobServices:
     def newest_usable(
         self, candidates: Iterable[T], load: Callable[[T], object], describe: Callable[[T], str] = str
     ) -> T | None:
-        """Like ``loading.newest_usable``, on all ranks. If nothing can be loaded but peers hold the state, return None.
-
-        The group then fetches the state, and never trains from its own.
-        """
-        try:
-            with self.loading_together():
-                return loading.newest_usable(candidates, load, self.warn, self.exchange, describe)
-        except BaseException as error:
-            if not (is_failure(error) and self.rely_on_peers(str(error))):
-                raise
-            return None
+        """Like ``loading.newest_usable``, on all ranks."""
+        with self.loading_together():
+            return loading.newest_usable(candidates, load, self.warn, self.exchange, describe)
 
     def peers_hold_state(self) -> bool:
         """Ask the Lighthouse whether this starting group could fetch the state from others. Not a collective."""
