@@ -3,6 +3,7 @@
 A promise runs once in each environment: in one of the frameworks, which take turns, and in TorchTitan, or where it does not
 apply there, in the plain loop. For a row of the manual's table of features, the long tier adds the plain loop or DiLoCo.
 The run's seed rotates the turns. Naming the test runs all its front ends and ranks, and so does ``--all-variants``.
+A promise whose marker says ``each=True`` always runs in all its front ends.
 """
 
 import inspect
@@ -21,7 +22,9 @@ collect_ignore = ["test_update_front_ends.py"] if ENVIRONMENT == "frameworks" el
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "front_ends(*names, ranks=(1, 2)): the promise applies only to these")
+    config.addinivalue_line(
+        "markers", "front_ends(*names, ranks=(1, 2), each=False): the promise applies only to these"
+    )
 
 
 def pytest_generate_tests(metafunc):
@@ -32,7 +35,7 @@ def pytest_generate_tests(metafunc):
     sizes = only.kwargs.get("ranks", (1, 2)) if only else (1, 2)
     if not front_ends:
         layouts = [pytest.param(None, id="elsewhere")]
-    elif _wants_all(metafunc):
+    elif _wants_all(metafunc) or (only and only.kwargs.get("each")):
         layouts = [_layout(front_end, ranks) for front_end in front_ends for ranks in sizes]
     else:
         layouts = list(_chosen_layouts(metafunc, front_ends, sizes))

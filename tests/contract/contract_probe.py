@@ -153,6 +153,7 @@ class Probe:
         self._faults = [Fault(**one) for one in plan["faults"]]
         self._reached, self._outcome, self._pause_s, self._in_point = {}, None, 0.05, False
         self._last_operation = ""
+        self._recorded = lambda: None
 
     def note(self, kind, **fields):
         """Add a row to ``Run.rows(kind)``."""
@@ -188,10 +189,22 @@ class Probe:
         self.manager = manager
         if self.options.get("hangs"):
             contract_hangs.watch(self)
+        if "record" in self.options:
+            self._use_new_field()
         page = (Path(__file__).parents[2] / "docs/api.md").read_text()
         table = page.partition("| Member | Purpose |")[2].partition("\n\n")[0]
         names = re.findall(r"`(\w+)[`(]", "".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE)))
         self.note("members", documented=names, missing=[name for name in names if name not in dir(manager)])
+
+    def _use_new_field(self):
+        """Set a field of the run record that the product does not know. Only the run's first processes have a value."""
+        from torchft_plus.core.manager.job.run_record import run_field
+        from torchft_plus.core.manager.job.services import job_of
+
+        field, record = run_field("a new field"), job_of(self.manager).record
+        if self.options["record"] is not None and not self.restarted:
+            record.set(field, self.options["record"])
+        self._recorded = lambda: record.get(field)
 
     def step_ended(self):
         """Call after each attempt at a step, and after its save."""
@@ -199,7 +212,7 @@ class Probe:
         if outcome is None or outcome is self._outcome or outcome.refused:
             return
         self._outcome, writer = outcome, self.manager.participating_rank() == 0
-        self.note("step", step=step, contributed=outcome.contributed, writer=writer)
+        self.note("step", step=step, contributed=outcome.contributed, writer=writer, record=self._recorded())
         self.point("step")
         if outcome.contributors == self.groups and not self._awaits_a_move():
             self._pause_s = 0.05

@@ -351,3 +351,14 @@ def test_a_damaged_named_checkpoint_is_refused(job, lost_run):
     run = job.launch(named=named(job, 2 * SAVE_EVERY))
     assert run.status not in (0, 4) and run.first_step() is None, run
     assert any(checkpoint.name in log for log in run.logs.values()), run
+
+
+@pytest.mark.front_ends("plain", "diloco", "titan", *FRAMEWORKS, ranks=(1,), each=True)
+def test_a_new_field_of_the_run_record_reaches_a_joiner_and_a_resumed_job(job):
+    """The group restarts before the first checkpoint, so the value has to come from its peer."""
+    run = job.launch(Fault("kill", "step", 1, group=1), Fault("await_restart", "step", 2, group=0), record=7)
+    assert run.status == 0 and run.killed_groups_returned(), run
+    assert {row["record"] for row in run.rows("step") if row["restarted"] and row["contributed"]} == {7}, run
+    resumed = job.launch(record=None, named=named(job, STEPS - SAVE_EVERY))
+    assert resumed.status == 0 and resumed.first_step() == STEPS - SAVE_EVERY + 1, resumed
+    assert {row["record"] for row in resumed.rows("step")} == {7}, resumed

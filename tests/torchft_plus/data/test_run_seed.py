@@ -13,9 +13,10 @@ from torch.utils.data import DataLoader
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, prepare
 from torchft_plus.core.data.randomness import run_seed
-from torchft_plus.core.data.randomness.run_seed import SEED_POSITION
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.scripting.integrations.common.job import Job
+
+SEED_POSITION = "#rng seed"
 
 
 class Noisy(Numbers):

@@ -17,13 +17,14 @@ from torch.distributed.fsdp import FSDPModule
 from torchft_plus.core.config.batch import ShardOptions
 from torchft_plus.core.config.strict_table import load_table
 from torchft_plus.core.data.policy import batch_policy
-from torchft_plus.core.data.randomness.run_seed import SHARDS_SEED, propose_seed
+from torchft_plus.core.data.randomness.run_seed import propose_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept, host_states, seed_all, seed_of
 from torchft_plus.core.data.sources.background_opener import BackgroundOpener
 from torchft_plus.core.data.sources.opening import Openings
 from torchft_plus.core.data.step import Role, Step, StepSetup
 from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
+from torchft_plus.core.manager.job.run_record import SHARDS_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
@@ -273,7 +274,7 @@ class ConstantBatch(Generic[B]):
 
     def _seed(self, virtual_group: int, position: int, *purpose: str) -> None:
         """Seed the global generators. A run that began in release 0.3.0 or earlier has no seed of its own."""
-        of_run = job_of(self._manager).data.positions.get(SHARDS_SEED)
+        of_run = job_of(self._manager).record.get(SHARDS_SEED)
         rank = self._seed_rank if purpose else self._reading_seed_rank
         seed_all(seed_of(virtual_group, position, rank, *purpose, *([] if of_run is None else [of_run])))
 

@@ -25,7 +25,8 @@ from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.group.ranks import GroupRanks
 from torchft_plus.core.manager.job.peers.place import group_in_run
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
-from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.job.run_record import SavedProgress, shown
+from torchft_plus.core.manager.job.services import JobServices, job_of
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.job.steps import iterate_steps
 from torchft_plus.core.manager.runtime import Runtime
@@ -43,7 +44,7 @@ from torchft_plus.core.manager.training.outcome import (
 from torchft_plus.core.manager.training.publishing import Publishing
 from torchft_plus.core.manager.training.readers import Reader
 from torchft_plus.core.manager.training.shard_step import ShardStep
-from torchft_plus.core.manager.training.step_data import HIDDEN, DataOfSteps
+from torchft_plus.core.manager.training.step_data import DataOfSteps
 from torchft_plus.core.manager.training.warm_up import without_trace
 from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import scaling, standby
@@ -556,23 +557,12 @@ class Manager:
 
     def progress(self) -> dict[str, Any]:
         """Return the committed step, data positions and changed module attributes as JSON, for a checkpoint of your own."""
-        state: dict[str, Any] = {
-            **self.state_dict(),
-            "positions": dict(self._data.positions),
-            "reader_states": self.reader_states,
-        }
-        if attributes := self._attributes.capture():
-            state["attributes"] = attributes
-        epochs = self._job.held_values.begun.copy()
-        return state | self._loop.norms.get_values() | {"epochs": epochs, VERSION_KEY: STATE_DICT_FORMAT}
+        return self.state_dict() | progress_of(self).as_json() | {VERSION_KEY: STATE_DICT_FORMAT}
 
     def load_progress(self, progress: Mapping[str, Any]) -> None:
         """Load the result of ``progress`` before the first step, together with the state that was saved with it."""
         self.load_state_dict(dict(progress))
-        self.restore_head(self.head(), progress["positions"], progress["reader_states"])
-        self._loop.norms.set_values(progress)
-        self._job.held_values.begun.update(progress.get("epochs", {}))
-        self._attributes.receive(progress.get("attributes"), from_checkpoint=True)
+        restore_progress(self, self.head(), SavedProgress.from_json(progress))
 
     def state_dict(self) -> dict[str, int]:
         """Return this group's step, batch count and quorum id, for a checkpoint on disk."""
@@ -656,7 +646,7 @@ class Manager:
     @property
     def positions(self) -> dict[str, int]:
         """Data positions of all groups that ever contributed, as of the last committed step."""
-        return {name: at for name, at in self._data.positions.items() if not name.startswith(HIDDEN)}
+        return shown(self._data.positions)
 
     @property
     def reader_states(self) -> dict[str, list[Any]]:
@@ -816,3 +806,24 @@ class Manager:
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         del frame
         self._exits.on_signal(signum)
+
+
+def progress_of(manager: Manager) -> SavedProgress:
+    """Return what a checkpoint of any format must hold of this rank, beside the step and the registered state."""
+    job = job_of(manager)
+    return SavedProgress(
+        positions=dict(job.data.positions),
+        reader_states=manager.reader_states,
+        attributes=attributes_of(manager.state).capture(),
+        norms=job.norms.get_values(),
+        epochs=dict(job.record.epochs),
+    )
+
+
+def restore_progress(manager: Manager, head: Head, progress: SavedProgress) -> None:
+    """Inverse of ``progress_of``, for a checkpoint of ``head``. Call before the first step."""
+    job = job_of(manager)
+    manager.restore_head(head, progress.positions, progress.reader_states)
+    job.norms.set_values(progress.norms)
+    job.record.epochs.update(progress.epochs)
+    attributes_of(manager.state).receive(progress.attributes, from_checkpoint=True)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.data.checks.terms import JobTerms
-from torchft_plus.core.data.randomness.run_seed import SEED_POSITION
+from torchft_plus.core.manager.job.run_record import LOADER_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import RegistrationError
@@ -20,7 +20,7 @@ from torchft_plus.scripting.watch.objects import ScriptState
 
 logger = logging.getLogger(__name__)
 
-_ANY_SEED = {SEED_POSITION: 0}
+_ANY_SEED = LOADER_SEED.entries(0)
 
 
 class DataLoopError(RegistrationError):
@@ -69,7 +69,9 @@ class EpochLoop(ABC):
         self._phase = LoopPhase()
         self._is_cut_off, self._was_cut_off = job_of(manager).is_cut_off, False
         manager.follow(self)
-        self._held = job_of(manager).held_values.register(manager.state)
+        self._held = job_of(manager).held_values
+        self._begun = job_of(manager).record.epochs
+        job_of(manager).record.register()
         self._attributes = attributes_of(manager.state)
         self._terms = JobTerms(manager, name)
         job_of(manager).add(self._terms)
@@ -114,7 +116,7 @@ class EpochLoop(ABC):
         self.set_epoch(start)
         if (unclosed := self._unclosed_epoch()) is not None and start <= unclosed < stop:
             yield from self._close(unclosed, last=unclosed + 1 == stop)
-        self._held.begun[self._inside] = -1
+        self._begun[self._inside] = -1
         while self.epoch < stop and not self._is_cut_off():
             self._locate()
             if (epoch := self.epoch) >= stop:
@@ -122,7 +124,7 @@ class EpochLoop(ABC):
             self._restore_held()
             self.set_epoch(epoch)
             yield from self._announce(epoch)
-            self._held.begun[self._inside] = -1
+            self._begun[self._inside] = -1
             self.set_epoch(epoch + 1)
 
     # --- for the Manager (DataOfSteps) ---
@@ -177,11 +179,11 @@ class EpochLoop(ABC):
             )
             self._manager.events.emit("warning", **warning_fields(text, reservation))
         while (draw := self._draw or self._start_draw(epoch)) is not None:
-            self._held.begun[self._inside], self._phase.steps = epoch, 0
+            self._begun[self._inside], self._phase.steps = epoch, 0
             try:
                 yield draw
             finally:
-                self._held.begun[self._inside], self._phase.steps = -1, None
+                self._begun[self._inside], self._phase.steps = -1, None
 
     def _locate(self) -> None:
         """Begin a step if the run's position is unknown. Otherwise the script's next code runs between steps."""
@@ -209,7 +211,7 @@ class EpochLoop(ABC):
 
     @property
     def _inside(self) -> str:
-        """Key in ``HeldValues.begun`` for the epoch whose batch loop is running, or -1."""
+        """Key in ``RankRecord.epochs`` for the epoch whose batch loop is running, or -1."""
         return f"{self._source.name}, inside"
 
     def _announce(self, epoch: int) -> Iterator[int]:
@@ -233,7 +235,7 @@ class EpochLoop(ABC):
 
     def _unclosed_epoch(self) -> int | None:
         """Return the epoch of a loaded checkpoint that has all its batches, but not its closing code. Otherwise None."""
-        epoch = self._held.begun.get(self._inside, -1)
+        epoch = self._begun.get(self._inside, -1)
         complete = epoch >= 0 and self._committed() == (epoch + 1) * self._source.period
         return epoch if complete and not self._manager.started else None
 
@@ -280,7 +282,7 @@ class EpochLoop(ABC):
         held, name = self._held, self._source.name
         was_open = self._manager.in_step
         if not was_open:
-            held.begun[name] = epoch
+            self._begun[name] = epoch
         self._begin_step()
         if self.epoch > epoch:
             if self._counts_epochs and not epoch:
@@ -292,10 +294,10 @@ class EpochLoop(ABC):
             self._loop_epoch = epoch + 1
             return None
         start = self._position()
-        if self._source.batches_before(start) or held.begun.get(name, -1) >= epoch:
+        if self._source.batches_before(start) or self._begun.get(name, -1) >= epoch:
             self._restore_held()
         self._release_held()
-        held.begun[name] = epoch
+        self._begun[name] = epoch
         if was_open:
             self._attributes.keep_boundary()
             for renew in held.renewals:

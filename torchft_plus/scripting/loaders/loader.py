@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from torchft_plus.core.manager.job.peers.place import group_in_run
-from torchft_plus.core.manager.training.step_data import NOT_DATA
+from torchft_plus.core.manager.job.run_record import loader_fields
 from torchft_plus.core.process.scaling import starting_groups
 from torchft_plus.scripting.loaders.indexed.by_index import IndexLoader
 from torchft_plus.scripting.loaders.positions.claims import Claim, ReadProgress, virtual_group_of
@@ -118,7 +118,7 @@ class CommittedDataLoader(CommittedData):
             advice = "set launch.max_replicas before the run starts"
             declare_fixed_split(manager.events, "CommittedDataLoader", groups, advice)
         else:
-            self._claims = [f"{NOT_DATA}{name}: claim of group {i} of {groups}" for i in range(groups)]
+            self._claims = [loader_fields(name).claim(i, groups).name for i in range(groups)]
         super().__init__(manager, names, f"{name}: ", group, self._samples, accumulate)
 
     @property

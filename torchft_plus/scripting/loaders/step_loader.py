@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import MAX_MICRO_BATCHES, BatchMode, resolve_batch
 from torchft_plus.core.data.policy import batch_policy
-from torchft_plus.core.data.randomness.run_seed import SEED_POSITION, propose_seed, script_seed
+from torchft_plus.core.data.randomness.run_seed import propose_seed, script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.data.sources.closing import close_with
 from torchft_plus.core.data.sources.opening import Openings
@@ -24,6 +24,7 @@ from torchft_plus.core.data.step import Step, StepSetup
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.peers.place import group_in_run
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
+from torchft_plus.core.manager.job.run_record import LOADER_SEED, loader_fields
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
@@ -41,7 +42,7 @@ from torchft_plus.scripting.loaders.copies.carried_changes import CarriedChanges
 from torchft_plus.scripting.loaders.epochs import DataLoopError, Draw, EpochLoop
 from torchft_plus.scripting.loaders.positions.across_epochs import AcrossEpochs
 from torchft_plus.scripting.loaders.positions.entry import Entry
-from torchft_plus.scripting.loaders.positions.layout import Layout, legacy_key
+from torchft_plus.scripting.loaders.positions.layout import Layout
 from torchft_plus.scripting.loaders.positions.place import declare_fixed_split, home_group, rank_in_group
 from torchft_plus.scripting.loaders.randomness.first_generators import FirstGenerators
 from torchft_plus.scripting.loaders.randomness.private_generators import private_generators_of
@@ -283,7 +284,7 @@ class StepLoader(EpochLoop):
             return
         self._attributes.training_begins(after_set_up=True)
         while self._manager.current_step() < stop and not self._is_cut_off():
-            self._held.begun[self._inside] = -1  # This loop has no code between two epochs.
+            self._begun[self._inside] = -1  # This loop has no code between two epochs.
             self._locate()
             self.set_epoch(self.epoch)
             yield from self._steps(stop)
@@ -351,7 +352,7 @@ class StepLoader(EpochLoop):
         if positions and Layout.stored(self._manager.positions, self._name) != self._layout():
             positions |= self._layout().as_positions(self._name)
             if self._is_legacy():
-                positions[legacy_key(self._name)] = 1
+                positions |= loader_fields(self._name).began_without_layout.entries()
         return positions
 
     def step_ended(self) -> None:
@@ -448,7 +449,9 @@ class StepLoader(EpochLoop):
         """Return whether the run began in version 0.2.0, which did not call the dataset's ``set_epoch``."""
         positions = self._stored_positions()
         has_layout = Layout.stored(positions, self._name) is not None
-        return legacy_key(self._name) in positions or (self._has_split_position(positions) and not has_layout)
+        return bool(loader_fields(self._name).began_without_layout.read(positions)) or (
+            self._has_split_position(positions) and not has_layout
+        )
 
     def _stored_positions(self) -> Mapping[str, int]:
         return self._manager.positions or job_of(self._manager).expected_positions
@@ -570,7 +573,7 @@ class StepLoader(EpochLoop):
             return
         if self.batch != "elastic":
             has_positions = bool(self._stored_positions())
-            propose_seed(self._manager, has_positions)
+            propose_seed(self._manager, has_positions, LOADER_SEED)
             if self._chosen.is_read_once and not has_positions:
                 self._first_generators = FirstGenerators(self._manager, self._name)
         elif isinstance(self._data, Split) and self._ranks == self._manager.ranks.size:
@@ -579,7 +582,7 @@ class StepLoader(EpochLoop):
 
     def _follow_seed(self) -> None:
         """Take the run's seed, which a joiner receives with the state, and forget what was read under another."""
-        seed = self._manager.positions.get(SEED_POSITION, self._own_seed) if self._follows_script else None
+        seed = self._manager.positions.get(LOADER_SEED.name, self._own_seed) if self._follows_script else None
         if seed != self._script_seed:
             self._script_seed = seed
             # A pass that has begun early does not depend on the seed.

@@ -13,7 +13,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 
 from lighthouse.common.formats import check_format
 from torchft_plus.core.config.strict_table import ConfigError
-from torchft_plus.core.data.randomness.run_seed import SHARDS_SEED
+from torchft_plus.core.manager.job.run_record import of_whole_run
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort
 
@@ -48,8 +48,7 @@ class SavedHead:
 
     def without_data(self, virtual_ranks: int) -> SavedHead:
         """Return the head of a run that reads its data from the beginning. It keeps its seed."""
-        positions = {name: value for name, value in self.positions.items() if name == SHARDS_SEED}
-        return replace(self, virtual_ranks=virtual_ranks, positions=positions, norms={})
+        return replace(self, virtual_ranks=virtual_ranks, positions=of_whole_run(self.positions), norms={})
 
     def for_virtual_ranks(self, virtual_ranks: int) -> SavedHead:
         """Adapt to a run with this many virtual ranks.

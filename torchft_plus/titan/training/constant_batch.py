@@ -31,10 +31,10 @@ from torchft_plus.core.data.constant_batch import ConstantBatch
 from torchft_plus.core.data.randomness.run_seed import script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept
 from torchft_plus.core.data.sources.held import held
+from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.core.manager.training.readers import ReaderState
-from torchft_plus.core.manager.training.step_data import HIDDEN
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.reader import VirtualGroupReader
@@ -42,8 +42,6 @@ from torchft_plus.titan.training.step_mode import GradientSteps
 
 logger = logging.getLogger(__name__)
 
-_VIRTUAL_GROUPS = f"{HIDDEN}data shares"
-"""The position that tells a joiner the number of virtual groups, which the run may have taken from a checkpoint."""
 _IDLE_READERS = 2
 """So many further readers stay open after their last use, because the same group often fails again."""
 
@@ -110,9 +108,9 @@ class VirtualGroupReaders:
         """Record what the trainer has done to its dataloader since the last step. Call before a step reads."""
         changes = self._context.loaders.changes
         assert changes is not None
+        positions = self._context.all_positions
         position = min(
-            self._context.all_positions.get(str(virtual_group), 0)
-            for virtual_group in range(self._virtual_groups())
+            positions.get(str(virtual_group), 0) for virtual_group in range(self._virtual_groups())
         )
         with changes:
             changes.date(position)
@@ -288,8 +286,9 @@ class ConstantSteps(GradientSteps):
             logger.warning("%s", text)
             context.warn(text)
         context.manager.add_reader(self._readers)
-        context.all_positions[_VIRTUAL_GROUPS] = self.virtual_groups
-        job_of(context.manager).held_values.register(context.manager.state)  # It carries the terms.
+        record = job_of(context.manager).record
+        record.set(VIRTUAL_GROUPS, self.virtual_groups)
+        record.register()  # For the terms.
         terms = JobTerms(context.manager, "torchtitan")
         terms.add({"the number of tokens in a rank's micro-batch": self._port.micro_batch_tokens})
         terms.add_end("the number of steps", self._port.total_steps)
@@ -352,7 +351,7 @@ class ConstantSteps(GradientSteps):
     def _start_step(self) -> StepPlan:
         manager = self._context.manager
         self._plan = manager.start_step()
-        self.virtual_groups = self._context.all_positions[_VIRTUAL_GROUPS]
+        self.virtual_groups = job_of(manager).record.get(VIRTUAL_GROUPS) or self.virtual_groups
         self._batch.begin(self._plan, self.virtual_groups)
         self._readers.handover_expected = manager.quorum_size() > manager.num_participants()
         return self._plan

@@ -26,14 +26,14 @@ from torchft_plus.core.data.streams.reader_state import from_stored, stored_attr
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager import survivor
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
+from torchft_plus.core.manager.job.run_record import SavedProgress
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.core.manager.manager import Manager
+from torchft_plus.core.manager.manager import Manager, progress_of, restore_progress
 from torchft_plus.core.manager.training.outcome import Ended, Left
 from torchft_plus.core.process import standby
 from torchft_plus.core.process.own_saves import run_name
 from torchft_plus.core.process.scaling import declare_own_share
-from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.metrics.curve import Curve
@@ -244,9 +244,10 @@ class Session:
             if self.relies_on_peers:
                 manager.rely_on_peers()
             if (saved := self._saved) is not None:
-                manager.restore_head(Head(saved.step, saved.quorum_id), saved.positions, self._saved_readers)
-                job_of(manager).norms.set_values(saved.norms)
-                attributes_of(manager.state).receive(self._saved_attributes, from_checkpoint=True)
+                progress = SavedProgress(
+                    saved.positions, self._saved_readers, self._saved_attributes, saved.norms
+                )
+                restore_progress(manager, Head(saved.step, saved.quorum_id), progress)
             self._mode.metrics.join({} if saved is None else saved.metrics)
 
     @property
@@ -433,18 +434,23 @@ class Session:
             return {}
         head, manager = self._mode.head(), self.context.joined
         self._checkpoints.note_saved()
-        positions = {} if manager is None else dict(self.context.all_positions)
+        # The parts of the progress that are equal on all ranks go into one entry, and the others into the rank's own.
+        progress = SavedProgress() if manager is None else progress_of(manager)
+        has_exclusions = self.port.checkpoints is not None and self.port.checkpoints.excluded
         saved = SavedHead(
-            head.step, head.quorum_id, self._virtual_ranks, positions, self._mode.steps_per_commit
+            step=head.step,
+            quorum_id=head.quorum_id,
+            virtual_ranks=self._virtual_ranks,
+            positions=progress.positions,
+            steps_per_commit=self._mode.steps_per_commit,
+            metrics=self._mode.metrics.to_save(),
+            norms=progress.norms,
+            run=run_name() if has_exclusions else "",
         )
-        norms = {} if manager is None else job_of(manager).norms.get_values()
-        if self.port.checkpoints is not None and self.port.checkpoints.excluded:
-            saved = replace(saved, run=run_name())
-        state = {KEY: replace(saved, metrics=self._mode.metrics.to_save(), norms=norms).to_text()}
+        state = {KEY: saved.to_text()}
         if self._checkpoints.expects_readers:
-            readers = {} if manager is None else manager.reader_states
-            attributes = "" if manager is None else attributes_of(manager.state).capture()
-            state[f"{READERS}{dist.get_rank()}"] = to_stored(self._data_layout, readers, attributes)
+            of_rank = to_stored(self._data_layout, progress.reader_states, progress.attributes or "")
+            state[f"{READERS}{dist.get_rank()}"] = of_rank
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:

@@ -58,7 +58,7 @@ class JobTerms(StepObserver):
         self._has_offered = False
         self._has_warned = False
         self._must_correct = False
-        job_of(manager).held_values.companions[self._key] = (self._agreed.copy, self._receive)
+        job_of(manager).record.send_to_joiners(self._key, self._agreed.copy, self._receive)
 
     def add(self, terms: Mapping[str, int | None]) -> None:
         """Add those of ``terms`` that are known. After the first step has begun, this does nothing."""

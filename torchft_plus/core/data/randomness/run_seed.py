@@ -1,7 +1,7 @@
 """The script's seed, as one number that all groups share.
 
 Processes may have different seeds, and one that the script does not seed has another after each restart. So the seed of
-rank 0 is taken once, when the run begins, and stored as a position. It is then part of the state from which the groups
+rank 0 is taken once, when the run begins, and stored in the run record. It is then part of the state from which the groups
 start, and of every checkpoint. A run that began in release 0.3.0 or earlier has none, and keeps its random numbers.
 
 If the groups have different seeds, all take the state and the seed of group 0. If that group misses the first quorum, the
@@ -13,13 +13,9 @@ from __future__ import annotations
 import torch
 
 from torchft_plus.core.data.randomness.seeding import seed_of
+from torchft_plus.core.manager.job.run_record import NumberField
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
-from torchft_plus.core.manager.training.step_data import HIDDEN, NOT_DATA
-
-SEED_POSITION = f"{NOT_DATA}rng seed"
-SHARDS_SEED = f"{HIDDEN}rng seed"
-"""The same for a ``ConstantBatch``."""
 
 
 def script_seed() -> int:
@@ -27,11 +23,11 @@ def script_seed() -> int:
     return seed_of(torch.initial_seed()) % 2**52
 
 
-def propose_seed(manager: Manager, has_positions: bool, name: str = SEED_POSITION) -> None:
+def propose_seed(manager: Manager, has_positions: bool, field: NumberField) -> None:
     """Make this group's seed that of a run which begins here. Call on all ranks, just before the first step.
 
     If the groups propose different seeds, their initial states differ, and all take the state of the first.
     """
     seed = job_of(manager).exchange(script_seed())[0]
     if not (has_positions or manager.current_step()):
-        job_of(manager).data.positions[name] = seed
+        job_of(manager).record.set(field, seed)

@@ -6,7 +6,6 @@ decision that follows from them needs no collective of its own, and is the same 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,9 +15,9 @@ from torchft_plus.core.manager.core.control_blocks import (
     LOSS_SUM,
     LOSS_WEIGHT,
     NOTE_PREFIX,
-    OFFER,
     script_scalars,
 )
+from torchft_plus.core.manager.job.run_record import StepOffer, offers_in
 
 _SUM, _COUNT, _ADDED = "sum ", "count ", "added "
 
@@ -32,8 +31,8 @@ class Notes:
     def __init__(self) -> None:
         self._pending: dict[str, list[float | torch.Tensor]] = {}
         self._received: Mapping[str, float] = {}
-        self._offers: dict[str, list[tuple[int, Any]]] = {}
-        """The priority and value of each offer in ``_received``, by key, in the same order on all ranks."""
+        self._offers: dict[str, list[StepOffer]] = {}
+        """The offers in ``_received``, by key, in the same order on all ranks."""
 
     def add(self, key: str, number: float | torch.Tensor = 1.0) -> None:
         """Add ``number`` to the ``total`` of ``key``."""
@@ -45,16 +44,16 @@ class Notes:
 
     def offer(self, key: str, value: object, priority: int = 0) -> None:
         """Propose a JSON value for ``key``, also from a group that does not contribute to the step. See ``chosen``."""
-        self._append(OFFER + json.dumps([key, priority, value]), 1.0)
+        self._append(StepOffer(key, priority, value).as_note(), 1.0)
 
     def chosen(self, key: str, default: Any = None) -> Any:
         """Return the last step's offer with the highest priority, or ``default``. All ranks break a tie alike."""
         offers = self._offers.get(key)
-        return max(offers, key=lambda offer: offer[0])[1] if offers else default
+        return max(offers, key=lambda offer: offer.priority).value if offers else default
 
     def offered(self, key: str) -> list[Any]:
         """Return the distinct offers of the last step, in the same order on all ranks."""
-        return [value for _, value in self._offers.get(key, ())]
+        return [offer.value for offer in self._offers.get(key, ())]
 
     def average(self, name: str, number: float | torch.Tensor) -> None:
         """Include ``number`` in the script's average of this name. See ``averages``."""
@@ -81,7 +80,9 @@ class Notes:
         own = script_scalars(sums)
         self._pending = {}
         self._received = {name.removeprefix(NOTE_PREFIX): sums[name] for name in sums if name not in own}
-        self._offers = _offers_by_key(self._received)
+        self._offers = {}
+        for offer in offers_in(self._received):
+            self._offers.setdefault(offer.key, []).append(offer)
         return own, self._received
 
     def _append(self, name: str, number: float | torch.Tensor) -> None:
@@ -100,22 +101,6 @@ def with_loss(scalars: Mapping[str, float]) -> dict[str, float]:
     if (averaged := scalars.get(f"{NOTE_PREFIX}{_SUM}loss")) is not None:
         return {LOSS_SUM: averaged, LOSS_WEIGHT: scalars[f"{NOTE_PREFIX}{_COUNT}loss"], **scalars}
     return dict(scalars)
-
-
-def _offers_by_key(notes: Mapping[str, float]) -> dict[str, list[tuple[int, Any]]]:
-    offers: dict[str, list[tuple[int, Any]]] = {}
-    for name in sorted(notes):
-        if name.startswith(OFFER):
-            key, priority, value = json.loads(name.removeprefix(OFFER))
-            offers.setdefault(key, []).append((priority, value))
-    return offers
-
-
-def offered_in(sums: Mapping[str, float], key: str) -> list[Any]:
-    """Like ``Notes.offered``, for the scalars of a step that have not been received yet."""
-    prefix = NOTE_PREFIX + OFFER
-    start = f"{prefix}[{json.dumps(key)},"
-    return [json.loads(name.removeprefix(prefix))[2] for name in sorted(sums) if name.startswith(start)]
 
 
 def against_first(number: int, rank: int, ranks: int) -> float:

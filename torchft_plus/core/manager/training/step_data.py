@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.reservations import Code, Reservation
-from torchft_plus.core.manager.core.control_blocks import NOT_DATA as NOT_DATA
+from torchft_plus.core.manager.core.control_blocks import NOT_DATA
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.step_loop import StepLoop
 from torchft_plus.core.pb import peer_pb2 as pb
@@ -16,8 +16,6 @@ SAME_DATA = Reservation(Code.SAME_DATA, "groups trained on the same data")
 OTHER_ORDER = Reservation(Code.OTHER_ORDER, "the order of the samples may differ from the stock job's")
 OTHER_SCALE = Reservation(Code.OTHER_LOSS_SCALE, "the loss may be scaled differently than in the stock job")
 """Reservations of the verdict."""
-HIDDEN = 2 * NOT_DATA
-"""``Manager.positions`` leaves out the names that begin with this, because loops over ``ConstantBatch`` expect only indices."""
 MAX_LOOP_PHASE = 256
 """A loop that has taken this many steps since its last draw is taken to have left its loader."""
 

@@ -1,11 +1,11 @@
-"""Where a run has entered its data, if it began from a stock job's checkpoint. Every later checkpoint has it as positions."""
+"""Where a run has entered its data, if it began from a stock job's checkpoint. It is part of the run record."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from torchft_plus.core.manager.training.step_data import NOT_DATA
+from torchft_plus.core.manager.job.run_record import loader_fields
 
 
 class Entry(NamedTuple):
@@ -22,14 +22,14 @@ class Entry(NamedTuple):
     @classmethod
     def stored(cls, positions: Mapping[str, int], name: str) -> Entry:
         """Return the entry of the loader ``name`` in ``Manager.positions``. By default it is the start of the data."""
-        if _keys(name)[0] not in positions:
+        if (numbers := loader_fields(name).entry.read(positions)) is None:
             return cls()
-        epoch, batches, first_read, sets_sampler_epoch = (positions[key] for key in _keys(name))
+        epoch, batches, first_read, sets_sampler_epoch = numbers
         return cls(epoch, batches, first_read, bool(sets_sampler_epoch))
 
     def as_positions(self, name: str) -> dict[str, int]:
         """Inverse of ``stored``."""
-        return dict(zip(_keys(name), map(int, self), strict=True))
+        return loader_fields(name).entry.entries(self)
 
     def batch_to_read(self, epoch: int, done: int) -> int:
         """Return the batch of the loader that follows ``done`` batches of ``epoch``."""
@@ -44,8 +44,3 @@ class Entry(NamedTuple):
         if self.epoch and self.batches and not self.sets_sampler_epoch:
             return f"the rest of epoch {self.epoch} is not shuffled as its first {self.batches} batches were"
         return ""
-
-
-def _keys(name: str) -> list[str]:
-    fields = ("epoch", "batches", "first read", "sets sampler epoch")
-    return [f"{NOT_DATA}{name}: entry, {field}" for field in fields]

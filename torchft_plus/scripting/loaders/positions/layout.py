@@ -1,11 +1,11 @@
-"""The numbers that decide which samples form a step. They are committed as positions, so every checkpoint has them."""
+"""The numbers that decide which samples form a step. They are part of the run record."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from torchft_plus.core.manager.training.step_data import NOT_DATA
+from torchft_plus.core.manager.job.run_record import loader_fields
 
 
 class Layout(NamedTuple):
@@ -19,12 +19,12 @@ class Layout(NamedTuple):
     @classmethod
     def stored(cls, positions: Mapping[str, int], name: str) -> Layout | None:
         """Return the layout of the loader ``name`` in ``Manager.positions``, or None if it has committed none."""
-        keys = _keys(name)
-        return cls(*(positions[key] for key in keys)) if all(key in positions for key in keys) else None
+        numbers = loader_fields(name).layout.read(positions)
+        return None if numbers is None else cls(*numbers)
 
     def as_positions(self, name: str) -> dict[str, int]:
         """Inverse of ``stored``."""
-        return dict(zip(_keys(name), self, strict=True))
+        return loader_fields(name).layout.entries(self)
 
     def describe(self, ranks: int) -> str:
         """Return the layout in the words of ``prepare``, for groups of ``ranks`` ranks."""
@@ -32,12 +32,3 @@ class Layout(NamedTuple):
         size = f"{self.virtual_ranks} ranks in all" + ("" if rest else f" (virtual_groups={groups})")
         batches = f" and {self.batches} batches in an epoch" if self.batches else ""
         return f"{size}, accumulate={self.accumulate}{batches}"
-
-
-def legacy_key(name: str) -> str:
-    """Return the position that marks a run which began in version 0.2.0, once it has committed a layout too."""
-    return f"{NOT_DATA}{name}: began without a layout"
-
-
-def _keys(name: str) -> list[str]:
-    return [f"{NOT_DATA}{name}: {field}" for field in ("virtual ranks", "accumulate", "batches")]

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from torchft_plus.core.data.randomness.seeding import seed_of
 from torchft_plus.core.data.streams.reader_state import from_json, to_json
+from torchft_plus.core.manager.job.run_record import loader_fields
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
-from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.scripting.loaders.randomness.stream_generators import States, get_states, packed, unpacked
 
 
@@ -19,21 +19,21 @@ class FirstGenerators:
 
     Attributes:
         own: this process's generators at that moment.
-        digest: that of the proposal. The digest of the initial state leaves out the readers' states.
+        digest: that of the proposal. The digest of the initial state leaves out the record's texts.
     """
 
     def __init__(self, manager: Manager, name: str) -> None:
-        self._readers = job_of(manager).readers
-        self._name = f"{name}: generators of rank 0"
+        self._record = job_of(manager).record
+        self._field = loader_fields(name).first_generators
         self._followed = ""
         self.own = get_states()
         proposal: str = job_of(manager).from_leader(lambda: to_json(packed(self.own))) or ""
-        self._readers.states[self._name] = ReaderState(0, proposal)
+        self._record.set_text(self._field, proposal)
         self.digest = str(seed_of(proposal))
 
     def take_news(self) -> States:
         """Return the generators of rank 0 as far as this process knows them, or nothing if they have been taken before."""
-        text = self._readers.states.get(self._name, ReaderState(0, "")).json
+        text = self._record.get_text(self._field)
         if not text or text == self._followed:
             return {}
         self._followed = text

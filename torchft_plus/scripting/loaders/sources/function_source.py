@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Se
 
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_of
 from torchft_plus.core.data.sources.closing import close_reader
+from torchft_plus.core.manager.job.run_record import loader_fields
 from torchft_plus.core.manager.training.readers import ReaderState
-from torchft_plus.core.manager.training.step_data import NOT_DATA
 from torchft_plus.scripting.loaders.checks.repeated_batches import RepeatedBatches
 from torchft_plus.scripting.loaders.copies.rank_loaders import EPOCH, Builder, RankLoader, RankLoaders
 from torchft_plus.scripting.loaders.copies.rank_loaders import LoaderFunction as LoaderFunction
@@ -66,12 +66,7 @@ class FunctionSource(EpochSource):
         self._loader_name = name
         self._reading = reading
         self.ranks = ranks
-        self._is_newer = f"{NOT_DATA}{name}: reads the script's objects"
-        """Marks a run that began after 0.4.0. An older one keeps that release's order of the samples."""
-        self._began_early = f"{NOT_DATA}{name}: began before the hooks"
-        """Marks a run that follows ``Builder.begins_early``. One that began in 0.5.0 or earlier keeps its order."""
-        self._ended = f"{NOT_DATA}{name}: epochs ended"
-        """Any virtual rank can end an epoch, so that has a name of its own, which the others do not overwrite."""
+        self._fields = loader_fields(name)
         self._indexed: dict[int, IndexRank] = {}
         self._streams: dict[int, StreamRank] = {}
         builder = function if isinstance(function, Builder) else Builder(function)
@@ -125,23 +120,22 @@ class FunctionSource(EpochSource):
         return self._read_part(self._dealt, virtual_rank, position)
 
     def committed(self, positions: Mapping[str, int]) -> int:
-        return max(positions.get(self.name, 0), positions.get(self._ended, 0) * self.period)
+        epochs_ended = positions.get(self._fields.epochs_ended.name, 0)
+        return max(positions.get(self.name, 0), epochs_ended * self.period)
 
     def positions_after(self, start: int, count: int, ends_epoch: bool) -> dict[str, int]:
-        epoch, positions = start // self.period, {self.name: start + count}
+        fields, committed = self._fields, self._manager.positions
+        epoch, done = divmod(start, self.period)
+        positions = {self.name: start + count}
         if ends_epoch:
-            positions[self._ended] = epoch + 1
-        if not self._is_older_run() and self._is_newer not in self._manager.positions:
-            positions[self._is_newer] = 1
-        if self._begins_early() and self._began_early not in self._manager.positions:
-            positions[self._began_early] = 1
-        if (
-            self._stream
-            and start == epoch * self.period
-            and epoch
-            and self._length(epoch - 1) != self._stored_length(epoch - 1)
-        ):
-            positions[self._length_name(epoch - 1)] = self._length(epoch - 1)
+            positions |= fields.epochs_ended.entries(epoch + 1)
+        if self.name not in committed:  # The run begins here, so it follows this release.
+            positions |= fields.reads_scripts_objects.entries()
+            if self._begins_early():
+                positions |= fields.began_before_hooks.entries()
+        follows_epoch = epoch > 0 and done == 0
+        if self._stream and follows_epoch and self._length(epoch - 1) != self._stored_length(epoch - 1):
+            positions |= fields.epoch_lengths.at(epoch - 1).entries(self._length(epoch - 1))
         return positions
 
     def batches_before(self, position: int) -> int:
@@ -250,13 +244,13 @@ class FunctionSource(EpochSource):
 
     def _is_older_run(self) -> bool:
         positions = self._manager.positions
-        return self.name in positions and self._is_newer not in positions
+        return self.name in positions and not self._fields.reads_scripts_objects.read(positions)
 
     def _begins_early(self) -> bool:
         if not (self.is_stream and self._loaders.builder.begins_early):
             return False
         positions = self._manager.positions
-        return self._began_early in positions or self.name not in positions
+        return self.name not in positions or bool(self._fields.began_before_hooks.read(positions))
 
     def _stream_seed(self) -> int | None:
         return self._seed() if self._reading.seeds_streams or self._is_older_run() else None
@@ -331,25 +325,20 @@ class FunctionSource(EpochSource):
     def _taken(self, epoch: int) -> int:
         return self._entry.batch_to_read(epoch, self._length(epoch))
 
-    def _length_name(self, epoch: int) -> str:
-        return f"{NOT_DATA}{self._loader_name}: batches of epoch {epoch}"
-
     def _length(self, epoch: int) -> int:
         """Return how many batches of each virtual rank the run has taken from an earlier epoch."""
         positions = self._manager.positions
         last_epoch, last = divmod(positions.get(self.name, 0), self.period)
-        return positions.get(
-            self._length_name(epoch), last if last_epoch == epoch else self._stored_length(epoch)
-        )
+        stored = self._fields.epoch_lengths.at(epoch).read(positions)
+        if stored is not None:
+            return stored
+        return last if last_epoch == epoch else self._stored_length(epoch)
 
     def _stored_length(self, epoch: int) -> int:
-        """An epoch's length is stored only if it differs from that of the epoch before."""
-        prefix = self._length_name(0).removesuffix("0")
-        positions = self._manager.positions.items()
-        lengths = [
-            (int(name.removeprefix(prefix)), length) for name, length in positions if name.startswith(prefix)
-        ]
-        return max((one for one in lengths if one[0] <= epoch), default=(0, 0))[1]
+        """Return the length that the run has stored for ``epoch``, or else for the last epoch before it, or else 0."""
+        lengths = self._fields.epoch_lengths.read(self._manager.positions)
+        earlier = [one for one in lengths if one <= epoch]
+        return lengths[max(earlier)] if earlier else 0
 
 
 def _moved(reads: Generator[Read], distance: int) -> Iterator[Read]:

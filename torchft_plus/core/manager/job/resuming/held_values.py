@@ -7,35 +7,22 @@ run has left, or the start of one that the run has begun, where a ``scheduler.st
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any, TypeAlias
 
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.sources import OptimizerSource, ValuesSource
 from torchft_plus.core.state.model.values import Json
-
-_NAME = "torchft_plus_epochs"
-_COMPANIONS = "companions"
-_Companions: TypeAlias = dict[str, tuple[Callable[[], object], Callable[[Any], object]]]
 
 
 class HeldValues:
     """A copy of the shared plain values and optimizer options. All loaders of a Manager share one."""
 
     def __init__(self) -> None:
-        self.begun: dict[str, int] = {}
-        """By loader, the last epoch whose opening code the values include, and the epoch whose batch loop is running.
-
-        It is sent and saved with the values.
-        """
-        self.companions: _Companions = {}
-        """The getters and setters of values that are sent with ``begun``. A checkpoint need not have them."""
         self.repeats_epoch_end = False
         """The script is running the closing code of a checkpoint's epoch, which the run may have left long ago."""
         self.snapshots: list[Callable[[], Callable[[], None]]] = []
         """For further objects to hold, a function that copies the object and returns one that restores it."""
         self.renewals: list[Callable[[], None]] = []
-        """Called if an epoch's opening code ran within a step. Each renews a copy for joiners, to agree with ``begun``."""
+        """Called if an epoch's opening code ran within a step. Each renews a copy for joiners, to agree with the record."""
         self._values: dict[str, Json] = {}
         self._restores: list[Callable[[], None]] = []
 
@@ -54,24 +41,6 @@ class HeldValues:
     def release(self) -> None:
         """Forget the remembered values."""
         self._values, self._restores = {}, []
-
-    def register(self, state: StateRegistry) -> HeldValues:
-        """Add ``begun`` to the registered state, unless it is there, and return this object."""
-        if _NAME not in state.sources:
-            parts = self.begun, self.companions
-            state.register_values(_NAME, partial(_get_sent, *parts), partial(_set_sent, *parts), shared=False)
-        return self
-
-
-def _get_sent(begun: dict[str, int], companions: _Companions) -> dict[str, Any]:
-    return {**begun, _COMPANIONS: {name: get() for name, (get, _) in companions.items()}}
-
-
-def _set_sent(begun: dict[str, int], companions: _Companions, values: dict[str, Any]) -> None:
-    begun.update({name: epoch for name, epoch in values.items() if name != _COMPANIONS})
-    for name, value in values.get(_COMPANIONS, {}).items():
-        if name in companions:
-            companions[name][1](value)
 
 
 def _values(state: StateRegistry) -> dict[str, Json]:
