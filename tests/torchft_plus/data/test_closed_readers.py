@@ -75,7 +75,7 @@ def test_each_virtual_rank_has_workers_until_it_is_handed_back(manager, workers,
     train(5)
     assert loader.epoch == 1 and len(workers()) == 2
     assert (workers() == first) == (options is PERSISTENT)
-    loader._keep([0])
+    loader._data.keep([0])
     assert len(workers()) == 1
     loader._open(0, 0)
     assert len(workers()) == 1

@@ -126,7 +126,7 @@ def test_a_loader_is_opened_again_in_a_phase_and_retried(managers, is_stream, tm
                 model(row).sum().backward()
             optimizer.step()
             if step.number == 2:
-                loader._keep([0])  # As if another group had held virtual rank 1 so far.
+                loader._data.keep([0])  # As if another group had held virtual rank 1 so far.
                 failures += [RuntimeError("429"), ConnectionError()]
     finally:
         manager.end(None)

@@ -4,27 +4,22 @@ from __future__ import annotations
 
 import copy
 import logging
-import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
-from typing import Any, NoReturn
+from contextlib import ExitStack
+from typing import Any, NamedTuple, NoReturn
 
-import torch
 from torch.utils.data import DataLoader
 
-from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import MAX_MICRO_BATCHES, BatchMode, resolve_batch
+from torchft_plus.core.data.checks.terms import JobTerms
 from torchft_plus.core.data.policy import batch_policy
-from torchft_plus.core.data.randomness.run_seed import propose_seed, script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.data.sources.closing import close_with
-from torchft_plus.core.data.sources.opening import Openings
 from torchft_plus.core.data.step import Step, StepSetup
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.peers.place import group_in_run
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
-from torchft_plus.core.manager.job.run_record import LOADER_SEED, loader_fields
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
@@ -38,24 +33,21 @@ from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.loaders.checks.comparisons import Comparisons
 from torchft_plus.scripting.loaders.checks.resume_sample import ResumeSample
 from torchft_plus.scripting.loaders.checks.same_batches import SameBatches
+from torchft_plus.scripting.loaders.checks.skipped_batches import SkippedBatches
 from torchft_plus.scripting.loaders.copies.carried_changes import CarriedChanges
 from torchft_plus.scripting.loaders.epochs import DataLoopError, Draw, EpochLoop
-from torchft_plus.scripting.loaders.positions.across_epochs import AcrossEpochs
-from torchft_plus.scripting.loaders.positions.entry import Entry
-from torchft_plus.scripting.loaders.positions.layout import Layout
-from torchft_plus.scripting.loaders.positions.place import declare_fixed_split, home_group, rank_in_group
-from torchft_plus.scripting.loaders.randomness.first_generators import FirstGenerators
-from torchft_plus.scripting.loaders.randomness.private_generators import private_generators_of
+from torchft_plus.scripting.loaders.idle import IdleReading
+from torchft_plus.scripting.loaders.loader_data import LoaderData
+from torchft_plus.scripting.loaders.positions.place import declare_fixed_split, rank_in_group
+from torchft_plus.scripting.loaders.positions.virtual_ranks import VirtualRanks
+from torchft_plus.scripting.loaders.randomness.loader_seed import LoaderSeed
 from torchft_plus.scripting.loaders.sources.epoch_source import (
-    ALL_GROUPS,
     EpochSource,
-    Reading,
     Split,
-    SplitSource,
     split_of,
 )
-from torchft_plus.scripting.loaders.sources.function_source import FunctionSource, LoaderFunction
-from torchft_plus.scripting.loaders.sources.source import Cursors, Read
+from torchft_plus.scripting.loaders.sources.function_source import LoaderFunction
+from torchft_plus.scripting.loaders.sources.source import Read
 
 logger = logging.getLogger(__name__)
 
@@ -114,7 +106,6 @@ class StepLoader(EpochLoop):
         TypeError: it is unknown how ``data`` splits by rank, or it is a stream under "elastic".
     """
 
-    _is_across_epochs = False
     _adds_script_seed = False
     """The script's seed counts even if ``seed`` is given."""
 
@@ -143,79 +134,75 @@ class StepLoader(EpochLoop):
         )
         self.batch: BatchMode = self._options.batch or "elastic"
         """The mode in force."""
-        self._data = data
         self._split_turns = split_turns
-        self._given_seed = seed if seed is not None else data.seed if isinstance(data, Split) else 0
-        self._follows_script = seed is None or self._adds_script_seed
-        self._script_seed: int | None = None
-        """What ``_seed`` includes of the script's seed."""
-        self._own_seed: int | None = None
-        """Under "elastic", the seed of this process."""
-        self._rank, self._ranks = rank_in_group(rank, ranks)
-        self._group: int | None = None
-        """The virtual group that this group always computes. None if the quorum assigns the virtual groups."""
-        if self.batch == "constant":
-            self._groups = self._options.virtual_groups or group_in_run(0, groups, manager.replica_id())[1]
-        else:
-            self._group, self._groups = group_in_run(group, groups, manager.replica_id())
-            advice = 'use batch="constant" and loader.steps()'
-            declare_fixed_split(
-                manager.events,
-                f'EpochDataLoader with batch="{self.batch}"',
-                self._groups,
-                advice,
-                self.batch == "wait",
-            )
-        self._manager, self._name = manager, name
         self._calls = job_of(manager).calls
-        self._chosen = self._make_source(data)
-        if self._chosen.is_stream and self.batch == "elastic":
+        self._place = self._find_place(manager, group, groups, *rank_in_group(rank, ranks))
+        given_seed = seed
+        if given_seed is None:
+            given_seed = data.seed if isinstance(data, Split) else 0
+        self._seed = LoaderSeed(manager, given_seed, follows_script=seed is None or self._adds_script_seed)
+        self._data = LoaderData(self, name, data, self._place, self._seed, self._expected, self._as_split)
+        self._data.may_adopt_groups = self.batch == "constant" and not self._options.virtual_groups
+        if self._data.source.is_stream and self.batch == "elastic":
             raise TypeError(
                 'a stream cannot skip the batches of a group that is down: pass batch="constant" or "wait" to prepare(), '
                 "or use CommittedStream"
             )
-        self._cursors = Cursors(self._chosen)
-        self._length_is_known = False
-        """The script has asked for the length, so its schedule may depend on the layout."""
-        self._is_settled = False
+        self._idle = IdleReading(self._data, self._follow_seed)
         self._splits = 1
         """See ``StepSetup.splits``. It is fixed at the first step."""
         self._setup: StepSetup | None = None
-        self._filler: list[Any] = []
-        self._filler_is_early = False
-        """Its loader was built before this group had the run's state, so other groups may have another batch."""
-        self._has_begun_early = False
-        self._first_generators: FirstGenerators | None = None
-        """Set in a new run whose stream is dealt out, until its first step is committed."""
         self._seeded = ExitStack()
         """Restores the global generators after the step of a flat loop."""
+        self._has_drawn = False
+        """The last step began with a draw, and was not a further step for the same batch."""
+        self._skipped = SkippedBatches(manager.events, self.batch == "elastic")
         super().__init__(manager, name, accumulate)
+        self._same_batches = SameBatches(job_of(manager), name)
+        self._comparisons = Comparisons(job_of(manager), name, lambda: self._data.source)
+        self._add_observers()
+        self._sample: ResumeSample | None = None
+        if (autosave := autosave_of(manager)) is not None and autosave.is_named:
+            self._sample = ResumeSample(manager, autosave, name, self._data.may_vary, self.batch == "elastic")
+
+    def _find_place(
+        self, manager: Manager, group: int | None, groups: int | None, rank: int, ranks: int
+    ) -> VirtualRanks:
+        if self.batch == "constant":
+            groups = self._options.virtual_groups or group_in_run(0, groups, manager.replica_id())[1]
+            return VirtualRanks(manager, rank, ranks, None, groups)
+        group, groups = group_in_run(group, groups, manager.replica_id())
+        loader, advice = (
+            f'EpochDataLoader with batch="{self.batch}"',
+            'use batch="constant" and loader.steps()',
+        )
+        declare_fixed_split(manager.events, loader, groups, advice, waits=self.batch == "wait")
+        return VirtualRanks(manager, rank, ranks, group, groups)
+
+    def _add_observers(self) -> None:
+        manager, data = self._manager, self._data
         follower = _Follower(
             self._first_start,
-            self._initial_digest,
+            data.initial_digest,
             self._step_finished,
-            self._plan_seek,
+            lambda: self._idle.plan_seek(self._position(), self.accumulate),
             lambda: self._source.states(),
         )
-        self._same_batches = SameBatches(job_of(manager), name)
-        self._comparisons = Comparisons(job_of(manager), name, lambda: self._chosen)
         job_of(manager).add(follower, self._same_batches, self._comparisons)
-        close_with(manager, self._close_readers)
-        if self._chosen.is_stream:
+        close_with(manager, data.close_readers)
+        if data.source.is_stream:
             manager.add_reader(follower)
-        elif self._carries_changes:
+        elif data.carries_changes:
             changes = CarriedChanges(
-                attributes_of(manager.state), name, lambda: self._chosen, self.batch == "wait"
+                attributes_of(manager.state), self._name, lambda: data.source, self.batch == "wait"
             )
             if (autosave := autosave_of(manager)) is not None:
                 autosave.save_within(changes.autosaving)
             job_of(manager).add(changes)
-        self._sample: ResumeSample | None = None
-        if (autosave := autosave_of(manager)) is not None and autosave.is_named:
-            self._sample = ResumeSample(manager, autosave, name, self._data_may_vary, self.batch == "elastic")
-        self._absent: float = 0
-        self._has_drawn = False
-        """The last step began with a draw, and was not a further step for the same batch."""
+
+    def __services__(self) -> LoaderServices:
+        """See ``services_of``."""
+        return LoaderServices(self._data, self._terms, self._is_known_code, self._stand_in)
 
     # --- for the training loop ---
 
@@ -225,7 +212,7 @@ class StepLoader(EpochLoop):
         Raises:
             TypeError: the data is a stream without a length.
         """
-        batches, self._length_is_known = self._source.batches, True
+        batches = self._promised_source().batches
         if batches is None:
             raise TypeError("this loader reads a stream that has no length")
         return batches
@@ -241,18 +228,17 @@ class StepLoader(EpochLoop):
     @property
     def world_size(self) -> int:
         """The number of virtual ranks, which is the world size of the DDP job that this run equals."""
-        ranks, self._length_is_known = self._source.ranks, True
-        return ranks
+        return self._promised_source().ranks
 
     @property
     def dataset(self) -> Any:
         """The dataset of this process's own virtual rank. What the script does to it reaches the other ranks' copies."""
-        return self._chosen.dataset
+        return self._data.source.dataset
 
     @property
     def batch_size(self) -> int | None:
         """Samples of one virtual rank in a batch, or None if the loader does not say."""
-        return self._chosen.batch_size
+        return self._data.source.batch_size
 
     @property
     def batches_done(self) -> int:
@@ -297,7 +283,7 @@ class StepLoader(EpochLoop):
                 of a job that resumes from a checkpoint starts at an earlier epoch.
             ValueError: the committed position belongs to a different dataset length or seed.
         """
-        if self._group is None or self._setup is not None:
+        if self._place.group is None or self._setup is not None:
             raise DataLoopError(
                 'with batch="constant", or after loader.steps(), a step has a varying number of batches: write the loop as '
                 '`for step in loader.steps(): for batch in step: ...`, or keep this loop and pass batch="wait"'
@@ -306,34 +292,37 @@ class StepLoader(EpochLoop):
             yield from self._batches()
         except Left as left:
             if self.batch == "wait" and self._owes_sample(left):
-                self._take_one(self._group, self._position(), begins_step=True)
+                self._take_one(self._place.group, self._position(), begins_step=True)
             raise
 
     def _batches(self) -> Iterator[Any]:
-        assert self._group is not None
+        assert self._place.group is not None
         for number, draw in enumerate(self._draws()):
             if self._is_complete(draw):
                 raise self._too_many()
             self._seeded.close()
-            reads = self._take_one(self._group, draw.end, begins_step=not draw.count)
+            reads = self._take_one(self._place.group, draw.end, begins_step=not draw.count)
             if not reads:
-                raise self._no_batch(self._group, draw.end)
+                raise self._data.no_batch(self._place.group, draw.end)
             if not number:  # It may be a peek.
-                self._cursors.may_repeat(self._virtual_rank_of(self._group), draw.end, reads[0])
+                self._data.cursors.may_repeat(self._place.of(self._place.group), draw.end, reads[0])
             if self.batch == "wait":
                 self._seeded.enter_context(generators_kept())
                 seed_all(
-                    seed_of(self._seed, self._virtual_rank_of(self._group), self.epoch, self.batches_done)
+                    seed_of(
+                        self._seed.value, self._place.of(self._place.group), self.epoch, self.batches_done
+                    )
                 )
             if not draw.count:
-                self._compare(self._group, reads)
-            draw.count, draw.end, draw.ends_epoch = draw.count + 1, reads[0].end, reads[0].ends_epoch
+                self._compare(self._place.group, reads)
+            draw.count += 1
+            draw.end, draw.ends_epoch = reads[0].end, reads[0].ends_epoch
             yield reads[0].batch
 
     def _take_one(self, virtual_group: int, position: int, begins_step: bool) -> list[Read]:
         self._open(virtual_group, position)
         if self._sample is None or not begins_step or self.batch != "wait":
-            return self._cursors.take(self._virtual_rank_of(virtual_group), position, 1)
+            return self._data.cursors.take(self._place.of(virtual_group), position, 1)
         reads = self._take_first(virtual_group, position, 1)
         if self._sample.watches(virtual_group):
             self._sample.computed(virtual_group)
@@ -349,11 +338,7 @@ class StepLoader(EpochLoop):
                 'for one batch: pass batch="elastic"'
             )
         positions = super().positions()
-        if positions and Layout.stored(self._manager.positions, self._name) != self._layout():
-            positions |= self._layout().as_positions(self._name)
-            if self._is_legacy():
-                positions |= loader_fields(self._name).began_without_layout.entries()
-        return positions
+        return positions | self._data.uncommitted_layout() if positions else positions
 
     def step_ended(self) -> None:
         """See ``DataOfSteps``."""
@@ -361,142 +346,50 @@ class StepLoader(EpochLoop):
         self._has_drawn = self._draw is not None
         super().step_ended()
 
-    # --- the layout ---
+    # --- the set-up ---
 
     @property
     def _source(self) -> EpochSource:
-        """The source for the layout of the run, which a checkpoint can change until the first step."""
-        if not self._is_settled:
-            self._adopt_checkpoint()
-        return self._chosen
+        data = self._data
+        return data.source if data.is_settled else data.fitting_source()  # A step asks many times.
 
-    def _layout(self) -> Layout:
-        return Layout(self._source.ranks, self.accumulate, self._source.batches or 0)
+    def _promised_source(self) -> EpochSource:
+        """Return the source for a script that asks for its size. The script's schedule may then depend on the layout."""
+        source = self._source
+        self._data.may_adopt_groups = False
+        return source
 
-    def _accumulate_across_epochs(self) -> None:
-        """Call before the first step. See ``AcrossEpochs``."""
-        self._is_across_epochs = True
-        self._replace_source()
-
-    def _begin_early(self) -> None:
-        """Call on all ranks where the stock loop of a new run begins its first pass. See ``Builder.begins_early``."""
-        source, job = self._source, job_of(self._manager)
-        if not (isinstance(source, FunctionSource) and source.is_stream) or self._stored_positions():
-            return
-        if not job.from_leader(job.peers_hold_state):
-            self._has_begun_early = source.begin_early()
-
-    def _replace_source(self) -> None:
-        self._close_readers()
-        self._chosen = self._make_source(self._data)
-        self._cursors = Cursors(self._chosen)
-
-    def _make_source(self, data: LoaderFunction | Split) -> EpochSource:
-        source = self._source_of(data)
-        return AcrossEpochs(source, self.accumulate) if self._is_across_epochs else source
-
-    def _source_of(self, data: LoaderFunction | Split) -> EpochSource:
-        ranks, is_exact = self._groups * self._ranks, self._calls.exact is not None
-        reading = Reading(
-            home=self._home,
-            shows_identity=self._ranks == self._manager.ranks.size,
-            seeds_streams=is_exact or not self._follows_script,
-            seeds_private=is_exact,
-            carries_changes=self._carries_changes,
-            openings=Openings(self._manager),
-        )
-        if isinstance(data, Split):
-            seeds_batches = self.batch != "elastic"
-            return SplitSource(
-                data,
-                ranks,
-                self._name,
-                lambda: self._seed,
-                seeds_batches,
-                lambda: not self._is_legacy(),
-                reading,
-                self._manager.events.emit,
-            )
-        return FunctionSource(
-            self._manager,
-            data,
-            ranks,
-            self._name,
-            self._given_seed,
-            lambda: self._seed,
-            reading,
-        )
-
-    def _adopt_checkpoint(self) -> None:
-        positions, data, groups = self._stored_positions(), self._data, self._groups
-        stored = Layout.stored(positions, self._name)
-        if (
-            stored
-            and self.batch == "constant"
-            and not (self._options.virtual_groups or self._length_is_known)
-        ):
-            groups = max(1, stored.virtual_ranks // self._ranks)
-        if not isinstance(data, Split) and self._has_split_position(positions):
-            data = self._as_split(data)
-        if data is not self._data or groups != self._groups:
-            self._data, self._groups = data, groups
-            self._replace_source()
-
-    def _has_split_position(self, positions: Mapping[str, int]) -> bool:
-        return any(position.startswith(f"{self._name}: {ALL_GROUPS},") for position in positions)
-
-    def _is_legacy(self) -> bool:
-        """Return whether the run began in version 0.2.0, which did not call the dataset's ``set_epoch``."""
-        positions = self._stored_positions()
-        has_layout = Layout.stored(positions, self._name) is not None
-        return bool(loader_fields(self._name).began_without_layout.read(positions)) or (
-            self._has_split_position(positions) and not has_layout
-        )
-
-    def _stored_positions(self) -> Mapping[str, int]:
-        return self._manager.positions or job_of(self._manager).expected_positions
+    def _expected(self) -> Mapping[str, int]:
+        """See ``LoaderData``."""
+        return {}
 
     def _as_split(self, function: LoaderFunction) -> Split:
-        """Return what to read in place of ``function`` if the run has the position of an ``EpochDataLoader``."""
+        """See ``LoaderData``."""
         return split_of(function(0, 1))[0]
 
-    def _layout_change(self) -> str:
-        """Return how the layout differs from that of the loaded checkpoint, or an empty string."""
-        stored, own = Layout.stored(self._stored_positions(), self._name), self._layout()
-        if stored is None or stored == own:
-            return ""
-        return f"the checkpoint was saved with {stored.describe(self._ranks)}, but this run has {own.describe(self._ranks)}"
-
-    def _positions_at(self, entry: Entry) -> dict[str, int]:
-        """Return the positions of a run that begins at ``entry``. For a stream without a length, this reads that far."""
-        source = self._source
-        start, ends_epoch = entry.epoch * source.period, False
-        if source.batches is None and entry.first_read:
-            ends_epoch = not self._cursors.take(0, start + entry.first_read, 1)
-            self._close_readers()
-        positions = source.positions_after(start, entry.batches, ends_epoch)
-        return positions | self._layout().as_positions(self._name) | entry.as_positions(self._name)
-
-    def _follows_entry(self) -> bool:
-        """Return whether the batches come from the framework's own loaders, which is what an ``Entry`` describes."""
-        return isinstance(self._source, FunctionSource)
-
     def _first_start(self) -> None:
-        """Fix the layout, and tell the Manager how the micro-batches are assigned."""
-        self._adopt_checkpoint()
-        self._is_settled = True
-        if change := self._layout_change():
-            if self.batch != "elastic":
-                raise DataLoopError(
-                    f'{change}, so its steps and schedule would differ. Resume with batch="constant" and the '
-                    "checkpoint's settings, which work with any number of groups, or pass another name= to start the data over"
-                )
-            job_of(self._manager).warn(
-                f"{change}: the samples continue, but in other steps than they would have had",
-                Reservation(
-                    Code.RESUMED_WITH_OTHER_BATCH, "the job resumed with another batch or number of groups"
-                ),
-            )
+        """Fix the layout and the seed, and tell the Manager how the micro-batches are assigned."""
+        self._data.settle()
+        self._add_terms()
+        groups = self._place.groups
+        if (cost := self._source.cost_of_failures()) and groups > 1 and not self._place.rank:
+            logger.warning("%s", cost)
+            job_of(self._manager).warn(cost)
+        self._data.choose_seed()
+        if self.batch == "constant":
+            self._splits = self._count_splits()
+            policy = batch_policy(self._options, groups * self._splits)
+            if self._splits > 1:  # Further groups remain spares.
+                policy.active_groups = min(policy.active_groups or groups, groups)
+            self._calls.use(policy, None)
+            self._set_up_steps()
+            self._idle.prepare_filler()
+        elif self.batch == "wait":
+            self._calls.use(pb.BatchPolicy(shards=groups, wait=True), self._place.group)
+            for reducer in self._reducers():
+                reducer.contribution.take_buffers_of_one_group(self._place.group == 0)
+
+    def _add_terms(self) -> None:
         source = self._source
         if self.batch == "elastic" and source.samples is not None:  # A group's batch may suit its own GPUs.
             self._terms.tolerate("the batch size", "the number of batches in an epoch")
@@ -509,31 +402,6 @@ class StepLoader(EpochLoop):
                 "the number of ranks that share the data": source.ranks,
             }
         )
-        if (cost := source.cost_of_failures()) and self._groups > 1 and not self._rank:
-            logger.warning("%s", cost)
-            job_of(self._manager).warn(cost)
-        self._choose_seed()
-        if self.batch == "constant":
-            self._splits = self._count_splits()
-            policy = batch_policy(self._options, self._groups * self._splits)
-            if self._splits > 1:  # Further groups remain spares.
-                policy.active_groups = min(policy.active_groups or self._groups, self._groups)
-            self._calls.use(policy, None)
-        elif self.batch == "wait":
-            self._calls.use(pb.BatchPolicy(shards=self._groups, wait=True), self._group)
-        if self.batch == "wait":
-            for reducer in self._reducers():
-                reducer.contribution.take_buffers_of_one_group(self._group == 0)
-        if self.batch == "constant":
-            self._set_up_steps()
-            self._prepare_filler()
-
-    def _prepare_filler(self) -> None:
-        """A returning group's first steps have no work. It builds a loader for them before the others wait for it."""
-        job = job_of(self._manager)
-        if isinstance(self._chosen, FunctionSource) and job.from_leader(job.peers_hold_state):
-            self._chosen.prepare_first_batch(self._virtual_rank_of(0))
-            self._filler_is_early = True
 
     def _count_splits(self) -> int:
         """Return among how many groups an accumulation may be split without changing the result."""
@@ -546,11 +414,11 @@ class StepLoader(EpochLoop):
         ):
             return 1
         if micro_batches := self._calls.policy.shards:  # Another loader of this Manager has decided.
-            return max(1, micro_batches // self._groups)
+            return max(1, micro_batches // self._place.groups)
         # Every group with a part opens the virtual rank's loader, which can take long for a stream.
-        if self._chosen.is_stream and not self._chosen.is_read_once:
+        if self._data.source.is_stream and not self._data.source.is_read_once:
             return 1
-        return min(self.accumulate, _MAX_SPLITS, MAX_MICRO_BATCHES // self._groups)
+        return min(self.accumulate, _MAX_SPLITS, MAX_MICRO_BATCHES // self._place.groups)
 
     def _needs_whole_accumulations(self) -> bool:
         """Return whether a batch can depend on those before it in its accumulation, as it does through BatchNorm's buffers."""
@@ -560,52 +428,6 @@ class StepLoader(EpochLoop):
     def _is_known_code(self) -> bool:
         """Return whether the code that computes a batch is known to ignore its place in the accumulation."""
         return False
-
-    # --- the seed ---
-
-    @property
-    def _seed(self) -> int:
-        """The seed from which those of all batches are derived."""
-        return self._given_seed if self._script_seed is None else seed_of(self._given_seed, self._script_seed)
-
-    def _choose_seed(self) -> None:
-        if not self._follows_script:
-            return
-        if self.batch != "elastic":
-            has_positions = bool(self._stored_positions())
-            propose_seed(self._manager, has_positions, LOADER_SEED)
-            if self._chosen.is_read_once and not has_positions:
-                self._first_generators = FirstGenerators(self._manager, self._name)
-        elif isinstance(self._data, Split) and self._ranks == self._manager.ranks.size:
-            # No other process reads this rank's batches, and to agree on a seed would cost the groups some.
-            self._own_seed = script_seed()
-
-    def _follow_seed(self) -> None:
-        """Take the run's seed, which a joiner receives with the state, and forget what was read under another."""
-        seed = self._manager.positions.get(LOADER_SEED.name, self._own_seed) if self._follows_script else None
-        if seed != self._script_seed:
-            self._script_seed = seed
-            # A pass that has begun early does not depend on the seed.
-            if not self._has_begun_early or self._committed():
-                self._close_readers()
-        if self._setup is not None:
-            self._setup.seed = self._seed
-        self._follow_first_generators()
-
-    def _follow_first_generators(self) -> None:
-        if (proposal := self._first_generators) is None:
-            return
-        if self._committed():
-            self._first_generators = (
-                None  # The groups now share the generators with which an epoch has begun.
-            )
-        elif first := proposal.take_news():
-            assert isinstance(self._chosen, FunctionSource)
-            self._close_readers()
-            self._chosen.borrow_generators(proposal.own, first)
-
-    def _initial_digest(self) -> str:
-        return "" if self._first_generators is None else self._first_generators.digest
 
     # --- steps ---
 
@@ -638,7 +460,7 @@ class StepLoader(EpochLoop):
         start = self._position()
         self._draw = Draw(self._committed(), start, start, self.accumulate)
         yield self._new_step(
-            setup, [self._home // self._ranks * setup.splits], self._source.batches_before(start)
+            setup, [self._place.home // self._place.ranks * setup.splits], self._source.batches_before(start)
         )
 
     def _steps_of_run(self, stop: int | None) -> Iterator[Step]:
@@ -648,19 +470,17 @@ class StepLoader(EpochLoop):
                 self._draw = None  # A group that has caught up finds the run finished.
                 return
             manager.ensure_step()
-            setup, draw.count = self._setup or self._set_up_steps(), self.accumulate
+            setup = self._setup or self._set_up_steps()
+            draw.count = self.accumulate
             self._follow_seed()
-            pinned = () if self._group is None or not manager.is_participating() else (self._group,)
-            assigned = self._calls.shards if self._group is None else pinned
-            if assigned:
-                self._keep(
-                    [
-                        self._virtual_rank_of(virtual_group)
-                        for virtual_group in setup.by_virtual_group(assigned)
-                    ]
-                )
+            if self._place.group is None:
+                assigned = self._calls.shards
             else:
-                self._stand_by(draw.start)
+                assigned = (self._place.group,) if manager.is_participating() else ()
+            if assigned:
+                self._data.keep([self._place.of(group) for group in setup.by_virtual_group(assigned)])
+            else:
+                self._idle.stand_by(draw.start, self.accumulate)
             step = self._new_step(setup, assigned, self._source.batches_before(draw.start))
             yield step
             if step.outcome is None:
@@ -681,14 +501,14 @@ class StepLoader(EpochLoop):
             self._manager,
             self._calls,
             sums,
-            self._seed,
-            self._virtual_rank_of,
+            self._seed.value,
+            self._place.of,
             self._open,
             self._read,
             self._fill,
             self._splits,
-            self._chosen.is_stream,
-            lambda: self._chosen.reservations.is_repeatable,
+            self._data.source.is_stream,
+            lambda: self._data.source.reservations.is_repeatable,
             sample=self._sample,
         )
         return self._setup
@@ -698,87 +518,23 @@ class StepLoader(EpochLoop):
             attachment for attachment in self._manager.attached if isinstance(attachment, GradientReducer)
         ]
 
-    def _virtual_rank_of(self, virtual_group: int) -> int:
-        return virtual_group * self._ranks + self._rank
+    # --- reading ---
 
-    @property
-    def _home(self) -> int:
-        """The virtual rank that this process plays while nothing has failed."""
-        return self._virtual_rank_of(
-            home_group(self._manager, self._groups) if self._group is None else self._group
-        )
-
-    @property
-    def _carries_changes(self) -> bool:
-        return self.batch == "wait" or autosave_of(self._manager) is not None
-
-    def _close_readers(self) -> None:
-        self._cursors.keep()
-        self._chosen.close()
-        self._filler = []
-
-    def _keep(self, virtual_ranks: list[int]) -> None:
-        self._cursors.keep(virtual_ranks)
-        self._chosen.keep(virtual_ranks)
-
-    @property
-    def _near(self) -> int:
-        """The number of batches that a group may read and drop while the others wait."""
-        return 16 + 2 * self.accumulate
-
-    def _likely_rank(self) -> int | None:
-        """Return the virtual rank that this group should have open while it has no work. A returning group mostly gets its own."""
-        return self._source.likely_rank(self._home)
-
-    def _stand_by(self, position: int) -> None:
-        """Close the readers of a group without work, except for one that makes it ready to take over."""
-        likely = self._likely_rank() if self.batch == "constant" else None
-        if likely is None:
-            self._keep([])
-        elif self._manager.is_participating():  # Otherwise ``_plan_seek`` may be reading.
-            self._keep([likely])
-            self._source.follow(position, self._near)
-
-    def _plan_seek(self) -> Callable[[], None] | None:
-        """See ``Reader``."""
-        likely = self._likely_rank() if self.batch == "constant" else None
-        if likely is None or not job_of(self._manager).status.is_catching_up:
-            return None
-        if self._source.batches_before(self._position()) <= self._near:
-            return None  # A pass must not begin before the script's code for the start of the epoch.
-        self._follow_seed()
-        self._fill()  # During the seek, the steps must not need the readers.
-        self._cursors.keep()
-        self._source.keep([likely])
-        return self._source.plan_seek(likely, self._position(), self._near)
+    def _follow_seed(self) -> None:
+        self._data.follow_seed(self._committed)
+        if self._setup is not None:
+            self._setup.seed = self._seed.value
 
     def _open(self, virtual_group: int, position: int | None = None) -> None:
-        """Seek within a phase, so that a group which reads a stream again or starts further workers is not taken to hang."""
         self._follow_seed()
-        virtual_rank, position = (
-            self._virtual_rank_of(virtual_group),
-            self._position() if position is None else position,
-        )
-        if not self._cursors.is_at(virtual_rank, position):
-            is_within_epoch = self._source.batches_before(position) > 0
-            is_slow = self._source.is_stream or (
-                self._has_workers and (is_within_epoch or virtual_rank != self._home)
-            )
-            with Openings(self._manager).awaited() if is_slow else nullcontext():
-                self._cursors.seek(virtual_rank, position)
-
-    @property
-    def _has_workers(self) -> bool:
-        if isinstance(self._data, Split):
-            return bool(self._data.options.get("num_workers"))
-        return bool(getattr(getattr(self._chosen, "own", None), "num_workers", 0))
+        self._data.open(self._place.of(virtual_group), self._position() if position is None else position)
 
     def _read(self, virtual_group: int) -> list[Any]:
         draw = self._draw
         assert draw is not None
         reads = self._take_first(virtual_group, draw.start, self.accumulate)
         if not reads and not self._source.batches_before(draw.start):
-            raise self._no_batch(virtual_group, draw.start)
+            raise self._data.no_batch(virtual_group, draw.start)
         draw.ends_epoch |= not reads or reads[-1].ends_epoch
         self._compare(virtual_group, reads)
         return [read.batch for read in reads]
@@ -787,54 +543,23 @@ class StepLoader(EpochLoop):
         """Return the batches with which ``virtual_group`` begins a step."""
 
         def take() -> list[Read]:
-            return self._cursors.take(self._virtual_rank_of(virtual_group), position, count)
+            return self._data.cursors.take(self._place.of(virtual_group), position, count)
 
         return (
-            take() if self._sample is None else self._sample.read(virtual_group, take, self._chosen.is_stream)
+            take()
+            if self._sample is None
+            else self._sample.read(virtual_group, take, self._data.source.is_stream)
         )
 
-    def _data_may_vary(self) -> bool:
-        """Reading a batch again does not show a private generator in a worker, because new workers all begin alike."""
-        if self.batch == "elastic" or self._chosen.reservations.has_doubts:
-            return True
-        if isinstance(self._data, Split):
-            parts: dict[str, object] = {**self._data.options, "sampler": self._data.sampler}
-        else:
-            own = getattr(self._chosen, "own", None)
-            parts = {name: getattr(own, name, None) for name in ("collate_fn", "sampler", "batch_sampler")}
-        if private_generators_of(dataset=self._chosen.dataset, collate=parts.get("collate_fn")):
-            return True
-        # The samplers of torch and Accelerate keep a generator that follows the seed.
-        of_order = private_generators_of(sampler=parts["sampler"], batches=parts.get("batch_sampler"))
-        return not all(isinstance(generator, torch.Generator) for generator in of_order)
-
     def _compare(self, virtual_group: int, reads: Sequence[Read]) -> None:
-        """A ``Split`` needs no comparison, because its virtual ranks have no sample in common."""
-        if reads and not isinstance(self._data, Split) and self._manager.is_participating():
+        # Data that is split by its indices needs no comparison, because its virtual ranks have no sample in common.
+        if reads and not self._data.is_split and self._manager.is_participating():
             self._same_batches.read(virtual_group, reads[0].batch)
-            if self._chosen.is_read_once and not (self._calls.proof and self._calls.proof.repeats):
+            if self._data.source.is_read_once and not (self._calls.proof and self._calls.proof.repeats):
                 self._comparisons.rounds_count()
 
     def _fill(self) -> list[Any]:
-        if self._filler_is_early and self._calls.audit_is_due:
-            self._filler_is_early = False
-            self._filler = []
-            assert isinstance(self._chosen, FunctionSource)
-            self._chosen.prepare_first_batch(self._virtual_rank_of(0))
-        if not self._filler:
-            self._follow_seed()
-            if self._source.is_stream:
-                with Openings(self._manager).awaited():
-                    self._filler = self._source.first_batch(self._virtual_rank_of(0))
-            else:
-                self._keep([])  # The loaders may share a dataset, whose epoch changes here.
-                told = self._source.told_epochs.pop(0, 0)  # A restarted group does not know it.
-                self._filler = self._source.first_batch(self._virtual_rank_of(0))
-                self._source.told_epochs[0] = told
-                self._keep([])
-        if not self._filler:
-            raise self._no_batch(0, 0)
-        return [copy.deepcopy(self._filler[0])]
+        return [copy.deepcopy(self._idle.filler())]
 
     def _stand_in(self) -> Iterator[Any]:
         """Yield any batch for the epoch that has just been empty. A loop that leaves it is still in that epoch."""
@@ -843,38 +568,38 @@ class StepLoader(EpochLoop):
         yield batch
         self._loop_epoch += 1
 
-    def _no_batch(self, virtual_group: int, position: int) -> DataLoopError:
-        return DataLoopError(
-            f"the loader of rank {self._virtual_rank_of(virtual_group)} of {self._source.ranks} has no batch "
-            f"{self._source.batches_before(position)} in epoch {position // self._source.period}: give every rank "
-            "data, and return a loader that can be iterated in every epoch"
-        )
-
     def _step_finished(self, outcome: StepOutcome) -> None:
-        if outcome.applied and not outcome.catching_up and 0 < outcome.micro_batches < self._groups:
+        place = self._place
+        is_short = 0 < outcome.micro_batches < place.groups
+        if is_short and outcome.applied and not outcome.catching_up:
             for reducer in self._reducers():
                 # The accumulation of virtual rank 0 may be the one that is missing.
                 if reducer.contribution.buffers is not BufferRole.AVERAGED:
                     reducer.restore_buffers()
-        if self._has_drawn and self._ended is not None and outcome.contributed and not self._rank:
+        draw = self._ended if self._has_drawn else None
+        if draw is not None and outcome.contributed and not place.rank:
             present = (
                 outcome.contributors if self.batch == "elastic" else outcome.micro_batches / self._splits
             )
-            self._report_absent(max(0, self._groups - present), outcome.head.step, self._ended)
+            absent = max(0, place.groups - present)
+            samples = place.ranks * self._source.samples_in(draw.start, draw.count) if absent else 0
+            self._skipped.step_committed(outcome.head.step, absent, place.groups, samples)
 
-    def _report_absent(self, absent: float, step: int, draw: Draw) -> None:
-        if absent != self._absent and self.batch == "elastic":
-            text = f"from step {step} on, " + (
-                f"the batches of {absent} of {self._groups} groups are skipped because those groups do not contribute. "
-                'To train on them, pass batch="constant" or batch="wait" to prepare()'
-                if absent
-                else "no batches are skipped any more"
-            )
-            logger.log(logging.WARNING if absent else logging.INFO, "%s", text)
-        if absent:
-            samples = round(absent * self._ranks * self._source.samples_in(draw.start, draw.count))
-            self._manager.events.emit("batches_skipped", step=step, groups=math.ceil(absent), samples=samples)
-        self._absent = absent
+
+class LoaderServices(NamedTuple):
+    """What an integration may use of a ``StepLoader`` beside its public members. It may change in any release."""
+
+    data: LoaderData
+    terms: JobTerms
+    is_known_code: Callable[[], bool]
+    """Returns whether the code that computes a batch is known to ignore its place in the accumulation."""
+    stand_in: Callable[[], Iterator[Any]]
+    """Yields any batch for the epoch that has just been empty."""
+
+
+def services_of(loader: StepLoader) -> LoaderServices:
+    """Return the services of ``loader``. As with ``job_of``, a special method keeps them out of its public members."""
+    return loader.__services__()
 
 
 class _Follower(StepObserver):

@@ -15,7 +15,7 @@ from torchft_plus.scripting.integrations.common.framework_steps import Framework
 from torchft_plus.scripting.integrations.common.job import Job
 from torchft_plus.scripting.integrations.common.step_counter import StepCounterGuard
 from torchft_plus.scripting.loaders.epochs import DataLoopError
-from torchft_plus.scripting.loaders.step_loader import StepLoader
+from torchft_plus.scripting.loaders.step_loader import StepLoader, services_of
 
 
 class DeviceStep:
@@ -78,8 +78,6 @@ class TrainingLoader:
         """Like ``in_use``, but also False once the script has left the loop with ``break``."""
         self.step: DeviceStep | None = None
         """The step that ``steps`` has yielded last."""
-        self._virtual_rank: int | None = None
-        """That of the running micro-batch of a step, if there is one."""
 
     @property
     def total_batch_size(self) -> int | None:
@@ -144,7 +142,7 @@ class TrainingLoader:
             self._warn_of_past_epochs("no batches" if block is None else "one batch, which is not trained on")
             if block is not None:
                 with block:
-                    yield from map(self._hooks.place, self._loader._stand_in())  # pyright: ignore[reportPrivateUsage]
+                    yield from map(self._hooks.place, services_of(self._loader).stand_in())
 
     def _steps(self, stop: int | None) -> Generator[DeviceStep]:
         is_empty = True
@@ -170,8 +168,8 @@ class TrainingLoader:
 
     def _batches_of(self, step: FrameworkStep) -> Iterator[Any]:
         for batch in step:
-            self._virtual_rank = step.virtual_rank
+            self._job.running_rank = step.virtual_rank
             yield self._hooks.place(batch)
-            self._virtual_rank = None
+            self._job.running_rank = None
         self._guard.after_backward()
         self._hooks.set_applies(not self._guard.finished)

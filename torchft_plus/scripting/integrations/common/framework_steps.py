@@ -191,20 +191,20 @@ class FrameworkLoader(StepLoader):
 
     def script_tells_epoch(self, part: object) -> bool:
         """Return whether the script has called ``set_epoch`` on this part of its loader."""
-        source = self._chosen
-        return isinstance(source, FunctionSource) and source._loaders.changes.tells_epoch(part)  # pyright: ignore[reportPrivateUsage]
+        source = self._data.source
+        return isinstance(source, FunctionSource) and source.is_told_epoch_by_script(part)
 
     def order_changed(self) -> None:
         """Build the loaders again, because the seed of their sampler has changed."""
-        self._replace_source()
+        self._data.replace_source()
 
     @property
     def own(self) -> Any:
         """The loader of this process's own virtual rank, or None if the data is split by its indices."""
-        return getattr(self._chosen, "own", None)
+        return self._data.own
 
-    def _stored_positions(self) -> Mapping[str, int]:
-        return self._manager.positions or self._hooks.expected() or super()._stored_positions()
+    def _expected(self) -> Mapping[str, int]:
+        return self._hooks.expected()
 
     def _as_split(self, function: LoaderFunction) -> Split:
         return self._hooks.split()
@@ -246,7 +246,8 @@ class FrameworkLoader(StepLoader):
         """Return as many batches as an accumulation that counts has, because the framework counts them."""
         if self._filler_epoch != self.epoch and not self._source.is_stream:
             # The script's hooks may change the dataset in each epoch, and an audit needs the same batch in all groups.
-            self._filler, self._filler_epoch = [], self.epoch
+            self._data.filler = []
+            self._filler_epoch = self.epoch
         [batch], count, batches = super()._fill(), self.accumulate, self._source.batches
         if batches is not None:
             count = min(count, batches - self.batches_done)

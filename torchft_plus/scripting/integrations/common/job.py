@@ -47,7 +47,7 @@ from torchft_plus.scripting.loaders.epoch_loader import EpochDataLoader
 from torchft_plus.scripting.loaders.positions.entry import Entry
 from torchft_plus.scripting.loaders.sources.epoch_source import Split, split_of
 from torchft_plus.scripting.loaders.sources.function_source import LoaderFunction
-from torchft_plus.scripting.loaders.step_loader import StepLoader
+from torchft_plus.scripting.loaders.step_loader import StepLoader, services_of
 from torchft_plus.scripting.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.scripting.torchft_api.manager import GracefulExit, Manager
 from torchft_plus.scripting.torchft_api.optim import Optimizer
@@ -105,6 +105,8 @@ class Job:
         self._owns_manager, self._token = manager is None, object()
         self.models: list[DistributedDataParallel] = []
         self.loader: StepLoader | None = None
+        self.running_rank: int | None = None
+        """In a script's own loop over a step, the virtual rank of the running micro-batch, if there is one."""
         self.unsplit: UnsplitData | None = None
         """Set before ``wrap_loader`` if every virtual rank reads the whole loader. It is cleared once that was reported."""
         self._obstacle = ""
@@ -271,7 +273,7 @@ class Job:
         """A stream asks for its rank only when it is read, and a checkpoint may bring another split, so this follows a step."""
         if self.unsplit is None or self.loader is None:
             return
-        is_whole = self.loader._follows_entry()  # pyright: ignore[reportPrivateUsage]
+        is_whole = services_of(self.loader).data.follows_entry()
         if self.loader.world_size > 1 and (warning := self.unsplit.warning(is_whole, self.groups)):
             self.storage.warn(*warning)
         self.unsplit = None
@@ -301,7 +303,7 @@ class Job:
         """Make all groups have the same ``limits`` of training. Call before the first step."""
         assert self.loader is not None
         for name, limit in limits.items():
-            self.loader._terms.add_end(name, limit)  # pyright: ignore[reportPrivateUsage]
+            services_of(self.loader).terms.add_end(name, limit)
 
     def announce(self, steps: float, batch_size: int | None) -> None:
         """Tell the launcher the length of the run, which may be infinite, and the size of a step."""
@@ -333,7 +335,7 @@ class Job:
         """Return the ``Manager.progress`` for a checkpoint of the stock framework, which would continue at ``entry``."""
         loader = self.loader
         assert loader is not None
-        if not loader._follows_entry():  # pyright: ignore[reportPrivateUsage]
+        if not services_of(loader).data.follows_entry():
             self.storage.warn(
                 "the checkpoint is the stock job's, but this run splits the data as DistributedSampler does, so the rest "
                 f"of epoch {entry.epoch} may have other samples than it would have had there",
@@ -347,13 +349,13 @@ class Job:
         return {
             "step": step,
             "batches_committed": step * (loader.world_size // self.services.settings.group_world_size),
-            "positions": loader._positions_at(entry),  # pyright: ignore[reportPrivateUsage]
+            "positions": services_of(loader).data.positions_at(entry),
             "reader_states": {},
         }
 
     def _refuse_other_layout(self) -> None:
         """A framework derives its epoch, its last step and its schedule from the step count and the loader's length."""
-        if self.loader is not None and (change := self.loader._layout_change()):  # pyright: ignore[reportPrivateUsage]
+        if self.loader is not None and (change := services_of(self.loader).data.layout_change()):
             otherwise = "" if self._obstacle else ' or else batch="constant" and its virtual_groups'
             raise SettingsError(
                 f"{change}, so the steps and the schedule would differ: resume with the same batch size, accumulation and "
@@ -420,7 +422,8 @@ class Job:
         loader = self.loader
         assert loader is not None
         step = loader.last_step if isinstance(loader, FrameworkLoader) else None
-        return SIZES.of_micro_batch(loader._home if step is None else step.virtual_rank)  # pyright: ignore[reportPrivateUsage]
+        virtual_rank = services_of(loader).data.place.home if step is None else step.virtual_rank
+        return SIZES.of_micro_batch(virtual_rank)
 
     def locate(self) -> None:
         """Make the Manager's step and the loader's position the run's. After a start or a refusal, this begins a step."""

@@ -14,6 +14,7 @@ from torchft_plus.scripting.integrations.common.framework_steps import Framework
 from torchft_plus.scripting.integrations.common.job import Job
 from torchft_plus.scripting.integrations.hf.gradient_reads import noting_gradient_reads
 from torchft_plus.scripting.integrations.hf.trainer_totals import take_over_counts
+from torchft_plus.scripting.loaders.step_loader import services_of
 
 _FIX = (
     'Move that code to a callback\'s on_pre_optimizer_step, or use batch="wait", which gives the same result'
@@ -123,7 +124,7 @@ class TrainerSteps:
         """The groups have decided to split accumulations before the first step, but a callback may add code later."""
         loader = self._job.loader
         assert loader is not None
-        if not (self._has_unknown_code or loader._is_known_code()):  # pyright: ignore[reportPrivateUsage]
+        if not (self._has_unknown_code or services_of(loader).is_known_code()):
             self._has_unknown_code = True
             self._job.storage.warn(
                 "the script has added a hook or replaced a method during training, and several groups have shared one "

@@ -90,6 +90,10 @@ class Builder:
             self._identities[rank, ranks] = Identity(rank, ranks, self.answers)
         return self._identities[rank, ranks]
 
+    def has_read_any_rank(self) -> bool:
+        """Return whether the loader of any virtual rank has asked for its rank."""
+        return any(identity.rank_is_read for identity in self._identities.values())
+
     def with_files(self, rank: int, ranks: int, build: Callable[[], T]) -> T:
         """Return this process's first ``build()``, which runs as virtual rank ``rank``.
 

@@ -29,7 +29,8 @@ from torchft_plus.scripting.loaders.randomness.stream_generators import States
 from torchft_plus.scripting.loaders.sources.dealt import Dealt, Rounds
 from torchft_plus.scripting.loaders.sources.epoch_source import EpochSource, Reading
 from torchft_plus.scripting.loaders.sources.source import Read, with_ends
-from torchft_plus.scripting.loaders.streams.stream_rank import Stream, StreamRank
+from torchft_plus.scripting.loaders.streams.stream_rank import StreamRank
+from torchft_plus.scripting.loaders.streams.stream_state import Stream
 
 
 class FunctionSource(EpochSource):
@@ -169,6 +170,10 @@ class FunctionSource(EpochSource):
         """See ``Stream.borrow``."""
         if self._stream is not None and self._stream_seed() is None:
             self._stream.borrow(own, first)
+
+    def is_told_epoch_by_script(self, part: object) -> bool:
+        """Return whether the script has called ``set_epoch`` on this part of its loader."""
+        return self._loaders.changes.tells_epoch(part)
 
     def prepare_first_batch(self, virtual_rank: int) -> None:
         """Build the loader that the next ``first_batch`` reads."""
