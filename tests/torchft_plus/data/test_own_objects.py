@@ -429,7 +429,7 @@ def test_a_pass_that_begins_before_the_hooks_misses_their_changes(kind, absence)
 def test_a_run_of_0_5_still_begins_its_pass_after_the_hooks():
     positions = {"data: batches of each virtual rank, seed 0": 1}
     process = Process(ToldAtStart, 0, manager := FakeManager(0, positions, knows=True), AsLightning)
-    positions[process.source._is_newer] = 1
+    positions["#data: reads the script's objects"] = 1
     assert float(process.read([0], 1)[0].batch) == stock(ToldAtStart, 0)[1]
     assert not manager.events.emitted
 
