@@ -68,7 +68,7 @@ NOT_FOREIGN = {
     "communicators/operation.py": "_tensors",
     "compat/old_names.py": "is_full record _early",
     "data/step.py": "loss",
-    "step_loader.py": "leave _accumulate_across_epochs _begin_early",
+    "step_loader.py": "leave",
     "goodput/command.py": "walk _s",
     "gpu_check/collectives.py": "call",
     "hf/deepspeed.py": "after_vote",

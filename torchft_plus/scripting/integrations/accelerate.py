@@ -50,6 +50,7 @@ from torchft_plus.scripting.integrations.hf.accelerate_trackers import SilentTra
 from torchft_plus.scripting.integrations.hf.checkpoint_folder import PROGRESS_FILE
 from torchft_plus.scripting.integrations.hf.snapshot import snapshot
 from torchft_plus.scripting.integrations.hf.virtual_loaders import ShuffleSeed, VirtualLoaders
+from torchft_plus.scripting.loaders.step_loader import services_of
 from torchft_plus.scripting.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.scripting.torchft_api.manager import Manager
 
@@ -166,7 +167,7 @@ class Accelerator(_Accelerator):
         if not self._job_wide:
             return self.state.process_index
         own = self._job.manager.data_rank()
-        return own if self._loader is None else rank_in_loop(own, self._loader._virtual_rank)  # pyright: ignore[reportPrivateUsage]
+        return own if self._loader is None else rank_in_loop(own, self._job.running_rank)
 
     @property
     def is_main_process(self) -> bool:
@@ -283,7 +284,7 @@ class Accelerator(_Accelerator):
             splits_turns=lambda: self._split_turns,
         )
         if not self.gradient_state.sync_with_dataloader and loader.accumulate > 1:
-            loader._accumulate_across_epochs()  # pyright: ignore[reportPrivateUsage]
+            services_of(loader).data.accumulate_across_epochs()
         places = self.device_placement if device_placement is None else device_placement
 
         def place(batch: Any) -> Any:

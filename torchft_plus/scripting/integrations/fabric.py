@@ -132,7 +132,7 @@ class _Replicated(Convertible, Checkpointing):
     def global_rank(self) -> int:
         """This process's rank among the ranks of all groups. Within ``for batch in step``, the batch's virtual rank."""
         own = self._place()[0] * super().world_size + super().global_rank
-        return own if self._loader is None else rank_in_loop(own, self._loader._virtual_rank)  # pyright: ignore[reportPrivateUsage]
+        return own if self._loader is None else rank_in_loop(own, self._job.running_rank)
 
     @property
     def world_size(self) -> int:

@@ -21,13 +21,14 @@ from lighthouse.core.shared_work import Work
 from torchft_plus.core.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
 from torchft_plus.core.manager.job.member import Member, Overridable
-from torchft_plus.core.manager.job.notes import Notes, offered_in
+from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.peers.meetings import Meetings
 from torchft_plus.core.manager.job.peers.prelude import PRELUDE
 from torchft_plus.core.manager.job.peers.shared_work import Parts
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
+from torchft_plus.core.manager.job.run_record import RankRecord, offered_in
 from torchft_plus.core.manager.job.saves.automatic import AutomaticSaves
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.status import RankStatus
@@ -64,6 +65,7 @@ class JobServices:
         self.data = StepData(runtime.events)
         self.calls = StepCalls(runtime.loop, runtime.touch)
         self.readers = runtime.readers
+        self.record = RankRecord(self.data, runtime.readers, runtime.state)
         self.norms = runtime.loop.norms
         self.recorded = runtime.recorded
         self.current_communicator = runtime.communicators.current

@@ -64,11 +64,11 @@ class SharedFolders:
         self._choice = _Choice()
         self._pending: list[Setting] = []
         """The settings to which the choice has not been applied yet."""
-        services.held_values.companions[_KEY] = (self._choice.get, self._choice.set)
+        services.record.send_to_joiners(_KEY, self._choice.get, self._choice.set)
         self._unused: dict[str, list[str]] = {}
         """By group, the folders that its last process had named. They are sent with the state."""
         self._unreported: list[str] = []
-        services.held_values.companions[_UNUSED] = (self._unused.copy, self._unused.update)
+        services.record.send_to_joiners(_UNUSED, self._unused.copy, self._unused.update)
 
     def add(self, owner: object, name: str) -> None:
         """Share an attribute. All groups must make the same calls before their first step."""

@@ -53,7 +53,7 @@ class UnsplitData:
                 "that split. In the stock job every rank reads the whole loader",
                 OTHER_ORDER,
             )
-        has_asked = any(identity.rank_is_read for identity in self._builder._identities.values())  # pyright: ignore[reportPrivateUsage]
+        has_asked = self._builder.has_read_any_rank()
         # One group's ranks are the stock job's, so only the seed of a sampler can differ.
         if groups == 1 and (self.has_fixed_order or self._is_stream):
             return None

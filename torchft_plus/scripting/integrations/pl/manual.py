@@ -16,9 +16,9 @@ from typing import Any
 import torch
 from lightning_utilities import apply_to_collection
 
-from torchft_plus.core.data.randomness.run_seed import SEED_POSITION
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.manager.job.run_record import of_whole_run
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.scripting.integrations.common.framework_steps import FrameworkLoader
@@ -45,7 +45,7 @@ class BatchLoader(FrameworkLoader):
     """The positions before the unfinished batch, or None between batches. The Manager's may already be past it."""
 
     def __iter__(self) -> Iterator[Any]:
-        assert self._group is not None
+        assert self._place.group is not None
         epoch = self.epoch
         while self.epoch == epoch:
             refuse(
@@ -53,10 +53,10 @@ class BatchLoader(FrameworkLoader):
                 "Shorten the epoch with limit_train_batches",
             )
             position = self._position()
-            self._open(self._group, position)
-            reads = self._cursors.take(self._virtual_rank_of(self._group), position, 1)
+            self._open(self._place.group, position)
+            reads = self._data.cursors.take(self._place.of(self._place.group), position, 1)
             if not reads:
-                raise self._no_batch(self._group, position)
+                raise self._data.no_batch(self._place.group, position)
             self.start = dict(self._manager.positions) if self.start is None else self.start
             self._draw = Draw(self._committed(), position, reads[0].end, 1, reads[0].ends_epoch)
             self._seeded.enter_context(generators_kept())
@@ -67,7 +67,11 @@ class BatchLoader(FrameworkLoader):
         """Seed the global generators for the running batch."""
         seed_all(
             seed_of(
-                self._seed, self._virtual_rank_of(self._group or 0), self.epoch, self.batches_done, *purpose
+                self._seed.value,
+                self._place.of(self._place.group or 0),
+                self.epoch,
+                self.batches_done,
+                *purpose,
             )
         )
 
@@ -161,12 +165,11 @@ class ManualLoop(TrainingLoader):
     def for_checkpoint(self) -> dict[str, Any]:
         """Return what overrides ``Manager.progress``: the run's place, and the gradients, which later batches may add to."""
         start = self._data.start
-        positions = self._manager.positions
-        # The place of the run's first batch was noted before the seed was chosen.
-        seed = {name: value for name, value in positions.items() if name == SEED_POSITION}
+        positions = self._job.services.data.positions
         may_take_over = self._job.services.checkpoints.stands_by  # It would write after the next backward.
         return {
-            "positions": dict(positions) if start is None else {**start, **seed},
+            # The place of the run's first batch was noted before the seed was chosen.
+            "positions": dict(positions) if start is None else {**start, **of_whole_run(positions)},
             "batches": self._batches_done,
             "gradients": self._copy_gradients() if may_take_over else [one.grad for one in self._parameters],
         }

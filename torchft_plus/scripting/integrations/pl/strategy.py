@@ -40,6 +40,7 @@ from torchft_plus.scripting.integrations.pl.steps import (
     obstacle_in,
     takes_iterator,
 )
+from torchft_plus.scripting.loaders.step_loader import services_of
 from torchft_plus.scripting.torchft_api.manager import GracefulExit, Manager
 from torchft_plus.scripting.watch.stock_size import ONE_GROUP, stock_groups
 
@@ -294,7 +295,7 @@ class FaultTolerant(Checkpointing):
             'Use batch="wait"',
         )
         if trainer.ckpt_path is None:
-            loader._begin_early()
+            services_of(loader).data.begin_early()
         if isinstance(loader, BatchLoader):
             self._loader = self._manual = ManualLoop(trainer, self._job, loader)
             return self._loader
