@@ -22,7 +22,7 @@ from torchft_plus.core.state.joiner.donor_choice import largest_set
 from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.joiner.fetch_worker import describe
-from torchft_plus.core.state.model.load_plan import LoadPlan
+from torchft_plus.core.state.model.load_plan import LoadPlan, bytes_between, unshared_digest
 from torchft_plus.core.state.model.manifest import Manifest, head_name, parse_manifest
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.segments import segments_of
@@ -82,10 +82,10 @@ def receive_state(
     link = connect()
     _send_orders(link, orders, witness)
     size_bytes = _receive_rounds(link, plan, orders, on_bytes, on_progress)
-    unshared_digest = None if witness is None else _receive_digest(link, witness)
+    donors_digest = None if witness is None else _receive_digest(link, witness)
     plan.finish()
     is_intact = plan.state_digest(on_bytes) == manifest.state_digest
-    if not is_intact or (unshared_digest is not None and unshared_digest != plan.unshared_digest()):
+    if not is_intact or (donors_digest is not None and donors_digest != unshared_digest(plan)):
         raise DigestError(
             f"version {head_name(head)} was received, but its digest differs from the donors': "
             "a tensor was modified on a donor or on this rank, or was corrupted on its way"
@@ -191,7 +191,7 @@ def _receive_rounds(
     size_bytes = sum(row.end - row.start for rows in orders.values() for row in rows)
     done_bytes = 0
     for number in sorted(rounds):
-        targets = [(plan.bytes_between(row.start, row.end), rank) for row, rank in rounds[number]]
+        targets = [(bytes_between(plan, row.start, row.end), rank) for row, rank in rounds[number]]
         parcels = [(_reachable(target, link.device), rank) for target, rank in targets]
         link.exchange([], parcels)
         for (target, _), (received, _) in zip(targets, parcels, strict=True):

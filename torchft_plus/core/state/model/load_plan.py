@@ -90,11 +90,6 @@ class LoadPlan:
         parts = parts_between(self._lengths, self._starts, start, end)
         return [(self._memory[index], first, last) for index, first, last in parts]
 
-    def bytes_between(self, start: int, end: int) -> torch.Tensor:
-        """Return the memory for bytes of one segment. After ``reuse``, it may be written on this thread's stream."""
-        ((memory, first, last),) = self._spans(start, end)
-        return memory.tensor[first:last]
-
     def copy_from(self, between: Callable[[int, int], torch.Tensor]) -> None:
         """Fill all tensors instead of receiving them. ``between`` returns a range of the version's data as a uint8 tensor."""
         for memory, segment in zip(self._memory, self._segments, strict=True):
@@ -144,11 +139,6 @@ class LoadPlan:
         shared = shared_indices(self._segments)
         return state_digest(checksums_of(self._segments, shared, self._arrived, on_bytes))
 
-    def unshared_digest(self) -> bytes:
-        """Return the digest of the segments that ``state_digest`` leaves out. Call after ``finish``."""
-        unshared = unshared_indices(self._segments)
-        return bytes.fromhex(state_digest(checksums_of(self._segments, unshared, self._arrived)))
-
     def _arrived(self, index: int) -> torch.Tensor:
         """Return a segment's bytes, from the target itself if possible, because a script may have replaced its memory."""
         segment = self._segments[index]
@@ -173,6 +163,18 @@ class LoadPlan:
             scatter(memory.tensor, [local_tensor(target, spec.name) for target, spec in pairs])
             self._memory[index] = Bytes(memory.tensor.new_empty(0))
         return {spec.name: target for spec, target in zip(specs, self._targets, strict=True)}
+
+
+def bytes_between(plan: LoadPlan, start: int, end: int) -> torch.Tensor:
+    """Return the memory for bytes of one segment. After ``reuse``, it may be written on this thread's stream."""
+    ((memory, first, last),) = plan._spans(start, end)  # pyright: ignore[reportPrivateUsage]
+    return memory.tensor[first:last]
+
+
+def unshared_digest(plan: LoadPlan) -> bytes:
+    """Return the digest of the segments that ``LoadPlan.state_digest`` leaves out. Call after ``finish``."""
+    segments, arrived = plan._segments, plan._arrived  # pyright: ignore[reportPrivateUsage]
+    return bytes.fromhex(state_digest(checksums_of(segments, unshared_indices(segments), arrived)))
 
 
 def _probed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
