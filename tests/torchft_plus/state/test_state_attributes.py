@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 
@@ -14,6 +15,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.core.sentinel.whole import ATTRIBUTES, WholeDigest
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
+from torchft_plus.scripting.watch.marks import marks_of
 
 
 class Rotary(nn.Module):
@@ -149,7 +151,7 @@ def test_the_modes_of_an_evaluation_stay_behind_unless_the_framework_knows_those
     donor.net.eval()
     assert all(module.training for module in Rank().join(donor).net.modules())
     assert not lagging.join(donor).net.dropout.training
-    donor.attributes.set_modes_aside(modes)
+    donor.attributes.modules.set_aside({(module, "training"): mode for module, mode in modes.items()})
     assert [module.training for module in Rank().join(donor).net.modules()] == list(modes.values())
 
 
@@ -223,7 +225,7 @@ def test_an_ordinary_step_does_not_search_the_model(monkeypatch):
     rank, searched = Rank(), []
     rank.train(10, halve)
     monkeypatch.setattr(
-        "torchft_plus.core.state.model.attributes.own_attributes", lambda one: searched.append(one) or []
+        "torchft_plus.core.state.model.watched_modules.own_attributes", lambda one: searched.append(one) or []
     )
     rank.train(6, halve)
     assert not searched
@@ -245,6 +247,7 @@ def test_a_value_that_only_another_ranks_forward_has_changed_so_far_stays_this_r
         rows = {}
         for number, rank in enumerate(ranks):
             forwards = rank.attributes.forwards
+            forwards.search_with(functools.partial(marks_of, rank.attributes.modules.by_path, (), ()))
             forwards.most_carried = 1
             forwards.step_begins(step, number, counts=True)
             forwards.forward_begins()

@@ -23,8 +23,11 @@ STEPS = 10
 
 
 class Net(nn.Module):
-    def __init__(self, write):
+    def __init__(self, write, has_mask=False):
         super().__init__()
+        self.has_mask = has_mask
+        if has_mask:  # It comes before the queue, and has its shape.
+            self.register_buffer("mask", torch.ones(6, 3), persistent=False)
         self.weight = nn.Parameter(torch.ones(3))
         self.write = write
         self.register_buffer(
@@ -36,6 +39,8 @@ class Net(nn.Module):
     def forward(self, rows):
         with torch.no_grad():
             earlier = self.write(self, rows * self.weight)
+        if self.has_mask:
+            earlier = earlier * self.mask
         return ((rows * self.weight * self.table) @ earlier.T).tanh().mean()
 
 
@@ -121,8 +126,8 @@ def stock(write, accumulate=1, broadcast_buffers=True):
     return first
 
 
-def train(manager, write, steps=STEPS, after_step=lambda: None, **options):
-    net = Net(write)
+def train(manager, write, steps=STEPS, after_step=lambda: None, has_mask=False, **options):
+    net = Net(write, has_mask)
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     try:
         model, optimizer, loader = prepare(manager, net, optimizer, DataLoader(ROWS, 2), seed=0, **options)
@@ -174,6 +179,61 @@ def test_one_group_computes_both_ranks(write, reservations):
     assert not reservations()
 
 
+@pytest.mark.parametrize("masked", [0, 1])
+@pytest.mark.parametrize("write", [in_place, constant])
+def test_only_one_group_has_a_mask(write, masked, reservations):
+    def run(manager, group):
+        return train(manager, write, has_mask=group == masked, batch="wait", groups=2)
+
+    torch.testing.assert_close(both(run), [stock(write)] * 2)
+    assert not reservations()
+
+
+def counters_of(names):
+    """Return the buffers with these names after three steps, in each of which a group adds 1 or 2 to them."""
+
+    def run(manager, group):
+        layer = nn.Linear(3, 1)
+        for name in names[group]:
+            layer.register_buffer(name, torch.zeros(2), persistent=False)
+
+        def count(*_):
+            for buffer in layer.buffers():
+                buffer.add_(group + 1)
+
+        layer.register_forward_pre_hook(count)
+        model, optimizer, loader = prepare(
+            manager,
+            layer,
+            torch.optim.SGD(layer.parameters(), 0.1),
+            DataLoader(ROWS, 2),
+            batch="wait",
+            groups=2,
+        )
+        for step in loader.steps(3):
+            for rows in step:
+                model(rows).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return {name: buffer.tolist() for name, buffer in layer.named_buffers()}
+
+    return both(run)
+
+
+def test_more_buffers_than_one_round_can_propose_in_another_order(reservations):
+    names = [f"counter_{number}" for number in range(150)]
+    assert counters_of([names, names[::-1]]) == [{name: [3, 3] for name in names}] * 2
+
+
+def test_a_written_buffer_that_a_group_lacks_keeps_its_value(reservations):
+    found = counters_of([["shared"], ["own", "shared"]])
+    assert found == [{"shared": [3, 3]}, {"own": [6, 6], "shared": [3, 3]}]
+
+
+def test_a_written_buffer_beside_a_group_that_has_none(reservations):
+    assert counters_of([[], ["own"]]) == [{}, {"own": [6, 6]}]
+
+
 def test_a_cache_that_grows_stays_with_its_length(reservations):
     weights = both(lambda manager, _: train(manager, growing, batch="wait", groups=2))
     expected = stock(growing, broadcast_buffers=False)
@@ -211,8 +271,8 @@ def test_a_restart_changes_nothing(write, batch, replays, reservations):
     assert not reservations()
 
 
-@pytest.mark.parametrize("write", [assigned, lazy_bank])
-def test_an_autosave_has_the_buffers(write, tmp_path, monkeypatch, reservations):
+@pytest.mark.parametrize(("write", "gains_mask"), [(assigned, True), (lazy_bank, False)])
+def test_an_autosave_has_the_buffers(write, gains_mask, tmp_path, monkeypatch, reservations):
     monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", str(tmp_path / "autosave"))
     monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE_EVERY_S", "0.001")
     steps = []
@@ -224,7 +284,7 @@ def test_an_autosave_has_the_buffers(write, tmp_path, monkeypatch, reservations)
 
     with pytest.raises(KeyboardInterrupt):
         alone(write, after_step=interrupt)
-    torch.testing.assert_close(alone(write, after_step=interrupt), stock(write))
+    torch.testing.assert_close(alone(write, after_step=interrupt, has_mask=gains_mask), stock(write))
     assert re.fullmatch(r"the job resumed by itself from step \d", reservations())
 
 
@@ -240,4 +300,5 @@ def test_a_constant_causes_no_traffic(write, quiet_from, monkeypatch):
         return posted
 
     for posted in both(run):
-        assert posted[0] and not any(posted[quiet_from:])
+        assert write is constant or posted[0]
+        assert not any(posted[quiet_from:])

@@ -43,9 +43,9 @@ class AccumulationSums(ABC):
         self._buffers_changed = False
         self._kept: tuple[int, list[torch.Tensor]] | None = None
         """The lowest virtual group that was computed in this step, and the buffers after its accumulation."""
-        self._written = [reducer._written for reducer in reducers]  # pyright: ignore[reportPrivateUsage]
-        self._kept_written: list[dict[int, torch.Tensor]] = []
-        """Each reducer's non-persistent buffers at that time."""
+        self._further_buffers = [reducer._further_buffers for reducer in reducers]  # pyright: ignore[reportPrivateUsage]
+        self._kept_written: list[dict[str, torch.Tensor]] = []
+        """Each reducer's ``FrontEndBuffers`` at that time."""
 
     def step_begins(self) -> None:
         """Forget the last step."""
@@ -100,7 +100,7 @@ class AccumulationSums(ABC):
         """Keep the buffers if they are the ones that this group sends. Call only for an accumulation that counts."""
         if self._kept is None or virtual_group < self._kept[0]:
             self._kept = virtual_group, [buffer.clone() for buffer in self._buffers()]
-            self._kept_written = [written.copies() for written in self._written]
+            self._kept_written = [written.copies() for written in self._further_buffers]
 
     @torch.no_grad()
     def vote_begins(self) -> None:
@@ -108,7 +108,7 @@ class AccumulationSums(ABC):
         if self._kept is not None:
             for tensor, kept in zip(self._buffers(), self._kept[1], strict=True):
                 tensor.copy_(kept)
-            for written, copies in zip(self._written, self._kept_written, strict=True):
+            for written, copies in zip(self._further_buffers, self._kept_written, strict=True):
                 written.put_back(copies)
         if self._first_buffers:
             for reducer in self._reducers:

@@ -212,6 +212,37 @@ class ModelBuffers:
         self._number = self._count_bound()
 
 
+class FrontEndBuffers:
+    """Further buffers, which a front end chooses and reduces in the rounds of a ``GradientReducer``. This base has none."""
+
+    def step_begins(self) -> None:
+        """Remember the buffers as they are before the forward."""
+
+    def restore(self) -> None:
+        """Undo the step's writes."""
+
+    def copies(self) -> dict[str, torch.Tensor]:
+        """Return the present values of the written buffers, for ``put_back``."""
+        return {}
+
+    def put_back(self, copies: dict[str, torch.Tensor]) -> None:
+        """Return to the time of ``copies``."""
+
+    def post(self, communicator: Communicator, factor: float, contributes: bool) -> tuple[Operation, ...]:
+        """Post this round. See ``ModelBuffers.post`` for ``factor``."""
+        return ()
+
+    def is_stale(self) -> bool:
+        """Return whether this contributor needs another round."""
+        return False
+
+    def retry(self) -> None:
+        """Prepare the next round. All members of the communicator do so together."""
+
+    def write_back(self, factor: float) -> None:
+        """Take the results of a committed round. ``factor`` turns the sum of a floating-point buffer into its mean."""
+
+
 def post_bucket(
     staged: StagedBucket, buffers: Sequence[torch.Tensor | None], communicator: Communicator, factor: float
 ) -> None:

@@ -45,14 +45,13 @@ from torchft_plus.core.reduce.local_tensors import (
     may_be_averaged,
     set_gradient,
 )
-from torchft_plus.core.reduce.model_buffers import BufferPlace, ModelBuffers
+from torchft_plus.core.reduce.model_buffers import BufferPlace, FrontEndBuffers, ModelBuffers
 from torchft_plus.core.reduce.readiness import Readiness
 from torchft_plus.core.reduce.reduction import AttachedReduction, Posted
 from torchft_plus.core.reduce.scale import average_factor, contribution_factor
 from torchft_plus.core.reduce.sharded import GroupShards, ShardedBucket
 from torchft_plus.core.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
 from torchft_plus.core.reduce.streams import streams_for
-from torchft_plus.core.reduce.written_buffers import WrittenBuffers
 
 logger = logging.getLogger(__name__)
 
@@ -186,8 +185,7 @@ class GradientReducer:
         ]
         self._readiness = Readiness(self._layout.bucket_of, len(self._buckets))
         self._buffers = ModelBuffers(buffers, local_buffers, module)
-        self._written = WrittenBuffers((), device)
-        """The non-persistent buffers. A wrapper that stands for DDP names them before the first step."""
+        self._further_buffers = FrontEndBuffers()
         self._buffer_operations: tuple[Operation, ...] | None = None
         self._predecessor: AttachedReduction | None = None
         self._communicator: Communicator | None = None
@@ -291,7 +289,7 @@ class GradientReducer:
             if not self._in_step:
                 self._gate.cancel()
                 self._buffers.save()
-                self._written.step_begins()
+                self._further_buffers.step_begins()
                 self._drop_exact_sums()
             self._in_step = True
             self._weight = weight
@@ -332,14 +330,14 @@ class GradientReducer:
                 with self._streams.packing(self._streams.producers()):
                     factor = self._buffer_factor(communicator)
                     persistent = self._buffers.post(communicator, factor)
-                    written = self._written.post(communicator, factor, contributes=self._weight > 0)
-                    self._buffer_operations = persistent + written
+                    further = self._further_buffers.post(communicator, factor, contributes=self._weight > 0)
+                    self._buffer_operations = persistent + further
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
             stale = self._round is Round.STALE or any(
                 self._is_asked_for(bucket) for bucket in self._order.asleep()
             )
             stale = stale or (self._shards is not None and self._shards.stale)
-            stale = stale or (self._weight > 0 and self._written.has_unsent())
+            stale = stale or (self._weight > 0 and self._further_buffers.is_stale())
             return Posted(operations, stale, *self._examine())
 
     def reweigh(self, weight: float) -> None:
@@ -353,7 +351,7 @@ class GradientReducer:
         with self._lock:
             self._round = Round.WITHDRAWN
             self._wake()
-            self._written.retry()
+            self._further_buffers.retry()
             if self._shards is not None:
                 self._shards.next_round()
 
@@ -394,8 +392,8 @@ class GradientReducer:
         buffer_scale = scale if self.contribution.buffers is BufferRole.AVERAGED else 1.0
         self._buffers.write_back(buffer_scale)
         if self._weight == 0:  # Its forward has had a batch that does not count.
-            self._written.restore()
-        self._written.write_back(buffer_scale)
+            self._further_buffers.restore()
+        self._further_buffers.write_back(buffer_scale)
         if self._exact:
             self._drop_exact_sums()
             for buffer in filter(torch.is_floating_point, self._buffers.reduced()):
@@ -512,7 +510,7 @@ class GradientReducer:
     def restore_buffers(self) -> None:
         """Give the buffers the values that they had when the step began."""
         self._buffers.restore()
-        self._written.restore()
+        self._further_buffers.restore()
 
     @torch.no_grad()
     def scale_gradients(self, factor: float) -> None:
@@ -883,6 +881,11 @@ class GradientReducer:
 
     def _device_of(self, index: int) -> torch.device:
         return local_part(self._parameters[index][1].detach()).device
+
+
+def include_buffers(reducer: GradientReducer, buffers: FrontEndBuffers) -> None:
+    """Let ``buffers`` take part in the rounds of ``reducer``. All replicas must do so before the first step."""
+    reducer._further_buffers = buffers  # pyright: ignore[reportPrivateUsage]
 
 
 def _alone(communicator: Communicator) -> bool:

@@ -22,12 +22,12 @@ from torchft_plus.core.reduce.fingerprints import version
 from torchft_plus.core.reduce.layout import FIRST_BUCKET_BYTES
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.reduce.model_buffers import persistent_buffers, split_shared, transient_buffers
-from torchft_plus.core.reduce.reducer import GradientReducer
-from torchft_plus.core.reduce.written_buffers import watched_buffers
+from torchft_plus.core.reduce.reducer import GradientReducer, include_buffers
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.scripting.torchft_api import prefixed_checkpoints, stock_trainer
 from torchft_plus.scripting.torchft_api.manager import Manager
 from torchft_plus.scripting.torchft_api.outputs import graph_tensors
+from torchft_plus.scripting.watch.written_buffers import WrittenBuffers, watched_buffers
 
 _WITHOUT_EFFECT = {
     "batched_grad_copy",
@@ -186,7 +186,7 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         self._manager = manager
         self._changed_attributes = attributes_of(manager.state)
         if buffers == "local":
-            self._changed_attributes.local_buffers |= {(id(place.owner), place.key) for place in persistent}
+            manager.script_state.declared.unreduced |= {(id(place.owner), place.key) for place in persistent}
         self._watch = manager.training_loop.backward
         self._forwards = self.reducer.forwards = WeakSet[_Forward]()
         self._depth = 0
@@ -198,17 +198,30 @@ class DistributedDataParallel(nn.parallel.DistributedDataParallel):
         """Whether the graph task ``_task`` leaves the step open."""
         self._seen: dict[int, tuple[int, int]] = {}
         """Identity and version of each gradient after such a task, by parameter index."""
-        if buffers == "reduce" and ignored.get("broadcast_buffers") is not False:
-            manager.script_state.declared.transient += transient_buffers(module)
-            # FSDP2 never broadcasts buffers.
-            is_sharded = any(isinstance(parameter, DTensor) for parameter in module.parameters())
-            if not is_sharded and ignored.get("forward_sync_buffers") is not False:
-                self.reducer._written.buffers = watched_buffers(module)  # pyright: ignore[reportPrivateUsage]
+        self._declare_transient_buffers(
+            are_shared=buffers == "reduce" and ignored.get("broadcast_buffers") is not False,
+            follow_forwards=ignored.get("forward_sync_buffers") is not False,
+        )
         manager.attach(self.reducer)
         manager.training_loop.models.append(self)
         manager.script_state.declared.unaveraged += shared
         local = [buffer.name for buffer in persistent if buffers == "local"]
         manager.script_state.adopt_model(module, local, advanced_by_optimizer=bool(shared))
+
+    def _declare_transient_buffers(self, are_shared: bool, follow_forwards: bool) -> None:
+        declared = self._manager.script_state.declared
+        number = len(declared.written)
+        if are_shared:
+            declared.transient |= {
+                f"{number}.{place.name}": place for place in transient_buffers(self.module)
+            }
+        # FSDP2 never broadcasts buffers.
+        is_sharded = any(isinstance(parameter, DTensor) for parameter in self.module.parameters())
+        are_reduced = are_shared and follow_forwards and not is_sharded
+        device = self.reducer.held_parameters()[0][1].device
+        written = WrittenBuffers(watched_buffers(self.module, number) if are_reduced else (), device)
+        declared.written.append(written)
+        include_buffers(self.reducer, written)
 
     # --- torch's interface -------------------------------------------------------------------------------------------
 

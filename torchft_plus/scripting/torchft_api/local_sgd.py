@@ -22,6 +22,7 @@ from torchft_plus.core.semi_sync.parts import register_rest, trainable_parameter
 from torchft_plus.core.semi_sync.schedule import Schedule, timed_window
 from torchft_plus.core.state.formats import check_version, versioned
 from torchft_plus.core.state.model.probing import following
+from torchft_plus.core.state.model.registry import register_source
 from torchft_plus.core.state.model.sources import StateDictSource
 from torchft_plus.scripting.checkpoints.script_checkpoints import Windows, checkpoints_of
 from torchft_plus.scripting.torchft_api.manager import Manager
@@ -168,7 +169,7 @@ class DiLoCo:
         """Tokens per inner step. Must be equal on all ranks of the group, and may be set before each inner step."""
         self._loaded = self._opened = False
         self._saved_optimizer = SavedOptimizer("torchft_plus_inner_optimizer", inner_optimizer)
-        manager.state._add(self._saved_optimizer)  # pyright: ignore[reportPrivateUsage]
+        register_source(manager.state, self._saved_optimizer)
         self._script_saves = ScriptSaves(manager, self._loop)
         job_of(manager).add(self._script_saves)
         checkpoints_of(manager).windows = Windows(self._as_of_last_sync, self._resume)

@@ -14,6 +14,8 @@ from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
 from torchft_plus.core.state.model.attributes import listed
 from torchft_plus.core.state.model.forward_values import Rows
 from torchft_plus.core.state.model.registry import attributes_of
+from torchft_plus.scripting.watch.holdings import Declarations
+from torchft_plus.scripting.watch.marks import marks_of
 
 logger = logging.getLogger(__name__)
 
@@ -27,9 +29,21 @@ class ForwardChanges(StepObserver):
 
     stage = Stage.SCRIPT
 
-    def __init__(self, manager: Manager) -> None:
+    def __init__(self, manager: Manager, declared: Declarations) -> None:
         self._manager = manager
+        self._declared = declared
         self._values = attributes_of(manager.state).forwards
+        self._values.search_with(self._look)
+
+    def _look(self) -> dict[str, object]:
+        buffers = [buffer for model in self._declared.written for buffer in model.buffers]
+        for buffer in buffers:
+            buffer.look()
+        # A part of an accumulation lacks the writes of the batches before it.
+        followed = () if self._values.has_split else {one.place for one in buffers if one.follows_ddp}
+        return marks_of(
+            attributes_of(self._manager.state).modules.by_path, self._declared.unreduced, followed
+        )
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         ranks = self._manager.ranks

@@ -26,6 +26,7 @@ from torchft_plus.core.sentinel.ranks import Copy, replicas_of
 from torchft_plus.core.state.model.digest import plain
 from torchft_plus.scripting.watch import rank_layout
 from torchft_plus.scripting.watch.rank_layout import Held, RankReport
+from torchft_plus.scripting.watch.written_buffers import WrittenBuffers
 
 Buffers = Literal["averaged", "copied", "local"]
 """The treatment of a model's buffers within the group: they start from rank 0's values unless they are local."""
@@ -48,8 +49,12 @@ class Declarations:
     """The model's parameter for each of DiLoCo's global copies, by the copy's id."""
     unaveraged: list[BufferPlace] = field(default_factory=list[BufferPlace])
     """The ``shared_buffers`` of the wrapped models."""
-    transient: list[BufferPlace] = field(default_factory=list[BufferPlace])
-    """The non-persistent buffers of the wrapped models that must be equal in all groups."""
+    transient: dict[str, BufferPlace] = field(default_factory=dict[str, BufferPlace])
+    """The non-persistent buffers of the wrapped models that must be equal in all groups, named like a ``WatchedBuffer``."""
+    written: list[WrittenBuffers] = field(default_factory=list[WrittenBuffers])
+    """What reduces them once they are written, by the number of the wrapped model."""
+    unreduced: set[tuple[int, str]] = field(default_factory=set[tuple[int, str]])
+    """The persistent buffers that stay local, each as the id of its module and its name there."""
     local: list[nn.Module | torch.Tensor] | None = None
     """The arguments of ``set_rank_local``, or None if it was not called."""
 

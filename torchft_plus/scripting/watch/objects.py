@@ -71,7 +71,7 @@ class ScriptState(StepObserver):
     ) -> None:
         """Add a wrapped model. It is registered unless the script registers some of its parameters itself."""
         self._models.append((module, local_buffers, advanced_by_optimizer))
-        attributes_of(self._manager.state).watch(module)
+        attributes_of(self._manager.state).modules.watch(module)
 
     def adopt_optimizer(
         self, name: str, optimizer: torch.optim.Optimizer, *wrappers: torch.optim.Optimizer

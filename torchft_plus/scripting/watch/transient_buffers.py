@@ -11,7 +11,7 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import NamedTuple
 
 import torch
 import xxhash
@@ -23,10 +23,7 @@ from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.reduce.backward import current_task
 from torchft_plus.core.reduce.contribution import BufferRole
-from torchft_plus.core.reduce.model_buffers import BufferPlace
-from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.reduce.reduction import AttachedReduction
-from torchft_plus.core.reduce.written_buffers import WrittenBuffers
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.composite import version_of
 from torchft_plus.core.state.model.memory import (
@@ -37,9 +34,12 @@ from torchft_plus.core.state.model.memory import (
     local_tensor,
     memory_of,
 )
-from torchft_plus.core.state.model.registry import attributes_of
-from torchft_plus.core.state.model.transient_source import NAME, TransientSource
-from torchft_plus.core.state.model.watched_buffer import Kind, WatchedBuffer
+from torchft_plus.core.state.model.registry import register_source
+from torchft_plus.core.state.model.transient_source import NAME
+from torchft_plus.scripting.watch.buffer_source import BufferSource
+from torchft_plus.scripting.watch.holdings import Declarations
+from torchft_plus.scripting.watch.watched_buffer import Kind, WatchedBuffer
+from torchft_plus.scripting.watch.written_buffers import WrittenBuffers
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +47,15 @@ _ASKS, _HOLDS, _WROTE = "compare buffers", "buffer ", "wrote buffer "
 _RESERVATION = Reservation(Code.BUFFERS_DIFFER, "non-persistent buffers differed between the groups")
 _LOOK_EVERY = 16
 """Steps between two looks at the version counters."""
+
+
+class _Write(NamedTuple):
+    """A rank's note that the step has written a buffer."""
+
+    name: str
+    dtype: str
+    shape: Sequence[int]
+    is_restorable: bool
 
 
 class TransientBuffers(StepObserver):
@@ -58,52 +67,57 @@ class TransientBuffers(StepObserver):
 
     Args:
         manager: this rank's Manager.
-        places: the buffers, to which the wrappers add theirs.
+        declared: the wrappers add their buffers to it. Other groups may have different ones.
         are_replicas: returns whether the ranks of this group hold copies of one model.
     """
 
     stage = Stage.SCRIPT
 
-    def __init__(
-        self, manager: Manager, places: Sequence[BufferPlace], are_replicas: Callable[[], bool]
-    ) -> None:
-        self._manager, self._places = manager, places
+    def __init__(self, manager: Manager, declared: Declarations, are_replicas: Callable[[], bool]) -> None:
+        self._manager = manager
+        self._declared = declared
         self._are_replicas = are_replicas
-        self._source = TransientSource()
+        self._source = BufferSource()
         self._models: list[WrittenBuffers] = []
-        self._compared: dict[int, torch.Size] = {}
-        """The initial shape of each buffer that is still compared, by its index in ``places``."""
+        """Those that have any buffers."""
+        self._compared: dict[str, torch.Size] = {}
+        """The initial shape of each buffer that is still compared, by name."""
         self._marks: list[tuple[int, int]] | None = None
         """The address and version of those buffers when this process last asked for a comparison."""
         self._is_asked = False
 
     def attached(self, reduction: AttachedReduction) -> None:
         state = self._manager.state
-        if self._places and NAME not in state.sources:  # An autosave is loaded before ``first_start``.
-            state._add(self._source)  # pyright: ignore[reportPrivateUsage]
-        if isinstance(reduction, GradientReducer) and (written := reduction._written).buffers:  # pyright: ignore[reportPrivateUsage]
-            self._models.append(written)
-            self._source.add_model(written.buffers, written.device)
-            attributes_of(state).watched_buffers += written.buffers
+        # An autosave is loaded before ``first_start``.
+        if self._declared.transient and NAME not in state.sources:
+            register_source(state, self._source)
+        self._models = [model for model in self._declared.written if model.buffers]
+        for model in self._models:
+            self._source.add_model(model.buffers, model.device)
 
     def first_start(self) -> None:
-        state = self._manager.state
-        if not self._places or self._manager.windowed:
+        places = self._declared.transient
+        if not places or self._manager.windowed:
             return
-        distinct = {place.identity(): index for index, place in reversed(list(enumerate(self._places)))}
-        found = {str(index): self._tensor(index) for index in sorted(distinct.values())}
+        first_names = {place.identity(): name for name, place in reversed(places.items())}
+        found = {
+            name: self._tensor(name)
+            for name, place in places.items()
+            if first_names[place.identity()] == name
+        }
         tensors = {name: tensor for name, tensor in found.items() if tensor is not None}
         # The others are registered already, or are views of registered tensors.
-        tensors = {name: tensors[name] for name in state.missing(tensors.items())}
+        tensors = {name: tensors[name] for name in self._manager.state.missing(tensors.items())}
         self._source.training_begins(tensors)
         own = {tensor.data_ptr() for tensor in tensors.values()}
-        for buffer in attributes_of(state).watched_buffers:
-            tensor = buffer.tensor()
-            if tensor is None or (
-                type(tensor) is torch.Tensor and (not tensor.numel() or tensor.data_ptr() in own)
-            ):
-                buffer.watch()
-        self._compared = {int(name): tensor.shape for name, tensor in tensors.items()}
+        for model in self._models:
+            for buffer in model.buffers:
+                tensor = buffer.tensor()
+                if tensor is None or (
+                    type(tensor) is torch.Tensor and (not tensor.numel() or tensor.data_ptr() in own)
+                ):
+                    buffer.watch()
+        self._compared = {name: tensor.shape for name, tensor in tensors.items()}
 
     def initial_digest(self) -> str:
         if not self._compared or current_task() != -1:  # Within a backward, a forward may have changed them.
@@ -112,22 +126,23 @@ class TransientBuffers(StepObserver):
 
     def notes(self) -> Mapping[str, float]:
         notes: dict[str, float] = {}
-        for number, model in enumerate(self._models):
-            for index, buffer in model.written().items():
-                if (kind := buffer.kind) is not None:
-                    write = [number, index, dtype_name(kind[0]), kind[1], buffer.is_restorable]
-                    notes[_WROTE + json.dumps(write)] = 1.0
+        written: list[WatchedBuffer] = []
+        for model in self._models:
+            written += model.written()
+        for buffer in written:
+            if (kind := buffer.kind) is not None:
+                write = _Write(buffer.name, dtype_name(kind[0]), kind[1], buffer.is_restorable)
+                notes[_WROTE + json.dumps(write)] = 1.0
         if not self._compared or self._manager.ranks.rank:
             return notes
         step = self._manager.current_step()
         if self._marks is None or (step % _LOOK_EVERY == 0 and self._marks != self._look()):
             notes[_ASKS] = 1.0
         if self._is_asked or step.bit_count() == 1:
-            watched = attributes_of(self._manager.state).watched_buffers
-            written = {buffer.place for buffer in watched if buffer.is_written}
-            for index, tensor in self._present().items():
-                if (id(self._places[index].owner), self._places[index].key) not in written:
-                    notes[f"{_HOLDS}{index} {_checksum(tensor)}"] = 1.0
+            reduced = {buffer.name for buffer in written}
+            for name, tensor in self._present().items():
+                if name not in reduced:
+                    notes[f"{_HOLDS}{name} {_checksum(tensor)}"] = 1.0
         return notes
 
     def step_finished(self, outcome: StepOutcome) -> None:
@@ -137,7 +152,7 @@ class TransientBuffers(StepObserver):
                 buffer.is_current &= not outcome.refused
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
-        writes = [json.loads(name.removeprefix(_WROTE)) for name in sorted(notes) if name.startswith(_WROTE)]
+        writes = [_Write(*json.loads(note.removeprefix(_WROTE))) for note in notes if note.startswith(_WROTE)]
         if writes:
             self._take_writes(writes)
         if not self._compared or self._manager.ranks.rank:
@@ -145,25 +160,30 @@ class TransientBuffers(StepObserver):
         self._is_asked = _ASKS in notes
         if self._is_asked and outcome.contributed:
             self._marks = self._look()
-        variants = Counter(int(name.split()[1]) for name in notes if name.startswith(_HOLDS))
-        if differing := [index for index in self._compared if variants[index] > 1]:
+        variants = Counter(
+            note.removeprefix(_HOLDS).rpartition(" ")[0] for note in notes if note.startswith(_HOLDS)
+        )
+        if differing := [name for name in self._compared if variants[name] > 1]:
             self._report(differing)
 
-    def _take_writes(self, writes: Sequence[list[Any]]) -> None:
-        """Follow what the ranks of all contributors have written. Every rank of the job has the same list."""
-        kinds = {(number, index, dtype, tuple(shape)) for number, index, dtype, shape, _ in writes}
-        variants = Counter(kind[:2] for kind in kinds)
-        unrestorable = {(number, index) for number, index, *_, is_restorable in writes if not is_restorable}
-        for number, index, dtype, shape in sorted(kinds):
-            model = self._models[number]
-            buffer = model.buffers[index]
-            if variants[number, index] > 1:
-                buffer.leave_alone()
-                continue
-            buffer.is_current = True
-            buffer.is_state |= (number, index) not in unrestorable
-            if self._manager.ranks.size > 1 and self._are_replicas():
-                self._combine_ranks(buffer, (dtype_by_name(dtype), shape), model.device)
+    def _take_writes(self, writes: Sequence[_Write]) -> None:
+        """Follow what the ranks of all contributors have written. Every rank of the job has the same writes."""
+        kinds: dict[str, set[Kind]] = {}
+        for write in writes:
+            kinds.setdefault(write.name, set()).add((dtype_by_name(write.dtype), tuple(write.shape)))
+        unrestorable = {write.name for write in writes if not write.is_restorable}
+        for model in self._models:
+            for buffer in model.buffers:
+                if buffer.name not in kinds:
+                    continue
+                kind, *other_kinds = kinds[buffer.name]
+                if other_kinds:
+                    buffer.leave_alone()
+                    continue
+                buffer.is_current = True
+                buffer.is_state |= buffer.name not in unrestorable
+                if self._manager.ranks.size > 1 and self._are_replicas():
+                    self._combine_ranks(buffer, kind, model.device)
 
     def _combine_ranks(self, buffer: WatchedBuffer, kind: Kind, device: torch.device) -> None:
         """Give this group's ranks one value, as ``GroupRanks`` does for a persistent buffer. A collective."""
@@ -180,12 +200,13 @@ class TransientBuffers(StepObserver):
             ranks.collectives().copy_from_first(value)
         buffer.put(value, device)
 
-    def _report(self, differing: Sequence[int]) -> None:
-        for index in differing:
-            del self._compared[index]
+    def _report(self, differing: Sequence[str]) -> None:
+        for name in differing:
+            del self._compared[name]
+        first = self._declared.transient[differing[0]]
         others = f" (and {len(differing) - 1} others)" if len(differing) > 1 else ""
         text = (
-            f"the non-persistent buffer {self._places[differing[0]].name!r}{others} differs between the groups, whereas DDP "
+            f"the non-persistent buffer {first.name!r}{others} differs between the groups, whereas DDP "
             "gives all ranks that of rank 0. If the result depends on it, register it with persistent=True. If it is "
             "scratch space, make it a plain attribute"
         )
@@ -195,19 +216,19 @@ class TransientBuffers(StepObserver):
     def _look(self) -> list[tuple[int, int]]:
         return [(tensor.data_ptr(), version_of(tensor)) for tensor in self._present().values()]
 
-    def _present(self) -> dict[int, torch.Tensor]:
+    def _present(self) -> dict[str, torch.Tensor]:
         """Return the compared buffers. One that has changed its shape is a cache, and is left alone from then on."""
         present = {
-            index: tensor
-            for index, shape in self._compared.items()
-            if (tensor := self._tensor(index)) is not None and tensor.shape == shape
+            name: tensor
+            for name, shape in self._compared.items()
+            if (tensor := self._tensor(name)) is not None and tensor.shape == shape
         }
-        self._compared = {index: tensor.shape for index, tensor in present.items()}
+        self._compared = {name: tensor.shape for name, tensor in present.items()}
         return present
 
-    def _tensor(self, index: int) -> torch.Tensor | None:
+    def _tensor(self, name: str) -> torch.Tensor | None:
         """Return the buffer's local part, or None if it has no bytes that could be received."""
-        place = self._places[index]
+        place = self._declared.transient[name]
         try:
             tensor = place.tensor()
             local = None if tensor is None else local_tensor(tensor, place.name)

@@ -4,7 +4,7 @@ Code such as ``if not self.has_hook: register_hook(...); self.has_hook = True`` 
 received the flag would skip it. So an attribute that changes together with something which cannot travel is *tied* to
 its process. The receiver is expected to set it itself, and what it still lacks after its first step is reported.
 
-Keys and values are the texts of ``ChangedAttributes``.
+Keys and values are the texts of ``WatchedModules``.
 """
 
 from __future__ import annotations

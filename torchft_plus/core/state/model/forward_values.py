@@ -5,7 +5,7 @@ several times. So an attribute that has changed in two accumulations is *carried
 is set before its micro-batches and sent with the commit. A group that computes only its own rank sees no difference.
 
 What cannot be carried is named, once this process has computed anything but one rank's accumulations from the first step on.
-Keys and values are the texts of ``ChangedAttributes``.
+Keys and values are the texts of ``WatchedModules``.
 """
 
 from __future__ import annotations
@@ -27,18 +27,12 @@ class ForwardValues:
     Args:
         read: Returns the text of an attribute. It is empty or None if the attribute cannot be carried.
         write: Sets an attribute.
-        look: Searches the modules.
     """
 
-    def __init__(
-        self,
-        read: Callable[[str], str | None],
-        write: Callable[[str, str], object],
-        look: Callable[[], Marks],
-    ) -> None:
+    def __init__(self, read: Callable[[str], str | None], write: Callable[[str, str], object]) -> None:
         self._read = read
         self._write = write
-        self._look = look
+        self._look: Callable[[], Marks] = dict
         self.most_carried = 0
         self.has_split = False
         """Whether this process has computed a part of an accumulation."""
@@ -73,6 +67,10 @@ class ForwardValues:
         self._is_disturbed = False
         """Whether this process has ever differed from one rank of the stock job."""
         self._step_has_forward = self._accumulation_has_forward = self._in_forward = False
+
+    def search_with(self, look: Callable[[], Marks]) -> None:
+        """Name the function that searches the modules. Call before the first ``step_begins``."""
+        self._look = look
 
     def step_begins(self, step: int, rank: int | None, counts: bool) -> None:
         """Call after ``step`` commits. ``rank`` and ``counts`` describe the only accumulation of a flat loop."""
@@ -123,6 +121,7 @@ class ForwardValues:
             row = self.rows.get(self._rank, {})
             if self._is_first_step and self._own_rank is None:
                 self._own_rank = self._rank
+            # A rank of the stock job computes one accumulation in a step, which is its own and counts.
             if self._rank != self._own_rank or self._step_has_forward or not self._counts:
                 self._is_disturbed = True
                 if self._counts:

@@ -20,7 +20,7 @@ from typing import Protocol
 import torch
 import xxhash
 
-from torchft_plus.core.state.model.composite import leaves
+from torchft_plus.core.state.model.composite import leaves, version_of
 from torchft_plus.core.state.model.memory import bytes_of, is_plain_memory, lies_on_host, memory_of
 
 CLOSE_STEPS = 4
@@ -32,6 +32,11 @@ _BATCH_BYTES = 8 << 20
 EXTRA_STATE_CHANGES = "as extra state"
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 _version_of = attrgetter("_version")
+
+
+def is_close_step(number: int) -> bool:
+    """Return whether the step with this number gets the costly checks: the first few do, and then the powers of two."""
+    return number <= CLOSE_STEPS or number & (number - 1) == 0
 
 
 class Kind(Enum):
@@ -106,18 +111,11 @@ class _Mark:
         return self.looks[index][1] == other.looks[index][1]
 
 
-def _version(tensor: torch.Tensor) -> int:
-    try:
-        return tensor._version
-    except RuntimeError:  # a tensor made in inference mode keeps no counter
-        return 0
-
-
 def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
     try:
         return list(map(_version_of, tensors))
-    except RuntimeError:
-        return [_version(tensor) for tensor in tensors]
+    except RuntimeError:  # A tensor that was made in inference mode keeps no counter.
+        return list(map(version_of, tensors))
 
 
 def _looks(tensors: Sequence[torch.Tensor]) -> list[tuple[int, int]]:
@@ -265,9 +263,10 @@ class Movement:
             replayed: Whether replay has changed tensors since ``boundary``.
         """
         self._steps += 0 if catching_up else 1
-        count = self._steps
-        close = not catching_up and (count <= CLOSE_STEPS or count & (count - 1) == 0 or self._suspects)
-        settled = None if replayed or (close and not self._close) else self._settled
+        close = not catching_up and (self._suspects or is_close_step(self._steps))
+        # The boundary's mark can be reused, unless it is outdated or lacks the contents that a close check needs.
+        lacks_contents = close and not self._close
+        settled = None if replayed or lacks_contents else self._settled
         self._close = close
         self._after = self._settled = None
         names = self._watched.names()

@@ -30,7 +30,7 @@ from torchft_plus.core.state.model.memory import (
     memory_of,
 )
 from torchft_plus.core.state.model.module_hooks import ExtraState, find_extra_state
-from torchft_plus.core.state.model.movement import CLOSE_STEPS, Movement, describe_moves
+from torchft_plus.core.state.model.movement import CLOSE_STEPS, Movement, describe_moves, is_close_step
 from torchft_plus.core.state.model.probing import following, is_saved_directly
 from torchft_plus.core.state.model.snapshot import Snapshot, manifest_order
 from torchft_plus.core.state.model.sources import (
@@ -182,7 +182,7 @@ class StateRegistry:
                 ExtraStateSource(f"{name}.local state_dict", holders, local.__contains__, shared=False)
             )
         self._add(*sources)
-        self._attributes.watch(module)
+        self._attributes.modules.watch(module)
 
     def register_extra_state(self, name: str, module: nn.Module, *, shared: bool = True) -> None:
         """Register only the entries of ``module.state_dict()`` that are neither parameters nor buffers.
@@ -201,7 +201,7 @@ class StateRegistry:
         holders: dict[str, ExtraState] = dict(find_extra_state(module))
         if holders:
             self._add(ExtraStateSource(name, holders, lambda _: True, shared=shared))
-        self._attributes.watch(module)
+        self._attributes.modules.watch(module)
 
     def register_optimizer(self, name: str, optimizer: Optimizer) -> None:
         """Register the state and the parameter group options of an optimizer.
@@ -366,7 +366,7 @@ class StateRegistry:
             UnsupportedStateError: A restarted group could not receive the state.
         """
         self._checks += 1
-        due = step <= CLOSE_STEPS or step & (step - 1) == 0
+        due = is_close_step(step)
         if not due and self._checks > CLOSE_STEPS:
             return
         for source in self._sources.values():
@@ -722,6 +722,11 @@ def register_for_script(state: StateRegistry, name: str, owner: Any) -> None:
     """Register the ``state_dict`` of a scheduler or scaler. It does no harm if the script's functions save it too."""
     state.register_values(name, owner.state_dict, owner.load_state_dict)
     state.sources[name].owner = owner
+
+
+def register_source(state: StateRegistry, source: Source) -> None:
+    """Register a front end's own kind of source. Raises StateError, like the ``register_`` methods."""
+    state._add(source)  # pyright: ignore[reportPrivateUsage]
 
 
 def attributes_of(state: StateRegistry) -> ChangedAttributes:

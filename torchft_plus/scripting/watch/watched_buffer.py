@@ -9,8 +9,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
 from torchft_plus.core.state.model.composite import version_of
-from torchft_plus.core.state.model.marks import own_attributes
 from torchft_plus.core.state.model.memory import is_expanded
+from torchft_plus.core.state.model.watched_modules import own_attributes
 
 Kind = tuple[torch.dtype, tuple[int, ...]]
 _CLOSE_STEPS = 3
@@ -25,7 +25,7 @@ class WatchedBuffer:
     It may take a new shape once, as a queue does that is sized by the first batch. The next one makes it a cache.
 
     Args:
-        name: its path in the model.
+        name: the number of its model, followed by its path there. It does not depend on the other buffers.
         holders: the modules on that path. The last one owns it.
         owned: that module's buffers, by name.
     """

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import numbers
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -15,14 +13,14 @@ import torch
 from torch import nn
 
 from torchft_plus.core.process.code_origin import is_library
-from torchft_plus.core.state.model.composite import local_of, version_of
-
-OF_DEEPSPEED = ("ds_", "applied_pre_backward", "pre_bwd_fn", "post_bwd_fn")
-"""ZeRO-3 keeps these on the script's modules."""
-MAX_ITEMS = 32
-"""Only this many items of a container are examined."""
-_OF_TORCH = frozenset(vars(nn.Module()))
-_OF_TORCH_BUT_MODE = _OF_TORCH - {"training"}
+from torchft_plus.core.state.model.composite import version_of
+from torchft_plus.core.state.model.watched_modules import (
+    MAX_ITEMS,
+    OF_DEEPSPEED,
+    OF_TORCH,
+    is_of_script,
+    keeps_only_statistics,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +28,6 @@ class _Tensors:
     versions: list[tuple[int, int]]
     alive: list[torch.Tensor] = field(compare=False)
     """A new tensor may get the id of one that is gone."""
-
-
-def own_attributes(module: nn.Module) -> list[tuple[str, Any]]:
-    """Return the attributes that ``nn.Module`` has not set, and the mode."""
-    return [(name, value) for name, value in list(vars(module).items()) if name not in _OF_TORCH_BUT_MODE]
 
 
 def marks_of(
@@ -55,7 +48,7 @@ def marks_of(
             continue
         own = vars(module)
         is_script = is_of_script(module)
-        held = {name: own[name] for name in own.keys() - _OF_TORCH if is_script or name[:1] != "_"}
+        held = {name: own[name] for name in own.keys() - OF_TORCH if is_script or name[:1] != "_"}
         for name, buffer in own["_buffers"].items():
             if (id(module), name) in followed:
                 continue
@@ -67,21 +60,6 @@ def marks_of(
             if not name.startswith(OF_DEEPSPEED):
                 marks.update(_marks(f"{path}.{name}", value, is_script))
     return marks
-
-
-def is_of_script(module: nn.Module) -> bool:
-    """Return whether a class of ``module`` is no library's. FSDP2 puts a class of its own in front."""
-    return not all(map(is_library, _packages(type(module))))
-
-
-def keeps_only_statistics(module: nn.Module) -> bool:
-    """Return whether ``module`` is a metric or a layer of TorchTitan, whose counts no later forward reads."""
-    return bool(_packages(type(module)) & {"torchmetrics", "torchtitan"})
-
-
-@functools.lru_cache(1024)
-def _packages(kind: type) -> frozenset[str]:
-    return frozenset(base.__module__.partition(".")[0] for base in kind.__mro__[:-1])
 
 
 def _marks(key: str, value: Any, is_script: bool) -> Iterator[tuple[str, object]]:
@@ -118,14 +96,3 @@ def _items(value: Any) -> Iterable[tuple[object, Any]]:
     if is_library(value.__class__.__module__):
         return ()
     return [(name, item) for name, item in list(getattr(value, "__dict__", {}).items()) if name[:1] != "_"]
-
-
-@torch.no_grad()
-def sums_of(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """Return the sum of each tensor, without waiting for its device. Unlike a version, it shows a write through ``data``."""
-    sums: list[torch.Tensor] = []
-    for tensor in tensors:
-        with suppress(RuntimeError, ValueError, TypeError):  # Quantized and lazy tensors have no sum.
-            if type(local := local_of(tensor.detach())) is torch.Tensor:
-                sums.append(local.sum())
-    return sums
