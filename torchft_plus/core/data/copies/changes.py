@@ -10,55 +10,41 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
-import operator
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from types import FunctionType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import Dataset, Sampler
 
 from torchft_plus.core.data.copies.loader_parts import (
     MISSING,
     OF_SCRIPT,
     SCALARS,
     Path,
-    Variables,
     contents,
     find,
-    is_long,
+    name_of,
     parts_near,
-    summary,
 )
+from torchft_plus.core.data.copies.picture import ChangeKind, Picture
 from torchft_plus.core.process import started_threads
 
 _MAX_CHANGES = 4096
 """Of older changes, only the last of each attribute or method is kept."""
 _MAX_LARGE_CHANGES = 8
 _MAX_SHARED_CHANGES = 64
-_MAX_WATCHED_ITEMS = 512
-"""A container that grows beyond this holds samples."""
-_SAMPLED_ITEMS = 256
-_version = operator.attrgetter("_version")
-
-
-class _Kind(Enum):
-    CALL = auto()
-    ASSIGNMENT = auto()
-    IN_PLACE = auto()
-    """New contents of a list, a tensor or an array."""
 
 
 @dataclass(slots=True)
 class _Change:
     number: int
-    kind: _Kind
+    kind: ChangeKind
     path: Path
     """Leads from the loader to the method or the value."""
     value: Any
@@ -66,9 +52,40 @@ class _Change:
     """The first batch that was read after the change. None until a read begins."""
 
     @property
+    def sets_epoch(self) -> bool:
+        return self.path[-1:] == ("set_epoch",)
+
+    @property
     def is_small(self) -> bool:
-        values = (*self.value[0], *self.value[1].values()) if self.kind is _Kind.CALL else (self.value,)
+        """Whether it consists of numbers and strings, so that it can be sent."""
+        values = (*self.value[0], *self.value[1].values()) if self.kind is ChangeKind.CALL else (self.value,)
         return all(type(value) in SCALARS for value in values)
+
+
+class _SharedChange(NamedTuple):
+    """A change as another process receives it. It is sent and stored as a list of these fields."""
+
+    position: int | None
+    kind: str
+    """The name of a ``ChangeKind``."""
+    path: Path
+    value: Any
+    initial: str
+    """The sender's ``summary`` of the value at ``path`` before any change."""
+
+
+class VariableWatch(Protocol):
+    """Notices changes that affect the loader from outside. They are named, but never repeated."""
+
+    def collect(self) -> None:
+        """Note what the script has changed since ``remember``."""
+
+    def remember(self) -> None:
+        """Take the present values, so that what reading has changed is not blamed on the script."""
+
+    def take_changed(self) -> list[str]:
+        """Return the names of the changes that were collected since the last call."""
+        ...
 
 
 class ScriptChanges:
@@ -93,6 +110,7 @@ class ScriptChanges:
         self.has_threads = False
         """Reading has started a thread, whose changes cannot be told from the script's."""
         self._told: set[int] = set()
+        """The ids of the parts whose ``set_epoch`` the script has called."""
         self._numbers = itertools.count()
         self._set_up: int | None = None
         """Changes with a lower number were made before this process's first step ended. None until it has."""
@@ -103,7 +121,8 @@ class ScriptChanges:
         self._watched = self._watch()
         self.initial = self._watched.summaries()
         self._copy: _WatchedCopy | None = None
-        self._variables: _WatchedVariables | None = None
+        self.variables: VariableWatch | None = None
+        """If set, ``date`` also names its changes."""
 
     def __enter__(self) -> None:
         if not self._busy:
@@ -119,25 +138,20 @@ class ScriptChanges:
                 self._watched = self._watch()
             if self._copy is not None and not self._copy.watched.remember():
                 self.watch_copy(self._copy.parts, self._copy.report)
-            if self._variables is not None:
-                self._variables.remember()
+            if self.variables is not None:
+                self.variables.remember()
         self._busy.remove(threading.get_ident())
 
     def watch_copy(self, parts: list[Any], report: Callable[[], None]) -> None:
         """Call ``report`` whenever the script changes these parts of a copy. This replaces the earlier watch."""
-        found = parts_near(parts, {*self.shared, *self._watched.paths})
+        found = parts_near(parts, self.known_parts())
         # Two objects can share their attributes, as Accelerate's states do.
         unshared = {path: part for path, part in found.items() if not self._watched.covers(part)}
-        self._copy = _WatchedCopy(parts, _Watched(unshared), report)
+        self._copy = _WatchedCopy(parts, Picture(unshared), report)
 
-    def watch_variables(self) -> None:
-        """Let ``date`` also name changes of the variables that the loader's functions read.
-
-        They are never repeated. The copies run the same functions, and such a variable may be anything of the script's.
-        """
-        variables = Variables(parts_near(self.loader, self.shared).values())
-        if variables.values():
-            self._variables = _WatchedVariables(variables, {*self.shared, *self._watched.paths})
+    def known_parts(self) -> set[int]:
+        """Return the ids of the objects that need no further watch."""
+        return {*self.shared, *self._watched.paths}
 
     def tells_epoch(self, part: object = None) -> bool:
         """Return whether the script has called ``set_epoch`` of ``part``, or for None of any part."""
@@ -151,9 +165,9 @@ class ScriptChanges:
             if change.position is not None:
                 break
             change.position = position
-            names.append(_name(change.path))
-        if self._variables is not None:
-            names += self._variables.take_changed()
+            names.append(name_of(change.path))
+        if self.variables is not None:
+            names += self.variables.take_changed()
         return names if position > epoch_start else []
 
     def batch_read(self, position: int) -> None:
@@ -174,11 +188,10 @@ class ScriptChanges:
         if self.has_threads or not self.all or (self.all[-1].position or 0) <= after:
             return []
         later = [change for change in _folded(self.all, _MAX_SHARED_CHANGES) if change.position]
-        # Some changes without the others could be a flag without its effect.
-        if all(change.path[-1] == "set_epoch" for change in later) or not all(
-            change.is_small for change in later
-        ):
+        if all(change.sets_epoch for change in later):
             return []
+        if not all(change.is_small for change in later):
+            return []  # Some changes without the others could be a flag without its effect.
         return list(map(self._as_values, later))
 
     def training_begins(self) -> None:
@@ -192,7 +205,7 @@ class ScriptChanges:
             made = [
                 change
                 for change in self.all
-                if change.number >= self._first_in_training and change.path[-1:] != ("set_epoch",)
+                if change.number >= self._first_in_training and not change.sets_epoch
                 if any(name in change.path for name in OF_SCRIPT)
             ]
         if any(self.has_threads or not change.is_small for change in made):
@@ -201,14 +214,14 @@ class ScriptChanges:
 
     def restore(self, made: list[Any]) -> bool:
         """Repeat the result of ``during_training`` on the script's loader. Return False if that began with other values."""
-        if not self._began_alike(made) or any(
-            find(self.loader, path[:-1]) is MISSING for _, _, path, *_ in made
-        ):
+        changes = [_SharedChange(*values) for values in made]
+        lacks_a_part = any(find(self.loader, change.path[:-1]) is MISSING for change in changes)
+        if lacks_a_part or not self._began_alike(changes):
             return False
         with self, self._identity:
-            for _, kind, path, value, _ in made:
-                self._add(_Kind[kind], path, value)
-                _apply(self.all[-1], find(self.loader, path[:-1]), value)
+            for change in changes:
+                self._add(ChangeKind[change.kind], change.path, change.value)
+                _apply(self.all[-1], find(self.loader, change.path[:-1]), change.value)
         return True
 
     def adopt(self, shared: list[Any], position: int, starts_epoch: bool, is_ahead: bool) -> bool:
@@ -217,11 +230,12 @@ class ScriptChanges:
         The script's own loader gets the last values, as it would have without the restart. Return False, and change nothing,
         if this script began with other values. With ``is_ahead``, the rank had read the batch at ``position`` already.
         """
-        if not self._began_alike(shared):
+        received = [_SharedChange(*values) for values in shared]
+        if not self._began_alike(received):
             return False
-        earlier = [_Change(0, _Kind[kind], path, value, at) for at, kind, path, value, _ in shared]
+        earlier = [_Change(0, ChangeKind[one.kind], one.path, one.value, one.position) for one in received]
         paths = {change.path for change in earlier}
-        first_new = 0 if starts_epoch else next(self._numbers) if self._set_up is None else self._set_up
+        first_new = self._first_newer_than_shared(starts_epoch)
         other = [replace(change, position=0) for change in self.all if change.path not in paths]
         later = [
             replace(change, position=position + is_ahead)
@@ -230,9 +244,19 @@ class ScriptChanges:
         ]
         self.all = [replace(change, number=next(self._numbers)) for change in (*other, *earlier, *later)]
         for change in (*earlier, *later):
-            if change.is_small and change.path[-1] != "set_epoch":
+            if change.is_small and not change.sets_epoch:
                 _apply(change, find(self.loader, change.path[:-1]), change.value)
         return True
+
+    def _first_newer_than_shared(self, starts_epoch: bool) -> int:
+        """Return the number from which this process's own changes override the shared ones."""
+        if starts_epoch:
+            return 0  # The script has prepared this epoch itself, and the shared changes were made before it.
+        if self._set_up is None:
+            return next(
+                self._numbers
+            )  # So far it has only set the epoch up, which the shared changes have followed.
+        return self._set_up  # Its steps have continued from the place of the shared changes.
 
     def call(self, part: object, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a setter of ``part``, and record the call if it is the script's."""
@@ -243,22 +267,17 @@ class ScriptChanges:
             self._told.add(id(part))
         with self, self._identity:
             kept = tuple(map(_kept, args)), {name: _kept(value) for name, value in kwargs.items()}
-            self._add(_Kind.CALL, (*path, method.__name__), kept)
+            self._add(ChangeKind.CALL, (*path, method.__name__), kept)
             return method(part, *args, **kwargs)
 
     def _as_values(self, change: _Change) -> list[Any]:
-        return [
-            change.position,
-            change.kind.name,
-            change.path,
-            change.value,
-            str(self.initial.get(change.path)),
-        ]
+        initial = str(self.initial.get(change.path))
+        return list(_SharedChange(change.position, change.kind.name, change.path, change.value, initial))
 
-    def _began_alike(self, changes: list[Any]) -> bool:
-        return all(str(self.initial.get(path)) == initial for _, _, path, _, initial in changes)
+    def _began_alike(self, changes: list[_SharedChange]) -> bool:
+        return all(str(self.initial.get(change.path)) == change.initial for change in changes)
 
-    def _watch(self) -> _Watched:
+    def _watch(self) -> Picture:
         parts = parts_near(self.loader, self.shared)
         for part in parts.values():
             if (
@@ -268,20 +287,20 @@ class ScriptChanges:
             ):
                 _record_setters(type(part))
                 _RECORDERS[id(part)] = self
-        return _Watched(parts)
+        return Picture(parts)
 
     def _collect(self) -> None:
         if self._copy is not None and self._copy.watched.differences():
             self._copy.report()
-        if self._variables is not None:
-            self._variables.collect()
+        if self.variables is not None:
+            self.variables.collect()
         if differences := self._watched.differences():
             for kind, path, value in differences:
                 self._add(kind, path, _kept(value))
             if not all(type(value) in SCALARS for _, _, value in differences):
-                self._watched = self._watch()
+                self._watched = self._watch()  # A new value may lead to new parts.
 
-    def _add(self, kind: _Kind, path: Path, value: object) -> None:
+    def _add(self, kind: ChangeKind, path: Path, value: object) -> None:
         new = _Change(next(self._numbers), kind, path, value)
         self.all.append(new)
         if not new.is_small:
@@ -304,7 +323,7 @@ class Follower:
     def __init__(self, changes: ScriptChanges, loader: Any) -> None:
         self._changes = changes
         self._loader = loader
-        self._initial = _Watched(parts_near(loader, changes.shared)).summaries()
+        self._initial = Picture(parts_near(loader, changes.shared)).summaries()
         self._next = 0
         """The number of the first change that has not been repeated."""
 
@@ -319,34 +338,35 @@ class Follower:
                 break
             self._next = change.number + 1
             if not self._repeat(change):
-                doubtful[_name(change.path)] = change.position or 0
+                doubtful[name_of(change.path)] = change.position or 0
         return doubtful
 
     def _repeat(self, change: _Change) -> bool:
         """Return False if the stock job's rank may have made another change."""
-        path = change.path if change.kind is _Kind.IN_PLACE else change.path[:-1]
+        path = change.path if change.kind is ChangeKind.IN_PLACE else change.path[:-1]
         target = find(self._loader, path)
         if target is MISSING:
             return False
         if target is find(self._changes.loader, path):
             return True
         initial = self._changes.initial.get(change.path)
-        if change.kind is not _Kind.CALL and (
-            self._changes.has_threads or initial != self._initial.get(change.path)
-        ):
-            return False  # The value depends on the rank, or is no change of the script's.
+        if change.kind is not ChangeKind.CALL:
+            depends_on_rank = initial != self._initial.get(change.path)
+            if depends_on_rank or self._changes.has_threads:  # A thread's change is not the script's.
+                return False
         try:
             value = copy.deepcopy(change.value, self._changes.shared | {id(MISSING): MISSING})
             _apply(change, target, value)
         except Exception:  # noqa: BLE001 - This runs the script's code, which must not end the only survivor.
             return False
-        return change.kind is _Kind.CALL or change.is_small or initial is not None
+        # A large value that was empty at first gives no hint whether it depends on the rank.
+        return change.kind is ChangeKind.CALL or change.is_small or initial is not None
 
 
 def _apply(change: _Change, target: Any, value: Any) -> None:
-    if change.kind is _Kind.CALL:
+    if change.kind is ChangeKind.CALL:
         getattr(target, str(change.path[-1]))(*value[0], **value[1])
-    elif change.kind is _Kind.IN_PLACE:
+    elif change.kind is ChangeKind.IN_PLACE:
         target[slice(None) if type(target) is list else ...] = value
     elif value is MISSING:
         contents(target).pop(change.path[-1], None)
@@ -354,123 +374,17 @@ def _apply(change: _Change, target: Any, value: Any) -> None:
         contents(target)[change.path[-1]] = value
 
 
-class _Watched:
-    """A shallow picture of the parts of a loader. Taking and comparing it runs little Python code."""
-
-    def __init__(self, parts: Mapping[Path, Any]) -> None:
-        self._parts = parts
-        self.paths = {id(part): path for path, part in parts.items()}
-        self.has_workers = any(
-            issubclass(type(part), DataLoader) and contents(part).get("num_workers")
-            for part in parts.values()
-        )
-        self._lists = {path: part for path, part in parts.items() if type(part) is list and not is_long(part)}
-        self._arrays = {
-            path: part for path, part in parts.items() if type(part) is np.ndarray or is_long(part)
-        }
-        self._tensors = {path: part for path, part in parts.items() if type(part) is torch.Tensor}
-        self._dicts = {
-            path: contents(part)
-            for path, part in parts.items()
-            if type(part) not in (list, tuple, np.ndarray, torch.Tensor)
-        }
-        self._views = [*map(dict[Any, Any].values, self._dicts.values()), *self._lists.values()]
-        self.remember()
-
-    def remember(self) -> bool:
-        """Take the picture again. Return False if a container has grown too large for that."""
-        self._values: list[Any] = list(itertools.chain.from_iterable(self._views))
-        self._dicts_before: list[Any] = list(map(_copy, self._dicts.values()))
-        self._lists_before: list[Any] = list(map(_copy, self._lists.values()))
-        self._numbers_before = self._numbers()
-        return max(map(len, self._views), default=0) <= _MAX_WATCHED_ITEMS
-
-    def differences(self) -> list[tuple[_Kind, Path, Any]]:
-        """Return what has changed since the picture."""
-        numbers = self._numbers()
-        values = list(itertools.chain.from_iterable(self._views))
-        if numbers == self._numbers_before and _are_same(values, self._values):
-            return []
-        found: list[tuple[_Kind, Path, Any]] = []
-        for (path, now), before in zip(self._dicts.items(), self._dicts_before, strict=True):
-            for key in before | now:
-                if (value := now.get(key, MISSING)) is not before.get(key, MISSING) and key != "_iterator":
-                    found.append((_Kind.ASSIGNMENT, (*path, key), value))
-        for (path, now), before in zip(self._lists.items(), self._lists_before, strict=True):
-            if not _are_same(now, before):
-                found.append((_Kind.IN_PLACE, path, now))
-        for path, new, old in zip(
-            (*self._arrays, *self._tensors), numbers, self._numbers_before, strict=True
-        ):
-            if new != old:
-                found.append((_Kind.IN_PLACE, path, self._parts[path]))
-        return found
-
-    def covers(self, part: object) -> bool:
-        """Return whether the picture includes the attributes of ``part``."""
-        return not is_long(part) and id(contents(part)) in map(id, self._dicts.values())
-
-    def summaries(self) -> dict[Path, object]:
-        """Return a ``summary`` of every value that can change."""
-        values = {(*path, key): value for path, held in self._dicts.items() for key, value in held.items()}
-        return {path: summary(value) for path, value in {**values, **self._parts}.items()}
-
-    def _numbers(self) -> list[object]:
-        return [*map(_sample, self._arrays.values()), *map(_version, self._tensors.values())]
-
-
 class _WatchedCopy(NamedTuple):
     parts: list[Any]
-    watched: _Watched
+    watched: Picture
     report: Callable[[], None]
-
-
-class _WatchedVariables:
-    """Notices the script's changes to some variables, and to the objects near them except those ``left_out``."""
-
-    def __init__(self, variables: Variables, left_out: set[int]) -> None:
-        self._variables = variables
-        self._values = variables.values()
-        self._watched = _Watched(parts_near(self._values, left_out))
-        self._changed: set[str] = set()
-
-    def remember(self) -> None:
-        self._values.update(self._variables.values())
-        self._watched.remember()
-
-    def collect(self) -> None:
-        self._values.update(self._variables.values())
-        self._changed.update(_name(path) for _, path, _ in self._watched.differences())
-
-    def take_changed(self) -> list[str]:
-        changed, self._changed = self._changed, set()
-        return sorted(changed)
-
-
-_copy = operator.methodcaller("copy")
-
-
-def _sample(values: Any) -> object:
-    """Return some evenly spread items of an array or a long list, which show a shuffle or a new length."""
-    kind: Any = type(values)
-    if kind is list:
-        return len(values), list(map(id, values[:: len(values) // _SAMPLED_ITEMS + 1]))
-    return values.flat[:: values.size // _SAMPLED_ITEMS + 1].tobytes()
-
-
-def _are_same(these: list[Any], those: list[Any]) -> bool:
-    return len(these) == len(those) and all(map(operator.is_, these, those))
 
 
 def _kept(value: Any) -> Any:
     """Return a value that later changes in place do not reach."""
     if type(value) is torch.Tensor:
         return value.detach().clone()
-    return _copy(value) if type(value) in (list, dict, np.ndarray) else value
-
-
-def _name(path: Path) -> str:
-    return ".".join(str(key) for key in path if key != "base_dataloader")
+    return copy.copy(value) if type(value) in (list, dict, np.ndarray) else value
 
 
 _RECORDERS = weakref.WeakValueDictionary[int, ScriptChanges]()

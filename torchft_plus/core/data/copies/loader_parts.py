@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import dis
 import itertools
 import pickle
 import random
-from collections.abc import Container, Iterable
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from collections.abc import Container
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 
-from torchft_plus.core.process.code_origin import is_library_code
 from torchft_plus.core.process.walking import instance_dict, walk
 
 Path: TypeAlias = tuple[Any, ...]
@@ -68,29 +66,9 @@ def contents(part: Any) -> dict[Any, Any]:
     return instance_dict(part)
 
 
-class Variables:
-    """The global and enclosing variables of the functions that some parts hold, such as that of a stream's ``map``."""
-
-    def __init__(self, parts: Iterable[Any]) -> None:
-        held = (value for part in parts if not is_long(part) for value in contents(part).values())
-        functions = [value for value in held if type(value) is FunctionType and not is_library_code(value)]
-        self._globals = {name: one.__globals__ for one in functions for name in _globals_read(one.__code__)}
-        self._cells = {
-            name: cell
-            for one in functions
-            for name, cell in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True)
-        }
-
-    def values(self) -> dict[str, Any]:
-        """Return their present values, by name."""
-        enclosing = {name: cell.cell_contents for name, cell in self._cells.items() if cell != CellType()}
-        return {name: scope.get(name) for name, scope in self._globals.items()} | enclosing
-
-
-def _globals_read(code: CodeType) -> list[str]:
-    own = [one.argval for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL"]
-    nested = [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-    return own + [name for inner in nested for name in _globals_read(inner)]
+def name_of(path: Path) -> str:
+    """Return ``path`` as a message shows it."""
+    return ".".join(str(key) for key in path if key != "base_dataloader")
 
 
 def find(loader: object, path: Path) -> Any:
