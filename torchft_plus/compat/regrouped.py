@@ -49,6 +49,7 @@ _HOMES = {
     "script": "scripting.watch",
     "semi_sync.rate_schedule": "scripting.windows.rate_schedule",
     "semi_sync.script_saves": "scripting.windows.script_saves",
+    "state.model.marks": "scripting.watch.marks",
     "state.model.saved_optimizer": "scripting.windows.saved_optimizer",
     "state.model.schedulers": "scripting.watch.scheduler_state",
 }

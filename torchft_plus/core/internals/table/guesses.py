@@ -23,7 +23,7 @@ GUESSES = (
         if_wrong="Under a constant batch, a restarted group fails its proof if a missed value affects that gradient."
         " **Otherwise, and after a resume from disk, a missed value can silently change the model.** Register such"
         " state.",
-        files="core/state/model/attributes.py core/state/model/marks.py",
+        files="core/state/model/watched_modules.py scripting/watch/marks.py",
         marks="walk",
     ),
     Entry(
@@ -122,7 +122,7 @@ GUESSES = (
         if_wrong="**A group that stands in, or a resumed job, reads other data.** The comparison of batches gives a"
         " reservation if it sees that.",
         files="core/data/copies/changes.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
-        " scripting/loaders/copies/references.py scripting/integrations/pl/loaders.py",
+        " scripting/watch/loader_variables.py scripting/loaders/copies/references.py scripting/integrations/pl/loaders.py",
         marks="walk bytecode closures heap",
     ),
     Entry(

@@ -6,11 +6,11 @@ PRIVATE_NAMES = (
     Entry(
         "Version counters, views and hooks show whether a tensor has changed.",
         if_wrong="A snapshot or a step would fail.",
-        files="core/data/copies/changes.py scripting/loaders/positions/committed.py"
+        files="core/data/copies/picture.py scripting/loaders/positions/committed.py"
         " scripting/integrations/hf/token_weights.py core/manager/survivor.py core/reduce/accumulation_sums.py"
         " core/reduce/fingerprints.py core/reduce/late_changes.py scripting/watch/layout.py"
         " scripting/watch/loss_collectives.py scripting/watch/value_flow.py core/state/model/composite.py"
-        " core/state/model/hooks.py core/state/model/marks.py core/state/model/movement.py",
+        " core/state/model/hooks.py scripting/watch/marks.py core/state/model/movement.py",
         names=(
             Names(
                 "torch:Tensor",
@@ -25,8 +25,8 @@ PRIVATE_NAMES = (
         "A module's tables of tensors and hooks show what its state consists of.",
         if_wrong="A recovery would fail, or miss a part of the state.",
         files="scripting/loaders/randomness/private_generators.py scripting/integrations/hf/deepspeed.py"
-        " core/reduce/model_buffers.py core/state/model/attributes.py core/state/model/hooks.py"
-        " core/state/model/marks.py core/state/model/module_hooks.py core/state/model/sources.py"
+        " core/reduce/model_buffers.py core/state/model/watched_modules.py core/state/model/hooks.py"
+        " scripting/watch/marks.py core/state/model/module_hooks.py core/state/model/sources.py"
         " core/weights/tensors.py",
         names=(
             Names(
@@ -241,7 +241,7 @@ PRIVATE_NAMES = (
     Entry(
         "A copy of a loader leaves its workers behind, and unused workers are ended.",
         if_wrong="Two virtual ranks would read from the same workers.",
-        files="core/data/copies/changes.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
+        files="core/data/copies/picture.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
         " scripting/loaders/copies/unread.py core/data/sources/closing.py scripting/loaders/streams/dataset_state.py"
         " scripting/integrations/pl/loaders.py",
         names=(

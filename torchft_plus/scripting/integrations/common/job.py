@@ -28,7 +28,7 @@ from torchft_plus.core.process.scaling import starting_groups
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.core.state.model.boundary_source import BoundarySource
-from torchft_plus.core.state.model.registry import attributes_of
+from torchft_plus.core.state.model.registry import attributes_of, register_source
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.autosave.evidence import Seeding
 from torchft_plus.scripting.integrations.common.framework_steps import (
@@ -397,7 +397,7 @@ class Job:
         """Register state that the script's own code updates. It may differ between the groups, so it is not compared."""
         state, name = self.manager.state, self.manager.script_state.unused_name(name)
         source = BoundarySource(f"{name} state", save, load)
-        state._add(source)  # pyright: ignore[reportPrivateUsage]
+        register_source(state, source)
         # This makes a restarted group fetch the state before it takes part. A replay would leave it some steps behind.
         state.register_state_dict(name, dict, lambda _: None)
         return source

@@ -522,8 +522,8 @@ class FaultTolerant(Checkpointing):
             self._validating.__enter__()
             modes = self._trainer.fit_loop.epoch_loop.val_loop._module_mode.mode
             modules = self.lightning_module.named_modules()
-            attributes_of(self.manager.state).set_modes_aside(
-                {module: modes[name] for name, module in modules if name in modes}
+            attributes_of(self.manager.state).modules.set_aside(
+                {(module, "training"): modes[name] for name, module in modules if name in modes}
             )
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -533,7 +533,7 @@ class FaultTolerant(Checkpointing):
 
     def on_validation_end(self) -> None:
         if self._fitting and self.manager.started:
-            attributes_of(self.manager.state).set_modes_aside({})
+            attributes_of(self.manager.state).modules.set_aside({})
             self._validating.__exit__(None, None, None)
 
     def on_train_end(self) -> None:

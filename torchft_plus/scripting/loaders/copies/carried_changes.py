@@ -40,7 +40,7 @@ class CarriedChanges(StepObserver):
         self._to_joiners = to_joiners
         self._in_autosave = False
         self._has_begun = False
-        attributes.loaders[name] = self._capture
+        attributes.attachments[name] = self._capture
 
     def autosaving(self) -> AbstractContextManager[None]:
         """Return the block in which an autosave reads the state."""
@@ -61,7 +61,7 @@ class CarriedChanges(StepObserver):
 
     def _capture(self) -> str:
         if not self._has_begun:  # Another group may fetch the state that this one has only just loaded.
-            return self._attributes.of_loaders.get(self._name, "")
+            return self._attributes.received_attachments.get(self._name, "")
         if not (self._in_autosave or self._to_joiners) or (made := self._changes.during_training()) == []:
             return ""
         return to_json({"made": made, "is_autosave": self._in_autosave}) or ""
@@ -71,7 +71,7 @@ class CarriedChanges(StepObserver):
         if not self._has_begun:
             self._has_begun = True
             changes.training_begins()
-        if not (text := self._attributes.of_loaders.pop(self._name, "")):
+        if not (text := self._attributes.received_attachments.pop(self._name, "")):
             return
         received = from_json(text)[1]
         if from_donor or received["is_autosave"]:

@@ -22,6 +22,7 @@ from torchft_plus.scripting.loaders.copies.unread import Unread
 from torchft_plus.scripting.loaders.positions.committed import FollowedManager
 from torchft_plus.scripting.loaders.positions.place import rank_in_group
 from torchft_plus.scripting.loaders.sources.epoch_source import Reading, epoch_takers
+from torchft_plus.scripting.watch.loader_variables import watch_variables
 
 logger = logging.getLogger(__name__)
 
@@ -201,7 +202,7 @@ class RankLoaders:
         self.is_ahead_of_stock = is_stream and not (self.has_exact_length or stock_is_ahead)
         """Whether a batch is read earlier than in the stock job, so that it misses the script's next change."""
         if self.is_ahead_of_stock:
-            self.changes.watch_variables()
+            watch_variables(self.changes)
         self.reservations = DataReservations(manager.events.emit, getattr(self.own, "dataset", self.own))
 
     def open(self, virtual_rank: int, may_be_own: bool = True) -> RankLoader:
