@@ -9,7 +9,7 @@ SKIPPED = (
     "lighthouse/common/deadlines/",
     "lighthouse/common/timeouts.py",
     "lighthouse/pb/",
-    "torchft_plus/core/pb/",
+    "torchft_plus/pb/",
     # These two run in virtual time.
     "torchft_plus/tools/goodput/",
     "torchft_plus/tools/simulator/",

@@ -24,7 +24,7 @@ from torchft_plus.core.launch.backends.ssh import SshBackend
 from torchft_plus.core.launch.cluster.agent_server import AgentServer
 from torchft_plus.core.launch.host.main import REPLACED
 from torchft_plus.core.launch.host.ports import PortPicker
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 MakeRun = Callable[..., ForkedRun]

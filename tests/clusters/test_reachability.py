@@ -17,7 +17,7 @@ from torchft_plus.core.launch.cluster.host_watch import HostWatch
 from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnations
 from torchft_plus.core.launch.cluster.reachability import Patience, Silence, lost_hosts
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 def lost(

@@ -17,8 +17,8 @@ from torchft_plus.cli import main
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.manager.start import fixed_settings, same_program
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import loaded_program, version
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.state import StateRegistry
 from torchft_plus.tools.commands import updating
 

@@ -37,8 +37,8 @@ from torchft_plus.core.manager.end import exit_report, process_end
 from torchft_plus.core.manager.job import checkpoints
 from torchft_plus.core.manager.job.peers import meetings
 from torchft_plus.core.manager.job.services import JobServices
-from torchft_plus.core.pb import peer_pb2
 from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.pb import peer_pb2
 
 STEPS = 2
 GRACE_S = 6

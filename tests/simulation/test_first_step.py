@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from test_slow_groups import run
 
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.doubles.donors import Directory
 
 START = {

@@ -9,7 +9,7 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.core.control_blocks import from_head
 from torchft_plus.core.manager.core.effects import Effect, SendPeers, SendUp, Tell
 from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 ME = Process("a", "1")
 START = Head(0, 0, "digest")

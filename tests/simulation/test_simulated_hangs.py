@@ -8,7 +8,7 @@ import pytest
 from schedules import CONSTANT, STEPS
 from scripted import SHORT, Scripted
 
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.trainer import HANG_PLACES
 
 

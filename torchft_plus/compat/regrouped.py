@@ -17,7 +17,7 @@ from typing import Any, cast
 
 _PACKAGE = "torchft_plus"
 _BELOW = {
-    "core": "communicators config device internals launch manager pb process reduce semi_sync sentinel state weights"
+    "core": "communicators config device internals launch manager process reduce semi_sync sentinel state weights"
     " data.constant_batch data.step data.checks.batch_digest data.checks.fingerprint data.checks.reservations"
     " data.checks.terms data.copies.changes data.copies.identity data.copies.loader_parts data.randomness.run_seed"
     " data.randomness.seeding data.sources.background_opener data.sources.closing data.sources.held"

@@ -23,7 +23,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Progress
 from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.settings import Settings
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 WARM_STEPS = 10
 

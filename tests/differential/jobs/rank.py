@@ -83,7 +83,7 @@ def main(plan):
     script.train(job)
     if job.is_stock:
         torch.distributed.barrier()
-        assert "torchft_plus.manager" not in sys.modules, "the stock job has imported the product"
+        assert "torchft_plus.core.manager" not in sys.modules, "the stock job has imported the product"
     return 0
 
 

@@ -11,7 +11,7 @@ from torchft_plus.core.manager.core import proof, voting
 from torchft_plus.core.manager.core.audit import AuditVerdict
 from torchft_plus.core.manager.core.rank_core import RankCore
 from torchft_plus.core.manager.core.shards import cover
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @mutation("F43: missing shards are computed before the commit", "shards")

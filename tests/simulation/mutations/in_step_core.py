@@ -20,8 +20,8 @@ from torchft_plus.core.manager.core.replica import Replica
 from torchft_plus.core.manager.core.step_core import StepCore
 from torchft_plus.core.manager.core.verification import Verification
 from torchft_plus.core.manager.core.voting import Voting
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel import verdict, watch
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @mutation("M2: voted")

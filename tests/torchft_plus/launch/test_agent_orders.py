@@ -12,7 +12,7 @@ from launching import eventually
 from lighthouse.common.events import EventLog
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host import agent as agent_module
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 def test_only_the_orders_for_an_unread_version_wait_and_they_keep_their_order(

@@ -12,7 +12,7 @@ from launching import eventually
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch.host.checker import Checker
 from torchft_plus.core.launch.run_paths import for_host
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.tools.runs.check import check
 
 

@@ -22,7 +22,7 @@ from torchft_plus.core.launch.handover import check_adoptable
 from torchft_plus.core.launch.host.worker_environment import worker_process
 from torchft_plus.core.launch.run_paths import for_host
 from torchft_plus.core.launch.workers import Workers
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 from torchft_plus.tools.runs.check import check
 
 TOKEN = "a-token-for-tests-0123456789"

@@ -11,7 +11,7 @@ from torchft_plus.core.manager.core.effects import Effect, Emit, SendPeers, Send
 from torchft_plus.core.manager.core.gradient_check import REVISION
 from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.core.topology import TreeShape
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 BASE, NEXT, LATER = Head(3, 5), Head(4, 7), Head(9, 6)
 TIMEOUTS = Timeouts(12_000, 60_000)

@@ -13,7 +13,7 @@ from step_driver import Driver
 from torchft_plus.core.manager.core import tally
 from torchft_plus.core.manager.core.shards import assign, cover
 from torchft_plus.core.manager.core.speeds import LAST_RETRY_STEPS, CostEstimate
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 COST_US = 100_000
 

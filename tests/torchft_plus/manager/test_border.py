@@ -15,7 +15,7 @@ from test_relay import Leaders
 
 from torchft_plus.core.manager.core.border import FrameValidator, WireError, check_report
 from torchft_plus.core.manager.core.topology import Topology
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 HELLO = {"state_addresses": ["x", "y"]}
 CHILD = 5

@@ -17,7 +17,7 @@ from torchft_plus.core.manager.agent.system import System
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import state_settings
 from torchft_plus.core.manager.training.carrier import Carrier
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def make_carrier():

@@ -12,9 +12,9 @@ from torch.optim import Optimizer, lr_scheduler
 
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.manager.start import fixed_settings
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import version
 from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @pytest.fixture(autouse=True)

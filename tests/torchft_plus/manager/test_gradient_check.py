@@ -10,7 +10,7 @@ from torchft_plus.core.manager.core.audit import judge
 from torchft_plus.core.manager.core.canary import Trial, try_canaries
 from torchft_plus.core.manager.core.gradient_check import Rules
 from torchft_plus.core.manager.core.proof import Member, Outcome, Trust, judge_proofs
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 CPU = {}
 GPU = {"on_accelerator": True}

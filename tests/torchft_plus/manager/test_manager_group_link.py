@@ -12,7 +12,7 @@ from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.agent.group_link import LeaderHub, RankLink
 from torchft_plus.core.manager.settings import SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Group:

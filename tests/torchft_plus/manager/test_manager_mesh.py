@@ -21,7 +21,7 @@ from torchft_plus.core.manager.agent.transport import MAX_FRAME_BYTES, FrameConn
 from torchft_plus.core.manager.core.relay import Relay
 from torchft_plus.core.manager.core.topology import Topology
 from torchft_plus.core.manager.settings import SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 JOB = "job"
 SILENCE_MS = 7_000

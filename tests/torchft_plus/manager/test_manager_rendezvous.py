@@ -14,7 +14,7 @@ from lighthouse.common.timeouts import Timeouts
 from torchft_plus import Manager, ProcessGroupGloo
 from torchft_plus.core.manager.agent.builder import CommunicatorBuilder, serve_store
 from torchft_plus.core.manager.settings import SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def test_ranks_find_their_leader_despite_a_stale_address_and_differing_restart_counts(

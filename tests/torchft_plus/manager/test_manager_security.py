@@ -18,7 +18,7 @@ from lighthouse.common.addresses import parse_address
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from torchft_plus.core.manager.agent.mesh import MeshError
 from torchft_plus.core.manager.agent.transport import MAX_HANDSHAKE_BYTES, PeerRefused
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 Cases = list[tuple[str, Security, Security, str]]
 

@@ -8,7 +8,7 @@ import pytest
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.manager.core.rank_core import Begin, Post, RankCore, RankPhase, Serve, done
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 FIRST = pb.Attempt(quorum_id=7, step=1)
 

@@ -19,8 +19,8 @@ from torchft_plus.core.manager.core.control_blocks import for_verdict, summarise
 from torchft_plus.core.manager.core.effects import ConnectMesh, Emit, SendPeers, Tell
 from torchft_plus.core.manager.core.relay import Deliver, Relay, Write
 from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.verdict import judge
+from torchft_plus.pb import peer_pb2 as pb
 
 TIMEOUTS = Timeouts()
 HELLO = pb.PeerHello(state_addresses=["host:1"])

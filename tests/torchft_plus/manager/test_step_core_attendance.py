@@ -12,7 +12,7 @@ from lighthouse.common.messages import AWAY, BUSY, Progress
 from torchft_plus.core.manager.core.control_blocks import MAX_BASES, plan_fetches, summarise
 from torchft_plus.core.manager.core.effects import Exit
 from torchft_plus.core.manager.core.step_core import StepCore
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def test_a_busy_group_stays_for_the_grace_time_and_is_back_when_it_is_ready() -> None:

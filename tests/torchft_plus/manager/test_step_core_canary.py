@@ -8,7 +8,7 @@ import pytest
 from step_driver import Driver
 
 from lighthouse.common import exit_status
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 POLICY = pb.BatchPolicy(shards=4, top_up=True)
 

@@ -7,7 +7,7 @@ from step_driver import BASE, FAULT, FENCE, LATER, NEXT, TIMEOUTS, Driver
 
 from lighthouse.common.messages import Fault, Head, Hello, Position, Progress, QuorumRequest
 from torchft_plus.core.manager.core.control_blocks import from_head
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def test_a_new_stream_gets_the_full_state_and_any_open_request() -> None:

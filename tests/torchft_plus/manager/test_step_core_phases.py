@@ -6,7 +6,7 @@ from step_driver import TIMEOUTS, Driver
 
 from lighthouse.common.messages import BUSY, Progress
 from torchft_plus.core.manager.core.attempt import sample_interval_ms
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 COMPUTING = Progress(3, "compute", 1)
 

@@ -8,7 +8,7 @@ from step_driver import Driver
 from lighthouse.common import exit_status
 from torchft_plus.core.manager.core.gradient_check import Rules
 from torchft_plus.core.manager.core.proof import MAX_TRIES, Member, Outcome, Trust, judge_proofs, order_proof
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 POLICY = pb.BatchPolicy(shards=4, top_up=True, proves=True)
 RESUMED, RETURNED, DIFFERED = pb.Proof.RESUMED, pb.Proof.RETURNED, pb.Proof.DIFFERED

@@ -13,7 +13,7 @@ from lighthouse.common import exit_status
 from torchft_plus.core.manager.core.audit import judge
 from torchft_plus.core.manager.core.gradient_check import Rules
 from torchft_plus.core.manager.core.shards import assign
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def group(members: str = "ab", ranks: int = 1, **policy: Any) -> Driver:

@@ -12,8 +12,8 @@ from lighthouse.common import exit_status
 from torchft_plus.core.manager.core import tally
 from torchft_plus.core.manager.core.spikes import MAX_IN_A_ROW, PERIOD, WARM_UP_STEPS, Action, judge_norms
 from torchft_plus.core.manager.training.spike_support import NormHistory
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.state.errors import StateError
+from torchft_plus.pb import peer_pb2 as pb
 
 WARM = pb.NormHistory(steps=WARM_UP_STEPS, peak=1.0)
 

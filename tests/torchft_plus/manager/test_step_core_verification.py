@@ -9,7 +9,7 @@ from lighthouse.common.messages import WAITING_PHASES, Progress
 from torchft_plus.core.manager.core import tally
 from torchft_plus.core.manager.core.control_blocks import from_head
 from torchft_plus.core.manager.core.verification import verify
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 UNVERIFIED = {"unverified": True}
 GOOD, BAD = [1, 2], [1, 3]

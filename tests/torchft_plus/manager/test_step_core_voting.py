@@ -11,7 +11,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.messages import Fault, Head, Vote
 from torchft_plus.core.manager.core import tally
 from torchft_plus.core.manager.core.control_blocks import from_head, same_head
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 NAN = {"finite": False, "weight": 0}
 IDLE = {"weight": 0}

@@ -14,8 +14,8 @@ from torchft_plus.core.manager.core.effects import Effect, SendUp, Tell
 from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.manager.training.step_loop import StepLoop
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.recorded import RecordedOperations
+from torchft_plus.pb import peer_pb2 as pb
 
 ME = Process("a", "1")
 BASE = Head(3, 5)

@@ -11,8 +11,8 @@ from torch._C._distributed_c10d import HashStore
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.operation import PostedOperation
 from torchft_plus.core.manager.training.step_meter import StepMeter
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.recorded import RecordedOperations
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class SlowPeer:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.options import option_text, option_values, options_digest
 from torchft_plus.core.sentinel.verdict import LAYOUT, Action, describe, items_of, judge, shown
 from torchft_plus.core.sentinel.watch import Watch
+from torchft_plus.pb import peer_pb2 as pb
 
 NAMES = ["a", "b", "c", "d"]
 

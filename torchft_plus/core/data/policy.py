@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from torchft_plus.core.config.batch import MAX_MICRO_BATCHES, ShardOptions
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def batch_policy(options: ShardOptions, shards: int) -> pb.BatchPolicy:

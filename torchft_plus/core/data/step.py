@@ -30,10 +30,10 @@ from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.exact_step import LEAST_WEIGHT
 from torchft_plus.core.manager.training.outcome import StepOutcome, UnsupportedLoopError
 from torchft_plus.core.manager.training.shard_step import StepCalls
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.accumulation_sums import AccumulationSums
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.state.model.registry import attributes_of
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Role(Enum):

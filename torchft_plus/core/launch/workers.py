@@ -31,7 +31,7 @@ from torchft_plus.core.config.chaos import SIGNALS
 from torchft_plus.core.config.workers import WorkerPool
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.cluster.incarnations import describe_exit
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 _LOCAL = "local"
 """The host of all workers of a local run, whose other hosts are only slices of the GPUs."""

@@ -46,7 +46,6 @@ from torchft_plus.core.manager.training.readers import Reader
 from torchft_plus.core.manager.training.shard_step import ShardStep
 from torchft_plus.core.manager.training.step_data import DataOfSteps
 from torchft_plus.core.manager.training.warm_up import without_trace
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import scaling, standby
 from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.codec import codec as codec_named
@@ -57,6 +56,7 @@ from torchft_plus.core.state.formats import VERSION_KEY, check_version, versione
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.core.weights.publisher import Publisher
 from torchft_plus.core.weights.tensors import Tensors
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

@@ -36,7 +36,6 @@ from torchft_plus.core.manager.training.healing import Healing
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.manager.training.readers import Readers
 from torchft_plus.core.manager.training.step_loop import StepLoop
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import own_stacks, standby, succession
 from torchft_plus.core.reduce.recorded import RecordedOperations
 from torchft_plus.core.sentinel.sentinel import Sentinel
@@ -45,6 +44,7 @@ from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.core.state.joiner.catch_up import CatchUp
 from torchft_plus.core.state.model.registry import StateRegistry, follow_checks
 from torchft_plus.core.state.transport.pieces import PieceTransport
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

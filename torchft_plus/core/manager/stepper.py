@@ -28,10 +28,10 @@ from torchft_plus.core.manager.training.outcome import (
 )
 from torchft_plus.core.manager.training.pace import Pace
 from torchft_plus.core.manager.training.publishing import Publishing
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import imported
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.model.registry import attributes_of
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from collections.abc import Collection
 import torch
 import xxhash
 
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.shared import Bytes, SharedState
 from torchft_plus.core.state.model.digest import chunk_sums, digests_from_sums, host_digest
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def moved_digest(

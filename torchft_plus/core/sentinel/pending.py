@@ -9,10 +9,10 @@ import torch
 
 from torchft_plus.core.device.runtime import has_passed
 from torchft_plus.core.device.threads import record_event
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.hasher import Hasher, digest_now
 from torchft_plus.core.sentinel.shared import Bytes
 from torchft_plus.core.state.model.digest import combine, device_digest, host_digest, unsigned
+from torchft_plus.pb import peer_pb2 as pb
 
 INLINE_BYTES = 1 << 20
 """Up to this size, digesting inline is faster than handing the work to another thread."""

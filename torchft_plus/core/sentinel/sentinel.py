@@ -19,7 +19,6 @@ from torch.optim import Optimizer
 
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.cadence import Cadence
 from torchft_plus.core.sentinel.hasher import Hasher
 from torchft_plus.core.sentinel.moved import moved_digest
@@ -35,6 +34,7 @@ from torchft_plus.core.sentinel.slices import Layout, Part, slice_of, units_of
 from torchft_plus.core.sentinel.verdict import LAYOUT, WHOLE_STATE, label_of
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

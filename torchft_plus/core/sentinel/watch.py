@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.verdict import Action, Finding, describe, healed_entry, items_of, judge
+from torchft_plus.pb import peer_pb2 as pb
 
 _REMEMBERED = 256
 _NOTHING_NEW = Finding(Action.GO_ON)

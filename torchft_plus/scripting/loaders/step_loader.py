@@ -24,11 +24,11 @@ from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome, UnsupportedLoopError
 from torchft_plus.core.manager.training.readers import ReaderState
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.accumulation_sums import ScriptSums
 from torchft_plus.core.reduce.contribution import BufferRole
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.state.model.registry import attributes_of
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.loaders.checks.comparisons import Comparisons
 from torchft_plus.scripting.loaders.checks.resume_sample import ResumeSample

@@ -25,8 +25,8 @@ from torchft_plus.core.manager.training.outcome import (
     Left,
     ManagerError,
 )
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.codec import Int8Codec
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.scripting.autosave.autosave import make_autosave
 from torchft_plus.scripting.autosave.before_fault import SaveBeforeFault
 from torchft_plus.scripting.checkpoints.script_checkpoints import ScriptCheckpoints

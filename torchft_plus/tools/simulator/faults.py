@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.cluster import Cluster
 from torchft_plus.tools.simulator.group import Processes
 from torchft_plus.tools.simulator.launcher import Launcher

@@ -13,7 +13,7 @@ from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.core.effects import Effect, Emit, SendPeers, SendUp
 from torchft_plus.core.manager.runtime import Runtime, StateParts
 from torchft_plus.core.manager.settings import Settings
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.cluster import Cluster
 from torchft_plus.tools.simulator.doubles.collective import Backend
 from torchft_plus.tools.simulator.doubles.donors import Server

@@ -11,8 +11,8 @@ from torchft_plus.core.manager.core.proof import THOROUGH_REPEATS
 from torchft_plus.core.manager.core.spikes import WARM_UP_STEPS
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.semi_sync.schedule import Schedule
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.cluster import Cluster
 from torchft_plus.tools.simulator.content import FORGETFUL, Gradient, State, next_content
 from torchft_plus.tools.simulator.doubles.gradients import Gradients

@@ -12,7 +12,7 @@ from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import CoreConfig
 from torchft_plus.core.manager.core.step_limit import FLOOR_MS
 from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.scheduler import Scheduler
 
 TRACE_LINES = 4_000

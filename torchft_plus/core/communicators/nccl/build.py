@@ -21,7 +21,7 @@ from torchft_plus.core.communicators.nccl.handle import Handle, free
 from torchft_plus.core.communicators.nccl.plan import BuildPlan, choose
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.rendezvous import StoreRendezvous
-from torchft_plus.core.pb.peer_pb2 import NcclOffer
+from torchft_plus.pb.peer_pb2 import NcclOffer
 
 _POLL_S = 0.001
 

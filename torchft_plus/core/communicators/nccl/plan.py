@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Literal
 
-from torchft_plus.core.pb.peer_pb2 import NcclOffer
+from torchft_plus.pb.peer_pb2 import NcclOffer
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.state.model.digest import combine, plain, range_digest
+from torchft_plus.pb import peer_pb2 as pb
 
 SKETCH_BINS = 16
 MAX_NORMS = 4096

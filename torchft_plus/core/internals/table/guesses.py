@@ -122,7 +122,8 @@ GUESSES = (
         if_wrong="**A group that stands in, or a resumed job, reads other data.** The comparison of batches gives a"
         " reservation if it sees that.",
         files="core/data/copies/changes.py core/data/copies/loader_parts.py scripting/loaders/copies/rank_loaders.py"
-        " scripting/watch/loader_variables.py scripting/loaders/copies/references.py scripting/integrations/pl/loaders.py",
+        " scripting/watch/loader_variables.py scripting/loaders/copies/references.py"
+        " scripting/integrations/pl/loaders.py",
         marks="walk bytecode closures heap",
     ),
     Entry(

@@ -21,7 +21,7 @@ from lighthouse.rpc import SERVER_OPTIONS, server_credentials
 from lighthouse.server.guard import Context, TokenGuard
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.host.uplink import SERVICE
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 class Stream:

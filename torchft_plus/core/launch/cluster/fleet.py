@@ -17,7 +17,7 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.agent import HostAgent
 from torchft_plus.core.launch.host.notices import NoticeWatch
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)

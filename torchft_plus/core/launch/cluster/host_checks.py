@@ -16,7 +16,7 @@ from torchft_plus.core.config.restarts import RestartOptions
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.cluster.incarnations import Incarnations
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 30.0, 600.0
 

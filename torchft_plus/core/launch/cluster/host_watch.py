@@ -14,7 +14,7 @@ from torchft_plus.core.launch.cluster.incarnations import Incarnation, Incarnati
 from torchft_plus.core.launch.cluster.reachability import Patience, Silence, lost_hosts
 from torchft_plus.core.launch.policy.interface import HostLost, HostUp
 from torchft_plus.core.launch.watch.watchdog import hang_limits
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 class HostWatch:

@@ -12,8 +12,8 @@ from lighthouse.history.event import Event
 from torchft_plus.core.launch.cluster.exit_cause import cause_of
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.policy.snapshot import Snapshot, restore_fields, save_fields
-from torchft_plus.core.pb import host_pb2 as pb
 from torchft_plus.core.process.launch_id import new_incarnation
+from torchft_plus.pb import host_pb2 as pb
 
 
 @dataclass(slots=True, eq=False)

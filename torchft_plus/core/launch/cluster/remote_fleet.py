@@ -23,8 +23,8 @@ from torchft_plus.core.launch.errands import Lookout
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.main import REPLACED, REPORT_EVERY_S
 from torchft_plus.core.launch.host.ports import PortPicker
-from torchft_plus.core.pb import host_pb2 as pb
 from torchft_plus.core.process import succession
+from torchft_plus.pb import host_pb2 as pb
 
 ADDRESS_FILE = "launcher.address"
 _OWNER_FILE = "launcher.id"

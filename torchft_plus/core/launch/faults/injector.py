@@ -10,7 +10,7 @@ from torchft_plus.core.launch.cluster.incarnations import Incarnation
 from torchft_plus.core.launch.faults.chaos import ChaosSchedule, Injection, Schedule, is_past
 from torchft_plus.core.launch.own_lighthouse.lighthouse_keeper import LighthouseKeeper
 from torchft_plus.core.launch.run_state import RunState
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 class FaultInjector:

@@ -37,10 +37,10 @@ from torchft_plus.core.launch.host.warm_starts import WarmStarts
 from torchft_plus.core.launch.host.worker_environment import worker_process
 from torchft_plus.core.launch.host.zygote_keeper import ZygoteKeeper
 from torchft_plus.core.launch.updates import versions
-from torchft_plus.core.pb import host_pb2 as pb
 from torchft_plus.core.process import own_stacks, shelter, standby
 from torchft_plus.core.process.fault_orders import send_fault
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
+from torchft_plus.pb import host_pb2 as pb
 
 
 class HostAgent:

@@ -15,7 +15,7 @@ from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.process import ChildProcess
 from torchft_plus.core.launch.host.rank_environment import host_environment, with_own_python
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 HOST_VARIABLE = "TORCHFT_PLUS_HOST"
 

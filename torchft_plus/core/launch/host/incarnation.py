@@ -13,8 +13,8 @@ from pathlib import Path
 from torchft_plus.core.launch.cluster.exit_cause import SEARCHED_LINES, explaining_lines
 from torchft_plus.core.launch.host import activity
 from torchft_plus.core.launch.host.process import ChildProcess
-from torchft_plus.core.pb import host_pb2 as pb
 from torchft_plus.core.process import standby
+from torchft_plus.pb import host_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,8 +40,8 @@ from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.agent import HostAgent
 from torchft_plus.core.launch.host.notices import NoticeWatch
 from torchft_plus.core.launch.host.uplink import Uplink
-from torchft_plus.core.pb import host_pb2 as pb
 from torchft_plus.core.process import version
+from torchft_plus.pb import host_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from lighthouse.common.addresses import candidates, parse_address, route_to
 from lighthouse.common.deadlines import launcher as deadlines
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security
 from lighthouse.rpc import Login, Unproved, open_channel, target_of
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 SERVICE = "torchft_plus.v1.Launcher"
 

@@ -9,7 +9,7 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.unused_keys import SET_BY_LAUNCHER
 from torchft_plus.core.device.environment import VISIBLE, slice_devices
 from torchft_plus.core.launch.host.rank_environment import with_own_python
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 def worker_process(

@@ -18,7 +18,7 @@ from torchft_plus.core.launch.policy.interface import (
 )
 from torchft_plus.core.launch.run_state import Decide, RunState
 from torchft_plus.core.launch.updates.updater import Updater
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 
 class ExitWatch:

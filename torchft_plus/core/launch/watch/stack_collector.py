@@ -17,7 +17,7 @@ from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.cluster.fleet import Fleet
 from torchft_plus.core.launch.cluster.incarnations import Incarnations
 from torchft_plus.core.launch.watch.stack_triggers import StackTriggers, Trigger
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 GATHER_PAUSE_S = 0.5
 """Groups that hang together report it at slightly different times. They share the collection that began this recently."""

@@ -27,7 +27,7 @@ from torchft_plus.core.launch.policy.groups import ACTIVE, Phase, SupervisedGrou
 from torchft_plus.core.launch.policy.hangs import HangClocks, HangLimits, Overrun, Vitals
 from torchft_plus.core.launch.policy.interface import Hung
 from torchft_plus.core.launch.policy.scaling import names_of
-from torchft_plus.core.pb import host_pb2 as pb
+from torchft_plus.pb import host_pb2 as pb
 
 LOOK_S, LONGEST_LOOK_S = 0.1, 1.0
 """The time between two looks grows with the number of groups, by a millisecond for each."""

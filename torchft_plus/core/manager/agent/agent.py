@@ -30,7 +30,7 @@ from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.agent.transport import PeerRefused
 from torchft_plus.core.manager.core.attempt import sample_interval_ms
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

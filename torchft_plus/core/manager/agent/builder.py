@@ -25,7 +25,7 @@ from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.rendezvous import MeshRendezvous
 from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.settings import SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

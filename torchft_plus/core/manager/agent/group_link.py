@@ -19,7 +19,7 @@ from torchft_plus.core.manager.agent.system import SYSTEM, System
 from torchft_plus.core.manager.agent.transport import FrameConnection
 from torchft_plus.core.manager.core.border import WireError, check_report
 from torchft_plus.core.manager.settings import SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class _Watch:

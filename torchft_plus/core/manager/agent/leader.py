@@ -66,8 +66,8 @@ from torchft_plus.core.manager.core.step_core import GroupInfo, StepCore
 from torchft_plus.core.manager.core.step_limit import FLOOR_MS
 from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, Topology
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process.launch_id import launch_id
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 
 from torchft_plus.core.manager.agent.system import SYSTEM, System
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 _ENDS = ("retry", "commit", "boundary", "poll")
 """The commands of an ordinary step. They are not turns, so they do not wake ``wait_turn``."""

@@ -28,7 +28,7 @@ from torchft_plus.core.manager.agent.transport import FrameConnection, PeerRefus
 from torchft_plus.core.manager.core.border import FrameValidator, WireError
 from torchft_plus.core.manager.core.relay import Deliver, Relay, RelayEffect, Write
 from torchft_plus.core.manager.settings import SharedTimeouts
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class MeshError(RuntimeError):

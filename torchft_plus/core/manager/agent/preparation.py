@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from lighthouse.common.messages import Prepared, Quorum
 from torchft_plus.core.manager.agent.mesh import Mesh
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Preparation:

@@ -8,7 +8,7 @@ from enum import Enum, auto
 
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.core.topology import Topology
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def sample_interval_ms(timeouts: Timeouts) -> int:

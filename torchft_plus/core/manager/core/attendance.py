@@ -9,7 +9,7 @@ from lighthouse.common.messages import AWAY, BUSY, FINISHED, MAX_NAMED_RANKS, SI
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.manager.core.rank_progress import RankProgress
 from torchft_plus.core.manager.core.slow_work import COMPILING, SlowWork, StalledBatches
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 LEAVE_PATIENCE_MS = deadlines.LEAVE_IN_A_WAIT.ms
 """How long a group that was asked to leave waits for other groups, before it leaves without their answer."""

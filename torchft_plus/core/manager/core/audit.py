@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from torchft_plus.core.manager.core import gradient_check as check
 from torchft_plus.core.manager.core.gradient_check import Grade, Rules
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 _CENTERS = 3
 """The noise is measured around this many members, so that its cost grows only linearly with their number."""

@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 _MARGIN = 0.4
 """The relative error of an estimate from one step. It is three standard errors of a median if steps vary by 10 %."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from lighthouse.common.wire import MAX_NAME_CHARS, MAX_TEXT_CHARS, DecodeError
 from lighthouse.common.wire import WireError as WireError
 from torchft_plus.core.manager.core.topology import Topology
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.slices import MAX_SLICES
+from torchft_plus.pb import peer_pb2 as pb
 
 MAX_WEIGHT = 1e300
 """Keeps the sum of weights finite even in the largest quorum."""

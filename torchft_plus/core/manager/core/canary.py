@@ -16,7 +16,7 @@ from itertools import combinations
 
 from torchft_plus.core.manager.core.audit import grades_of, noise_among
 from torchft_plus.core.manager.core.gradient_check import Grade, Rules
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Trial(Enum):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lighthouse.common.deadlines.ranks import SLOWEST_GROUP
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 UNNAMED = ""
 """The name of whatever a group does outside ``Manager.busy``. Other work has the name of its activity."""

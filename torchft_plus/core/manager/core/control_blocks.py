@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.slices import agreed_slices
+from torchft_plus.pb import peer_pb2 as pb
 
 NOTE_PREFIX = "torchft_plus "
 """The name prefix of the scalars that the Manager adds for its own checks."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from lighthouse.common.messages import Fault, Quorum, QuorumRequest
 from torchft_plus.core.manager.core.topology import Topology
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 DECISION_LOG_LINES = 200
 

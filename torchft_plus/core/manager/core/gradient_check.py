@@ -16,7 +16,7 @@ from enum import IntEnum, auto
 from itertools import pairwise
 from typing import NamedTuple
 
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 REVISION = 1
 """Of these rules. Release 0.4.0 has revision 0, which measures nothing between processes."""

@@ -10,7 +10,7 @@ from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from torchft_plus.core.config.options import DEFAULT_NONFINITE_STEPS, DEFAULT_SPIKE_FACTOR
 from torchft_plus.core.manager.core.step_limit import FLOOR_MS
 from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE, TreeShape
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)

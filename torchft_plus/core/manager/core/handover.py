@@ -12,7 +12,7 @@ from dataclasses import replace
 from torchft_plus.core.manager.core.balance import Move
 from torchft_plus.core.manager.core.proof import kept_out
 from torchft_plus.core.manager.core.shards import Coverage
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 def await_readers(policy: pb.BatchPolicy, work: Sequence[pb.ShardWork], coverage: Coverage) -> Coverage:

@@ -15,8 +15,8 @@ from torchft_plus.core.manager.core.replica import Replica, Sync, Way
 from torchft_plus.core.manager.core.shards import assign
 from torchft_plus.core.manager.core.succession import Succession
 from torchft_plus.core.manager.core.topology import Topology
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.sentinel.watch import Watch
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Standing(Enum):

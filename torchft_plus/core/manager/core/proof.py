@@ -22,7 +22,7 @@ from torchft_plus.core.manager.core.gradient_check import (
     Grade,
     Rules,
 )
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 REPEATS = 2
 THOROUGH_REPEATS = 8

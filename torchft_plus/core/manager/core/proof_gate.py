@@ -12,7 +12,7 @@ from torchft_plus.core.manager.core.gradient_check import Difference, Grade, gra
 from torchft_plus.core.manager.core.listing import first_few
 from torchft_plus.core.manager.core.proof import Finding, Outcome, difference, one_sided, reads_other_data
 from torchft_plus.core.manager.core.replica import Replica
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 _NAMED = 3
 _REGISTER = (

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lighthouse.common.messages import FINISHED, WAITING_PHASES, Progress
 from torchft_plus.core.manager.core.slow_work import COMPILING
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 NOT_WAITING = {"start": "prepare", "reduce": "post"}
 """For each waiting phase, the phase of a rank that has entered it, but is computing or blocked instead of waiting."""

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from torchft_plus.core.manager.core import tally
 from torchft_plus.core.manager.core.topology import Topology, to_bitmap
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 WATCHED_MS = 10
 """Updates of a watched round are batched for this many milliseconds."""

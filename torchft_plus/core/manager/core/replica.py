@@ -10,7 +10,7 @@ from torchft_plus.core.manager.core.control_blocks import Summary, from_head, sa
 from torchft_plus.core.manager.core.effects import Outbox
 from torchft_plus.core.manager.core.shards import Coverage
 from torchft_plus.core.manager.core.spikes import Verdict
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Sync(Enum):

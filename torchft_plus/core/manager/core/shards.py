@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from torchft_plus.core.manager.core import balance
 from torchft_plus.core.manager.core.proof import Finding, Order
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)

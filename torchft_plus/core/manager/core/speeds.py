@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from statistics import median_low
 
 from torchft_plus.core.manager.core.group_info import GroupInfo
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 REPORT_EVERY = 10
 """Steps between two reports of all groups' speeds. Windows of inner steps report in every sync."""

@@ -11,7 +11,7 @@ from torchft_plus.core.manager.core.effects import Outbox
 from torchft_plus.core.manager.core.group_info import GroupInfo
 from torchft_plus.core.manager.core.shards import Coverage
 from torchft_plus.core.manager.core.spikes import Action, Verdict, judge_norms
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8
 _OUTCOMES = {

@@ -11,7 +11,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from torchft_plus.core.manager.core.border import MAX_PROGRESS, MAX_WEIGHT
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 WARM_UP_STEPS = 10
 """Nothing is a spike until this many steps have been measured."""

@@ -23,7 +23,7 @@ from torchft_plus.core.manager.core.replica import Replica
 from torchft_plus.core.manager.core.slow_work import COMPILING, SlowWork
 from torchft_plus.core.manager.core.step_limit import StepLimit
 from torchft_plus.core.manager.core.voting import Voting
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8
 _SAVING = "saving"

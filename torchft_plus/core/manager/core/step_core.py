@@ -50,9 +50,9 @@ from torchft_plus.core.manager.core.pins import Pins
 from torchft_plus.core.manager.core.replica import Replica, Sync, Way
 from torchft_plus.core.manager.core.stall_watch import StallWatch
 from torchft_plus.core.manager.core.voting import Voting
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.scale import first_exponent
 from torchft_plus.core.sentinel.watch import Watch
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class StepCore:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from lighthouse.common.messages import Quorum
 from torchft_plus.core.manager.core.attendance import Attendance
 from torchft_plus.core.manager.core.control_blocks import ranks_of
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Succession:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from torchft_plus.core.manager.core.control_blocks import ranks_of
 from torchft_plus.core.manager.core.listing import first_few
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 MAX_DIGESTS = 16_384
 """Digests in one control block, shared evenly among the ranks of the group."""

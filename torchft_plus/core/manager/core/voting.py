@@ -62,10 +62,10 @@ from torchft_plus.core.manager.core.verification import (
     explain_trial,
     verify,
 )
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.scale import next_exponent
 from torchft_plus.core.sentinel.verdict import Action, explain_expulsion
 from torchft_plus.core.sentinel.watch import Watch
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Voting:

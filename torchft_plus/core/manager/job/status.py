@@ -9,8 +9,8 @@ from lighthouse.common.messages import Head
 from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import StepOutcome
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.reduction import AttachedReduction
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class RankStatus:

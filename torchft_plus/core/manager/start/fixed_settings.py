@@ -28,10 +28,10 @@ from lighthouse.common.formats import check_format
 from lighthouse.common.versions import PROTOCOL
 from torchft_plus.core.manager.core.shards import common_policy
 from torchft_plus.core.manager.settings import Settings, SettingsError
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import version
 from torchft_plus.core.process.heap import instances_of
 from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

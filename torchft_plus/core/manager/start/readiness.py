@@ -21,9 +21,9 @@ from torchft_plus.core.manager.training.outcome import (
     RegistrationError,
 )
 from torchft_plus.core.manager.training.spike_support import prepare_reductions
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.process import loaded_program, scaling, standby
 from torchft_plus.core.state.model.registry import attributes_of
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

@@ -20,10 +20,10 @@ from torchft_plus.core.manager.agent.mailbox import Mailbox
 from torchft_plus.core.manager.agent.system import System
 from torchft_plus.core.manager.core.control_blocks import to_head
 from torchft_plus.core.manager.core.rank_core import done
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.transport.link import Link
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

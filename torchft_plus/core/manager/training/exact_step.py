@@ -11,10 +11,10 @@ import torch
 from torchft_plus.core.config import conflicts
 from torchft_plus.core.manager.core.control_blocks import NOTE_PREFIX
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.fixed_point import join_sum, split_sum
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.reduce.reduction import AttachedReduction
+from torchft_plus.pb import peer_pb2 as pb
 
 LEAST_WEIGHT = 2.0**-40
 """Weight of batches that have no tokens. With weight 0 their positions would never advance."""

@@ -21,13 +21,13 @@ from torchft_plus.core.manager.training.fetcher import Fetcher
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.manager.training.readers import Readers
 from torchft_plus.core.manager.training.step_loop import StepLoop
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.joiner.catch_up import LEAST_STEPS, CatchUp
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.core.state.model.movement import describe_moves
 from torchft_plus.core.state.model.registry import StateRegistry
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from lighthouse.common.messages import Head
 from torchft_plus.compat.old_names import with_old_names
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @with_old_names

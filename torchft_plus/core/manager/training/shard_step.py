@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from torchft_plus.core.manager.training.exact_step import ExactStep
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
 from torchft_plus.core.manager.training.step_loop import StepLoop
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)

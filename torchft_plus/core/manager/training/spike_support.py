@@ -8,10 +8,10 @@ from typing import Any
 
 from torchft_plus.core.manager.core.border import MAX_PROGRESS
 from torchft_plus.core.manager.training.outcome import UnsupportedLoopError
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.reducer import GradientReducer
 from torchft_plus.core.reduce.reduction import AttachedReduction
 from torchft_plus.core.state.errors import StateError
+from torchft_plus.pb import peer_pb2 as pb
 
 _KEY = "spike_history"
 

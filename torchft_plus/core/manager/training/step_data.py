@@ -10,7 +10,7 @@ from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.core.control_blocks import NOT_DATA
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.step_loop import StepLoop
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 SAME_DATA = Reservation(Code.SAME_DATA, "groups trained on the same data")
 OTHER_ORDER = Reservation(Code.OTHER_ORDER, "the order of the samples may differ from the stock job's")

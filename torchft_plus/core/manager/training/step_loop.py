@@ -39,7 +39,6 @@ from torchft_plus.core.manager.training.outcome import Ended, Left, ManagerError
 from torchft_plus.core.manager.training.retrier import Retrier
 from torchft_plus.core.manager.training.spike_support import NormHistory
 from torchft_plus.core.manager.training.step_meter import StepMeter
-from torchft_plus.core.pb import peer_pb2 as pb
 from torchft_plus.core.reduce.recorded import RecordedOperations
 from torchft_plus.core.reduce.recorded_work import PATIENCE_S
 from torchft_plus.core.reduce.reduction import Reduction
@@ -48,6 +47,7 @@ from torchft_plus.core.sentinel.whole import WholeDigest
 from torchft_plus.core.state.donor.server import StateServer
 from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.joiner.catch_up import CatchUp
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

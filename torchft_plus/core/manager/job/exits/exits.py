@@ -16,7 +16,7 @@ from torchft_plus.core.manager.training.generators import GlobalGenerators
 from torchft_plus.core.manager.training.outcome import (
     Left,
 )
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from lighthouse.common.messages import Head
 from lighthouse.core.board import is_first_group
-from torchft_plus.core.pb import peer_pb2 as pb
+from torchft_plus.pb import peer_pb2 as pb
 
 
 class Role:

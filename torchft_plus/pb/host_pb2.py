@@ -28,7 +28,7 @@ DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atorchft_plus/v
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'torchft_plus.core.pb.host_pb2', _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'torchft_plus.pb.host_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_COLLECTSTACKS_GROUPSENTRY']._loaded_options = None
