@@ -25,7 +25,7 @@ from torchft_plus.core.manager.agent.transport import FrameConnection, PeerRefus
 
 pytestmark = pytest.mark.e2e
 
-TODAY = "0.5.0"
+TODAY = "0.6.0"
 COMMITS = {"0.2.0": "a05e62d"}
 TOKEN = Security("a-token-for-both-releases")
 
