@@ -54,7 +54,7 @@ _KEPT_MEETINGS = 8
 _KEPT_WORK = 256
 
 
-class Verdict(StrEnum):
+class BoardAnswer(StrEnum):
     """What a group should do about the barrier or save for which it waits."""
 
     WAIT = "wait"
@@ -110,7 +110,7 @@ class Attendance:
 class Answer:
     """The reply to an ``Attendance``."""
 
-    verdict: Verdict
+    verdict: BoardAnswer
     writer: str = ""
     term: int = 0
     previous: str = ""
@@ -212,18 +212,18 @@ class Board:
         meeting = self._meetings[report.head]
         if report.work is not None:
             return self._deal(meeting, report, report.work, now_ms)
-        verdict, awaited = Verdict.CONTINUE, ()
+        verdict, awaited = BoardAnswer.CONTINUE, ()
         if resumed := _RESUMED.fullmatch(report.waits_for):
             holders = self._holders(Head(int(resumed[1]), int(resumed[2])), view, now_ms)
             # The quorum may not have lost the asking group's earlier process yet.
             awaited = tuple(name for name in holders if name != report.process.replica_id)
-            verdict = Verdict.RELIEVED if awaited else Verdict.CONTINUE
+            verdict = BoardAnswer.RELIEVED if awaited else BoardAnswer.CONTINUE
         elif report.waits_for and report.head is None:
             verdict, awaited = self._before_first_step(meeting, report, view, now_ms)
         elif report.waits_for.startswith(OVERDUE):
             verdict, awaited = self._overdue(meeting, report.waits_for.removeprefix(OVERDUE), view, now_ms)
         elif resumed_writers := self._resumed_writers(report, now_ms):
-            verdict, awaited = Verdict.WAIT, resumed_writers
+            verdict, awaited = BoardAnswer.WAIT, resumed_writers
         elif report.waits_for and report.head is not None:
             training = _training(view, report.head)
             names = dict.fromkeys((meeting.writer, *report.members, *meeting.reports))
@@ -237,7 +237,7 @@ class Board:
                 decide = _at_barrier if report.waits_for in (BARRIER, WRITER_BARRIER) else _at_save
                 verdict, awaited = decide(meeting, report, present)
             elif report.head.digest == LEAVING:
-                verdict = Verdict.RELIEVED
+                verdict = BoardAnswer.RELIEVED
         return Answer(verdict, meeting.writer, meeting.term, meeting.previous, meeting.complete, awaited)
 
     def _release_late_groups(self, ended: _Meeting) -> None:
@@ -262,7 +262,7 @@ class Board:
             and own.key == work.key
         ]
         part = shared.deal(report.process.replica_id, work.results, working, now_ms)
-        verdict = Verdict.CONTINUE if shared.is_complete else Verdict.WAIT
+        verdict = BoardAnswer.CONTINUE if shared.is_complete else BoardAnswer.WAIT
         return Answer(verdict, part=part, results=dict(shared.results))
 
     def _belongs_to_earlier_run(self, meeting: _Meeting, report: Attendance) -> bool:
@@ -308,11 +308,11 @@ class Board:
 
     def _before_first_step(
         self, meeting: _Meeting, report: Attendance, view: JobView | None, now_ms: int
-    ) -> tuple[Verdict, tuple[str, ...]]:
+    ) -> tuple[BoardAnswer, tuple[str, ...]]:
         """Wait for the writer, and for the groups that have started. The role cannot move: others have skipped its work."""
         # A group that has reached its first step has passed all these barriers, and so has the writer.
         if view is not None and any(peer.connected and peer.state != "lost" for peer in view.peers):
-            return Verdict.CONTINUE, ()
+            return BoardAnswer.CONTINUE, ()
         starting = {
             name: connection.report
             for name, connection in self._connections.items()
@@ -320,7 +320,7 @@ class Board:
         }
         if report.waits_for == LOADING:
             loading = tuple(name for name, other in starting.items() if LOADING in other.reached)
-            return (Verdict.WAIT if loading else Verdict.CONTINUE), loading
+            return (BoardAnswer.WAIT if loading else BoardAnswer.CONTINUE), loading
         if meeting.writer not in starting and not self._writer_has_passed(report, now_ms):
             since_ms = meeting.absent_since_ms.setdefault(meeting.writer, now_ms)
             # A group that has failed, or was removed from a running job, may never start again.
@@ -328,16 +328,16 @@ class Board:
             is_expected &= not (self._writer_has_started and FINISHED in report.reached)
             limit_ms = deadlines.FIRST_WRITER.ms if is_expected else self._timeouts.timeout_ms
             overdue = now_ms - since_ms >= limit_ms
-            return (Verdict.NO_WRITER if overdue else Verdict.WAIT), (meeting.writer or "the writer",)
+            return (BoardAnswer.NO_WRITER if overdue else BoardAnswer.WAIT), (meeting.writer or "the writer",)
         awaited = tuple(name for name, other in starting.items() if other.barriers < report.barriers)
-        return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
+        return (BoardAnswer.WAIT if awaited else BoardAnswer.CONTINUE), awaited
 
     def _overdue(
         self, meeting: _Meeting, key: str, view: JobView | None, now_ms: int
-    ) -> tuple[Verdict, tuple[str, ...]]:
+    ) -> tuple[BoardAnswer, tuple[str, ...]]:
         """WRITE, unless the save is complete or another group is writing it. The quorum has already chosen who asks."""
         if key in meeting.written:
-            return Verdict.CONTINUE, ()
+            return BoardAnswer.CONTINUE, ()
         # Rank 0 of a group that has lost another rank may keep its stream open for a while.
         peers = () if view is None else view.peers
         healthy = {peer.process for peer in peers if peer.connected and peer.state != "lost"}
@@ -349,7 +349,7 @@ class Board:
             and key in connection.report.reached - connection.report.failed
             and (connection.report.process in healthy or name in paused)
         )
-        return (Verdict.WAIT if writing else Verdict.WRITE), writing
+        return (BoardAnswer.WAIT if writing else BoardAnswer.WRITE), writing
 
     def _writer_has_passed(self, report: Attendance, now_ms: int) -> bool:
         """Whether an absent writer had reached the barrier of ``report`` in this launch, so that what it prepares exists."""
@@ -426,20 +426,24 @@ def _take_over(meeting: _Meeting, name: str, complete: bool) -> None:
     meeting.complete &= complete
 
 
-def _at_barrier(meeting: _Meeting, report: Attendance, present: list[str]) -> tuple[Verdict, tuple[str, ...]]:
+def _at_barrier(
+    meeting: _Meeting, report: Attendance, present: list[str]
+) -> tuple[BoardAnswer, tuple[str, ...]]:
     # A writer that has passed the barrier may have finished its script.
     if meeting.writer not in present and _barriers(meeting, meeting.writer) < report.barriers:
         _take_over(meeting, report.process.replica_id, complete=False)
     if report.waits_for == WRITER_BARRIER:
         present = [meeting.writer]
     awaited = tuple(name for name in present if _barriers(meeting, name) < report.barriers)
-    return (Verdict.WAIT if awaited else Verdict.CONTINUE), awaited
+    return (BoardAnswer.WAIT if awaited else BoardAnswer.CONTINUE), awaited
 
 
-def _at_save(meeting: _Meeting, report: Attendance, present: list[str]) -> tuple[Verdict, tuple[str, ...]]:
+def _at_save(
+    meeting: _Meeting, report: Attendance, present: list[str]
+) -> tuple[BoardAnswer, tuple[str, ...]]:
     name, key, writer = report.process.replica_id, report.waits_for, meeting.writer
     if key in meeting.written:
-        return Verdict.CONTINUE, ()
+        return BoardAnswer.CONTINUE, ()
 
     def may_write(group: str) -> bool:
         other = meeting.reports.get(group)
@@ -450,15 +454,15 @@ def _at_save(meeting: _Meeting, report: Attendance, present: list[str]) -> tuple
 
     candidates = tuple(filter(may_write, present))
     if writer in candidates:
-        return (Verdict.WRITE, ()) if writer == name else (Verdict.WAIT, (writer,))
+        return (BoardAnswer.WRITE, ()) if writer == name else (BoardAnswer.WAIT, (writer,))
     reached = writer in meeting.reports and key in meeting.reports[writer].reached
     if name not in candidates:
-        return (Verdict.WAIT if candidates else Verdict.FAILED), candidates
+        return (BoardAnswer.WAIT if candidates else BoardAnswer.FAILED), candidates
     # A restarted writer that has joined after the last step has skipped that step's saves, whether wanted or not.
     is_late = writer in meeting.reports and report.committed and not meeting.reports[writer].committed
     if not (reached or is_late) and _barriers(meeting, writer) > report.barriers:
-        return Verdict.CONTINUE, ()
+        return BoardAnswer.CONTINUE, ()
     if is_late and writer in present and _is_saving(meeting.reports[writer]):
-        return Verdict.WAIT, (writer,)
+        return BoardAnswer.WAIT, (writer,)
     _take_over(meeting, name, complete=reached)
-    return Verdict.WRITE, ()
+    return BoardAnswer.WRITE, ()

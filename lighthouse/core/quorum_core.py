@@ -53,7 +53,7 @@ from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
 from lighthouse.core.preparation import Preparation
 from lighthouse.core.reunion import Reunion
 from lighthouse.core.roster import LEFT, Roster
-from lighthouse.core.rounds import Round
+from lighthouse.core.rounds import QuorumRound
 from lighthouse.core.runs import Runs
 
 
@@ -84,7 +84,7 @@ class QuorumCore:
         self._preparation = Preparation(self._roster, self._blame)
         self._reunion = Reunion(self._roster)
         self._finishers = Finishers(config.timeouts)
-        self._round: Round | None = None
+        self._round: QuorumRound | None = None
         self._fault: str | None = None
         self._highest_step = 0
         self._forgotten_id: int | None = None
@@ -450,7 +450,7 @@ class QuorumCore:
             self._preparation.end()
             if reason is None:
                 return
-            self._round = Round(reason, now=urgent is not None)
+            self._round = QuorumRound(reason, now=urgent is not None)
             self._emit_revoke(self._round)
         elif urgent is not None and not self._round.now:
             self._round.reason, self._round.now = urgent, True
@@ -458,7 +458,7 @@ class QuorumCore:
         self._round.first_request_ms = rounds.first_request_ms(roster, self._runs.starts_anew)
         self._round.now |= self._timer.poll(self._round.first_request_ms + self.config.boundary_grace_ms)
 
-    def _form(self, round_: Round) -> None:
+    def _form(self, round_: QuorumRound) -> None:
         """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, L15, R3)."""
         if self._runs.waiting and not any(peer.leaving for peer in self._roster.members()):
             round_.awaited = set()
@@ -535,7 +535,7 @@ class QuorumCore:
         self._reported, self._round, self._fault = None, None, None
         self._decisions.wait("")
 
-    def _install(self, plan: Plan, round_: Round) -> None:
+    def _install(self, plan: Plan, round_: QuorumRound) -> None:
         """Store the new quorum, and only then send it to the members (rule L1)."""
         members = succession.members_of(plan, self._roster)
         before, known_id, reason = self.q_last, self._ids.highest, plan.reason
@@ -593,7 +593,7 @@ class QuorumCore:
             if self._roster.counts(peer):
                 self._roster.retire(peer.process, "total loss: this group has no state and must restart")
 
-    def _emit_revoke(self, round_: Round) -> None:
+    def _emit_revoke(self, round_: QuorumRound) -> None:
         if self.q_last is None or self._roster.run_has_ended():
             return
         quorum_id, how = self.q_last.id, "now" if round_.now else "at the next step boundary"

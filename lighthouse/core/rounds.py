@@ -13,7 +13,7 @@ from lighthouse.core.roster import LEFT, Roster
 
 
 @dataclass(slots=True)
-class Round:
+class QuorumRound:
     """The state of the round that is forming a new quorum."""
 
     reason: str
@@ -76,7 +76,7 @@ def first_request_ms(roster: Roster, starts_anew: bool) -> int:
     return min((peer.requested_ms for peer in peers if roster.counts(peer)), default=NEVER_MS)
 
 
-def inform(roster: Roster, round_: Round | None) -> None:
+def inform(roster: Roster, round_: QuorumRound | None) -> None:
     """Send the last quorum or its revocation to each process that lacks it, once per session."""
     quorum = roster.q_last
     if quorum is None:

@@ -14,7 +14,7 @@ from typing import Any
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.deadlines import service
 from lighthouse.common.security import Security
-from lighthouse.page.source import Source
+from lighthouse.page.source import DashboardSource
 
 logger = logging.getLogger(__name__)
 importlib.import_module("concurrent.futures.thread")  # asyncio.to_thread would import it on the event loop.
@@ -32,7 +32,7 @@ class Door:
         OSError: If the address cannot be bound.
     """
 
-    def __init__(self, bind: str, source: Source, security: Security) -> None:
+    def __init__(self, bind: str, source: DashboardSource, security: Security) -> None:
         host, port = parse_address(bind)
         is_both = host == "::" and socket.has_dualstack_ipv6()
         host = "0.0.0.0" if host == "::" and not is_both else host
@@ -48,7 +48,7 @@ class Door:
         await asyncio.wait([self._task], timeout=service.MONITORING.s)
         self._socket.close()
 
-    async def _serve(self, host: str, source: Source, security: Security) -> None:
+    async def _serve(self, host: str, source: DashboardSource, security: Security) -> None:
         loop, connected = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._socket, connected.set)
         try:

@@ -17,7 +17,7 @@ from lighthouse.common.security import HANDSHAKE_DEADLINE_S, Security, server_co
 from lighthouse.page.access import Right, right_of
 from lighthouse.page.document import document
 from lighthouse.page.metrics import CONTENT_TYPE, exposition
-from lighthouse.page.source import Source
+from lighthouse.page.source import DashboardSource
 from lighthouse.rpc import is_loopback
 
 EVERY_S = 0.2
@@ -37,7 +37,7 @@ class _CachedReport:
     good_until_s: float
 
 
-async def serve(listener: socket.socket, host: str, source: Source, security: Security) -> None:
+async def serve(listener: socket.socket, host: str, source: DashboardSource, security: Security) -> None:
     """Serve on a listening socket of ``host`` until cancelled."""
     page = await asyncio.to_thread(_Page, source, security, is_loopback(host))  # It reads the assets.
     application = web.Application(client_max_size=4_096)
@@ -92,7 +92,7 @@ async def _drop_silent(handlers: web.Server, page: _Page) -> None:
 
 
 class _Page:
-    def __init__(self, source: Source, security: Security, is_local: bool) -> None:
+    def __init__(self, source: DashboardSource, security: Security, is_local: bool) -> None:
         self.watchers: set[object] = set()
         self._source, self._security, self._is_local = source, security, is_local
         self._html = document()

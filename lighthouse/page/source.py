@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 
-class Source(Protocol):
+class DashboardSource(Protocol):
     """Implemented by the Lighthouse and the launcher. The methods run in the dashboard's event loop."""
 
     def job_ids(self) -> Sequence[str]:

@@ -22,7 +22,7 @@ from greenlet import getcurrent, greenlet
 from lighthouse.common import messages
 from lighthouse.common.messages import Head, Member, Position, Progress, Quorum
 from lighthouse.common.timeouts import Timeouts
-from lighthouse.core.board import Answer, Attendance, Board, Verdict
+from lighthouse.core.board import Answer, Attendance, Board, BoardAnswer
 from lighthouse.core.finishers import Finishers
 from lighthouse.core.interface import JobView, PeerView
 from lighthouse.history.event import Event
@@ -757,7 +757,7 @@ class World:
 
     def note_answer(self, asker: Process, report: Attendance, answer: Answer) -> None:
         """Check that the board makes a group wait only for those that can still arrive."""
-        awaited = answer.awaited if answer.verdict is Verdict.WAIT else ()
+        awaited = answer.awaited if answer.verdict is BoardAnswer.WAIT else ()
         in_vain = [(asker, name) for name in awaited if self._is_in_vain(asker, report, name)]
         others = {key: since for key, since in self._in_vain_since_s.items() if key[0] is not asker}
         own = {key: self._in_vain_since_s.get(key, self.now_s) for key in in_vain}

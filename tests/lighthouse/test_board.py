@@ -19,7 +19,7 @@ from lighthouse.core.board import (
     WRITER_BARRIER,
     Attendance,
     Board,
-    Verdict,
+    BoardAnswer,
 )
 from lighthouse.core.interface import JobView, PeerView
 
@@ -64,26 +64,26 @@ def test_a_group_that_has_left_waits_until_the_writer_leaves_or_takes_a_step():
     groups.training("a")
     assert "a" in groups.barrier("b").awaited
     groups.training("a", HEAD.step + 1)
-    assert groups.barrier("b").verdict is Verdict.RELIEVED
+    assert groups.barrier("b").verdict is BoardAnswer.RELIEVED
 
 
 def test_groups_that_have_left_replace_a_hung_writer_only_among_themselves():
     groups = Groups(replace(HEAD, digest=LEAVING))
     groups.training("a")
     assert [groups.ask(name, writer=name, term=1).writer for name in "cb"] == ["c", "c"]
-    assert groups.save("c").verdict is Verdict.WRITE
+    assert groups.save("c").verdict is BoardAnswer.WRITE
     assert groups.ask("a", head=HEAD).writer == "a"
 
 
 def test_the_others_wait_until_the_writer_has_written():
     groups = Groups()
-    assert groups.save("a").verdict is Verdict.WRITE
+    assert groups.save("a").verdict is BoardAnswer.WRITE
     assert groups.save("b").awaited == ("a",)
     groups.now_ms += 4 * TIMEOUTS.timeout_ms
-    assert groups.save("b").verdict is Verdict.WAIT
+    assert groups.save("b").verdict is BoardAnswer.WAIT
     groups.save("a", written=SAVE)
     groups.board.closed("a")
-    assert groups.save("b").verdict is Verdict.CONTINUE
+    assert groups.save("b").verdict is BoardAnswer.CONTINUE
 
 
 @pytest.mark.parametrize("reached", [False, True])
@@ -95,20 +95,20 @@ def test_exactly_one_group_takes_over_from_a_dead_writer(how, reached):
         groups.now_ms += 5 * TIMEOUTS.timeout_ms
     else:
         groups.board.closed("a") if how == "closed" else groups.board.exited(Process("a", ""))
-    assert groups.save("c").verdict is Verdict.WAIT  # It may reconnect.
+    assert groups.save("c").verdict is BoardAnswer.WAIT  # It may reconnect.
     groups.now_ms += GONE_MS
     answer = groups.save("c")
     assert (answer.verdict, answer.writer, answer.previous, answer.complete) == (
-        Verdict.WRITE,
+        BoardAnswer.WRITE,
         "c",
         "a",
         reached,
     )
     assert groups.save("b").awaited == ("c",)
-    assert groups.save("a").verdict is Verdict.WAIT
+    assert groups.save("a").verdict is BoardAnswer.WAIT
 
 
-@pytest.mark.parametrize(("incarnation", "verdict"), [("1", Verdict.WAIT), ("2", Verdict.WRITE)])
+@pytest.mark.parametrize(("incarnation", "verdict"), [("1", BoardAnswer.WAIT), ("2", BoardAnswer.WRITE)])
 def test_a_writer_that_is_still_in_the_quorum_is_awaited_but_not_its_restarted_process(incarnation, verdict):
     groups = Groups()
     groups.training("a", incarnation=incarnation, in_sync=False)
@@ -122,7 +122,7 @@ def test_a_restarted_writer_that_has_loaded_an_older_checkpoint_is_not_awaited()
     groups.training("a", step=HEAD.step - 1, incarnation="2")
     groups.save("b")
     groups.now_ms += GONE_MS
-    assert groups.save("b").verdict is Verdict.WRITE
+    assert groups.save("b").verdict is BoardAnswer.WRITE
 
 
 def test_a_restarted_writer_that_has_joined_a_later_quorum_is_not_awaited():
@@ -132,7 +132,7 @@ def test_a_restarted_writer_that_has_joined_a_later_quorum_is_not_awaited():
     groups.view = JobView(1, joined, "", "", groups.view.peers, ())
     groups.save("b")
     groups.now_ms += GONE_MS
-    assert groups.save("b").verdict is Verdict.WRITE
+    assert groups.save("b").verdict is BoardAnswer.WRITE
 
 
 def test_a_restarted_writer_that_trains_again_from_a_checkpoint_is_not_awaited():
@@ -142,29 +142,31 @@ def test_a_restarted_writer_that_trains_again_from_a_checkpoint_is_not_awaited()
     groups.view = replace(groups.view, quorum=again)
     groups.save("b")
     groups.now_ms += GONE_MS
-    assert groups.save("b").verdict is Verdict.WRITE
+    assert groups.save("b").verdict is BoardAnswer.WRITE
 
 
 def test_a_group_that_leaves_early_does_not_wait_for_a_writer_that_keeps_training():
     groups = Groups()
     groups.training("a", step=HEAD.step + 1)
-    assert groups.save("b").verdict is Verdict.CONTINUE
+    assert groups.save("b").verdict is BoardAnswer.CONTINUE
 
 
 @pytest.mark.parametrize("barriers", [1, SCRIPT_ENDED])
 def test_a_save_that_the_writer_has_passed_is_not_awaited(barriers):
     groups = Groups()
     groups.ask("a", barriers=barriers)
-    assert groups.save("b").verdict is Verdict.CONTINUE
+    assert groups.save("b").verdict is BoardAnswer.CONTINUE
 
 
 def test_each_group_tries_a_failing_save_once():
     groups = Groups()
     assert groups.save("a", failed=SAVE).awaited == ("b", "c")
     for name in "bc":
-        assert groups.save(name).verdict is Verdict.WRITE
+        assert groups.save(name).verdict is BoardAnswer.WRITE
         groups.save(name, failed=SAVE)
-    assert {(answer.verdict, answer.writer) for answer in map(groups.save, "abc")} == {(Verdict.FAILED, "c")}
+    assert {(answer.verdict, answer.writer) for answer in map(groups.save, "abc")} == {
+        (BoardAnswer.FAILED, "c")
+    }
 
 
 def test_a_restarted_lighthouse_learns_of_a_takeover_from_the_reports():
@@ -179,7 +181,7 @@ def test_a_job_that_is_launched_again_writes_its_output_again():
     groups.save("a", written=SAVE)
     groups.board.closed("a")
     again = groups.save("a", process=Process("a", "2"), committed=False, written=frozenset())
-    assert again.verdict is Verdict.WRITE
+    assert again.verdict is BoardAnswer.WRITE
 
 
 def test_a_barrier_after_the_last_step_waits_for_all_live_groups():
@@ -188,7 +190,7 @@ def test_a_barrier_after_the_last_step_waits_for_all_live_groups():
     assert groups.barrier("a").awaited == ("b", "c")
     groups.now_ms += GONE_MS
     assert groups.barrier("a").awaited == ("c",)
-    assert groups.barrier("c").verdict is groups.barrier("a").verdict is Verdict.CONTINUE
+    assert groups.barrier("c").verdict is groups.barrier("a").verdict is BoardAnswer.CONTINUE
     assert groups.barrier("c", 2).awaited == ("a",)
 
 
@@ -200,24 +202,24 @@ def test_the_writer_role_moves_in_a_barrier_unless_the_writer_has_passed_it(pass
     groups.barrier("b")
     groups.now_ms += GONE_MS
     answer = groups.barrier("b")
-    assert (answer.verdict, answer.writer) == (Verdict.CONTINUE, writer)
+    assert (answer.verdict, answer.writer) == (BoardAnswer.CONTINUE, writer)
 
 
 def test_a_barrier_between_steps_waits_only_for_the_writer():
     groups = Groups()
     assert groups.ask("b", barriers=1, waits_for=WRITER_BARRIER).awaited == ("a",)
     groups.ask("a", barriers=1)
-    assert groups.ask("b").verdict is Verdict.CONTINUE
+    assert groups.ask("b").verdict is BoardAnswer.CONTINUE
 
 
 def test_before_the_first_step_a_live_writer_is_awaited_and_never_replaced():
     groups = Groups(head=None)
-    assert groups.barrier("b").verdict is Verdict.WAIT
+    assert groups.barrier("b").verdict is BoardAnswer.WAIT
     for _ in range(3):
         groups.ask("a")
         groups.now_ms += TIMEOUTS.timeout_ms
         assert groups.barrier("b").awaited == ("a",)
-    assert groups.barrier("a").verdict is groups.barrier("b").verdict is Verdict.CONTINUE
+    assert groups.barrier("a").verdict is groups.barrier("b").verdict is BoardAnswer.CONTINUE
 
 
 @pytest.mark.parametrize(("before", "limit_ms"), [("", 1_800_000), ("failed", 60_000), ("trained", 60_000)])
@@ -231,9 +233,9 @@ def test_before_the_first_step_an_absent_writer_is_reported(before, limit_ms):
         groups.view = replace(groups.view, peers=())
     groups.barrier("b")
     groups.now_ms += limit_ms - 1
-    assert groups.barrier("b").verdict is Verdict.WAIT
+    assert groups.barrier("b").verdict is BoardAnswer.WAIT
     groups.now_ms += 1
-    assert groups.barrier("b").verdict is Verdict.NO_WRITER
+    assert groups.barrier("b").verdict is BoardAnswer.NO_WRITER
 
 
 @pytest.mark.parametrize(
@@ -248,9 +250,9 @@ def test_a_run_with_no_step_left_waits_long_only_for_a_writer_that_has_not_start
     groups.ask("b", reached=frozenset({FINISHED}))
     groups.barrier("b")
     groups.now_ms += limit_ms - 1
-    assert groups.barrier("b").verdict is Verdict.WAIT
+    assert groups.barrier("b").verdict is BoardAnswer.WAIT
     groups.now_ms += 1
-    assert groups.barrier("b").verdict is Verdict.NO_WRITER
+    assert groups.barrier("b").verdict is BoardAnswer.NO_WRITER
 
 
 @pytest.mark.parametrize(
@@ -285,7 +287,7 @@ def test_a_group_that_resumes_from_the_last_step_learns_who_else_writes_its_outp
     question = RESUMED.format(step=HEAD.step, quorum_id=HEAD.quorum_id)
     answer = groups.ask("a", head=None, committed=False, waits_for=question)
     assert (answer.verdict, answer.awaited) == (
-        (Verdict.RELIEVED, ("b",)) if is_relieved else (Verdict.CONTINUE, ())
+        (BoardAnswer.RELIEVED, ("b",)) if is_relieved else (BoardAnswer.CONTINUE, ())
     )
 
 
@@ -299,7 +301,7 @@ def test_a_first_group_is_awaited_while_it_writes_the_same_step_from_a_checkpoin
     groups.save("b")
     groups.now_ms += GONE_MS
     groups.ask("a")
-    assert groups.save("b").verdict is (Verdict.WAIT if is_awaited else Verdict.WRITE)
+    assert groups.save("b").verdict is (BoardAnswer.WAIT if is_awaited else BoardAnswer.WRITE)
 
 
 @pytest.mark.parametrize("is_new_launch", [False, True])
@@ -310,16 +312,16 @@ def test_a_group_that_has_finished_releases_the_first_barriers_only_in_its_own_l
     groups.ask("b", process=Process("b", "2"), head=None, committed=False, writer="", reached=frozenset())
     groups.now_ms += 1_000
     groups.ask("a")
-    assert groups.barrier("b").verdict is (Verdict.WAIT if is_new_launch else Verdict.CONTINUE)
+    assert groups.barrier("b").verdict is (BoardAnswer.WAIT if is_new_launch else BoardAnswer.CONTINUE)
 
 
 def test_a_writer_that_has_joined_too_late_for_a_save_is_taken_over_once_it_is_not_writing():
     groups, model = Groups(), frozenset({"model"})
     late = {"committed": False, "barriers": 1, "reached": model}
-    assert groups.ask("a", waits_for="model", **late).verdict is Verdict.WRITE
+    assert groups.ask("a", waits_for="model", **late).verdict is BoardAnswer.WRITE
     assert groups.save("b").awaited == ("a",)
     groups.ask("a", waits_for="", written=model)
-    assert groups.save("b").verdict is Verdict.WRITE
+    assert groups.save("b").verdict is BoardAnswer.WRITE
 
 
 def test_a_barrier_waits_for_a_paused_group():
@@ -331,7 +333,9 @@ def test_a_barrier_waits_for_a_paused_group():
         assert groups.barrier("a").awaited == ("c",)
 
 
-@pytest.mark.parametrize(("silent_ms", "verdict"), [(150_000, Verdict.WAIT), (300_000, Verdict.WRITE)])
+@pytest.mark.parametrize(
+    ("silent_ms", "verdict"), [(150_000, BoardAnswer.WAIT), (300_000, BoardAnswer.WRITE)]
+)
 def test_a_writer_that_pauses_before_it_reports_its_last_step_keeps_its_role(silent_ms, verdict):
     groups = Groups()
     groups.ask("a", head=Head(4, 3))
@@ -359,7 +363,7 @@ def test_between_steps_a_silent_writer_is_awaited_only_until_the_quorum_loses_it
 
 @pytest.mark.parametrize(
     ("barrier", "later_ms", "verdict"),
-    [(2, 0, Verdict.CONTINUE), (3, 0, Verdict.WAIT), (2, TIMEOUTS.timeout_ms, Verdict.WAIT)],
+    [(2, 0, BoardAnswer.CONTINUE), (3, 0, BoardAnswer.WAIT), (2, TIMEOUTS.timeout_ms, BoardAnswer.WAIT)],
 )
 def test_a_writer_that_has_just_failed_to_start_is_awaited_only_in_barriers_that_it_has_not_reached(
     barrier, later_ms, verdict
@@ -372,7 +376,7 @@ def test_a_writer_that_has_just_failed_to_start_is_awaited_only_in_barriers_that
     assert groups.barrier("b", barrier).verdict is verdict
 
 
-@pytest.mark.parametrize(("incarnation", "verdict"), [("1", Verdict.CONTINUE), ("2", Verdict.WAIT)])
+@pytest.mark.parametrize(("incarnation", "verdict"), [("1", BoardAnswer.CONTINUE), ("2", BoardAnswer.WAIT)])
 def test_a_writer_that_has_ended_without_a_step_releases_only_those_that_have_met_it(incarnation, verdict):
     groups = Groups(head=None)
     groups.barrier("b")
@@ -387,26 +391,26 @@ def test_a_writer_that_restarts_after_a_failed_start_is_awaited_again():
     groups.ask("a", process=Process("a", "2"), barriers=0, reached=frozenset(), failed=frozenset())
     assert groups.barrier("b").awaited == ("a",)
     groups.board.closed("a")
-    assert groups.barrier("b").verdict is Verdict.WAIT
+    assert groups.barrier("b").verdict is BoardAnswer.WAIT
 
 
 def test_a_restarted_group_passes_the_first_barriers_at_once():
     groups = Groups(head=None)
     groups.training("a")
-    assert groups.barrier("b").verdict is Verdict.CONTINUE
+    assert groups.barrier("b").verdict is BoardAnswer.CONTINUE
 
 
 @pytest.mark.parametrize(
     ("writer", "verdict"),
     [
-        ("has not begun", Verdict.WRITE),
-        ("is writing", Verdict.WAIT),
-        ("holds the GIL", Verdict.WAIT),
-        ("has lost a rank", Verdict.WRITE),
-        ("has died", Verdict.WRITE),
-        ("has restarted", Verdict.WRITE),
-        ("has failed", Verdict.WRITE),
-        ("has written and died", Verdict.CONTINUE),
+        ("has not begun", BoardAnswer.WRITE),
+        ("is writing", BoardAnswer.WAIT),
+        ("holds the GIL", BoardAnswer.WAIT),
+        ("has lost a rank", BoardAnswer.WRITE),
+        ("has died", BoardAnswer.WRITE),
+        ("has restarted", BoardAnswer.WRITE),
+        ("has failed", BoardAnswer.WRITE),
+        ("has written and died", BoardAnswer.CONTINUE),
     ],
 )
 def test_the_next_writer_learns_at_once_whether_a_save_is_missing(writer, verdict):
@@ -432,4 +436,4 @@ def test_a_group_that_has_loaded_waits_only_for_live_groups_that_are_loading():
     groups.ask("c", reached=frozenset({LOADING}))
     assert groups.ask("b", waits_for=LOADING).awaited == ("c",)
     groups.board.closed("c")
-    assert groups.ask("b").verdict is Verdict.CONTINUE
+    assert groups.ask("b").verdict is BoardAnswer.CONTINUE

@@ -9,7 +9,7 @@ from torchft_plus.core.data.checks.fingerprint import gradient_result
 from torchft_plus.core.manager.core.audit import judge
 from torchft_plus.core.manager.core.canary import Trial, try_canaries
 from torchft_plus.core.manager.core.gradient_check import Rules
-from torchft_plus.core.manager.core.proof import Member, Outcome, Trust, judge_proofs
+from torchft_plus.core.manager.core.proof import InSyncMember, Outcome, Trust, judge_proofs
 from torchft_plus.pb import peer_pb2 as pb
 
 CPU = {}
@@ -28,7 +28,7 @@ def proof(own, *witnessed, need=pb.Proof.DIFFERED, rules=DEFAULT, one_sided=()):
     proofs = [{"need": need, "results": [own, own], "one_sided": one_sided}]
     proofs += [{"results": [one]} for one in witnessed]
     members = [
-        Member(pb.ShardWork(replica_rank=rank, proof=one), 0, 0, Trust.FULL)
+        InSyncMember(pb.ShardWork(replica_rank=rank, proof=one), 0, 0, Trust.FULL)
         for rank, one in enumerate(proofs)
     ]
     return judge_proofs(members, rules)[0].outcome

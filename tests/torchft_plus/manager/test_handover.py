@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from torchft_plus.core.manager.core.handover import await_readers
-from torchft_plus.core.manager.core.proof import Finding, Member, Order, Outcome, Trust, order_proof
+from torchft_plus.core.manager.core.proof import Finding, InSyncMember, Order, Outcome, Trust, order_proof
 from torchft_plus.core.manager.core.shards import cover
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.tools.simulator.seeds import settings_of
@@ -28,7 +28,9 @@ def next_step(shares, opened, by_speed=True, opens_ahead=True, **options):
     ]
     findings = dict.fromkeys(opened, Finding(Outcome.PENDING))
     coverage = cover(policy, work, (), by_speed, opened)
-    order = order_proof(policy, [Member(one, 0, 0, Trust.FULL) for one in work], findings, coverage.next_step)
+    order = order_proof(
+        policy, [InSyncMember(one, 0, 0, Trust.FULL) for one in work], findings, coverage.next_step
+    )
     coverage = replace(coverage, next_step=order.assignment, proofs=findings, next_proof=order)
     return await_readers(policy, work, coverage)
 

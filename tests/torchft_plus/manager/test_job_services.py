@@ -19,7 +19,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.saves import Saves
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import Manager, ProcessGroupGloo, SettingsError, prepare
-from torchft_plus.core.manager.job.member import Member
+from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.job.peers import meetings
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
@@ -287,7 +287,7 @@ def test_a_periodic_save_is_not_taken_over_with_other_weights(two_groups, tmp_pa
 
 def test_a_change_shows_in_a_weight_that_wraps_other_tensors(manager, monkeypatch):
     weight = TwoTensor(torch.ones(2), torch.ones(2))
-    monkeypatch.setattr(Member, "weights", lambda _: [weight])
+    monkeypatch.setattr(JobMember, "weights", lambda _: [weight])
     has_changed = job_of(manager).watch_weights()
     before = _checksums([weight])
     assert not has_changed() and _checksums([weight]) == before

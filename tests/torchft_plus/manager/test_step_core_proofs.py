@@ -7,7 +7,14 @@ from step_driver import Driver
 
 from lighthouse.common import exit_status
 from torchft_plus.core.manager.core.gradient_check import Rules
-from torchft_plus.core.manager.core.proof import MAX_TRIES, Member, Outcome, Trust, judge_proofs, order_proof
+from torchft_plus.core.manager.core.proof import (
+    MAX_TRIES,
+    InSyncMember,
+    Outcome,
+    Trust,
+    judge_proofs,
+    order_proof,
+)
 from torchft_plus.pb import peer_pb2 as pb
 
 POLICY = pb.BatchPolicy(shards=4, top_up=True, proves=True)
@@ -21,7 +28,7 @@ def results(*values, **fields):
 def member(rank, *values, need=0, shards=(), missed=None, version=0, tries=0, trust=Trust.FULL, **fields):
     proof = {"need": need, "tries": tries, "results": results(*values, **fields)}
     work = pb.ShardWork(replica_rank=rank, shards=shards, proof=proof)
-    return Member(work, version, 9 * bool(need) if missed is None else missed, trust)
+    return InSyncMember(work, version, 9 * bool(need) if missed is None else missed, trust)
 
 
 def outcomes(*members, tolerance=0.0):

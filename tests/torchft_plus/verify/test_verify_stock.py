@@ -9,7 +9,7 @@ from torchft_plus.core.process.recorder_notes import TOTAL_STEPS, BatchPrint, St
 from torchft_plus.tools.verify import stock, testimony
 from torchft_plus.tools.verify.compare import Difference
 from torchft_plus.tools.verify.record import Record
-from torchft_plus.tools.verify.verdict import Comparison, Evidence, Outcome, Verdict, with_stock
+from torchft_plus.tools.verify.verdict import Comparison, Evidence, Outcome, VerifyVerdict, with_stock
 
 A, B = BatchPrint("a", 1.0, 2.0), BatchPrint("b")
 STEP = testimony.JobStep([A, B], 2.0, None, 0.5, [0.1], parameters=8, weight_sum=1.0, weight_norm=3.0)
@@ -28,7 +28,9 @@ def judged(ours=STOCK, theirs=STOCK, files=("v1/model.pt", "v1/optimizer.pt"), g
 
     findings = stock.compare_with_stock(theirs, ours, FILES, files, **options)
     evidence = Evidence(["a", "b"], Record(), Record(), Comparison(), Record(), weights(noise))
-    verdict = with_stock(Verdict(Outcome.SAFE, "kills change nothing"), findings, weights(gap), evidence)
+    verdict = with_stock(
+        VerifyVerdict(Outcome.SAFE, "kills change nothing"), findings, weights(gap), evidence
+    )
     assert verdict.equals_stock == verdict.headline.startswith("the stock job has the same")
     return verdict.outcome, verdict.lines()
 

@@ -65,7 +65,7 @@ class WireOptions(TypedDict):
     exact: bool
 
 
-class Round(Enum):
+class PostingState(Enum):
     """Whether what was posted in this step still stands. ``_restart`` returns to ``CURRENT``."""
 
     CURRENT = auto()
@@ -206,7 +206,7 @@ class GradientReducer:
         """True from ``begin`` until ``write_back`` or ``discard``. The buffers' values from before the step are saved."""
         self._held = False
         """More micro-batches follow, so neither hooks nor ``flush`` post. ``post`` still does. Only ``hold`` changes it."""
-        self._round = Round.CURRENT
+        self._round = PostingState.CURRENT
         self._hook_failure: Exception | None = None
         self._examined: tuple[bool, float] | None = None
         """Whether the posted gradients are finite, and their norm."""
@@ -313,7 +313,7 @@ class GradientReducer:
             if self._shards is not None:
                 self._shards.raise_if_failed()
                 self._check_late_changes()  # What was scattered outlasts the restart below.
-            if communicator is not self._communicator or self._round is Round.WITHDRAWN:
+            if communicator is not self._communicator or self._round is PostingState.WITHDRAWN:
                 self._restart(communicator)
             self._check_late_changes()
             self._readiness.learn()
@@ -333,7 +333,7 @@ class GradientReducer:
                     further = self._further_buffers.post(communicator, factor, contributes=self._weight > 0)
                     self._buffer_operations = persistent + further
             operations = tuple(staged.operation for staged in self._posted()) + self._buffer_operations
-            stale = self._round is Round.STALE or any(
+            stale = self._round is PostingState.STALE or any(
                 self._is_asked_for(bucket) for bucket in self._order.asleep()
             )
             stale = stale or (self._shards is not None and self._shards.stale)
@@ -344,12 +344,12 @@ class GradientReducer:
         """Change the weight for a new quorum. Unlike ``begin``, keep track of the gradients that have arrived."""
         with self._lock:
             self._weight = weight
-            self._round = Round.WITHDRAWN
+            self._round = PostingState.WITHDRAWN
 
     def retry(self) -> None:
         """Make the next ``post`` post everything again, plus the sleeping buckets that replicas requested in this round."""
         with self._lock:
-            self._round = Round.WITHDRAWN
+            self._round = PostingState.WITHDRAWN
             self._wake()
             self._further_buffers.retry()
             if self._shards is not None:
@@ -666,8 +666,8 @@ class GradientReducer:
                 self._late.forget_posted()
 
     def _outdate_round(self) -> None:
-        if self._round is Round.CURRENT and self._order.posted > 0:
-            self._round = Round.STALE
+        if self._round is PostingState.CURRENT and self._order.posted > 0:
+            self._round = PostingState.STALE
 
     def _forget_gradients(self) -> None:
         self._arrived.clear()
@@ -801,7 +801,7 @@ class GradientReducer:
         self._communicator, self._due = communicator, 0
         if self._late is not None:
             self._late.forget_posted()
-        self._round = Round.CURRENT
+        self._round = PostingState.CURRENT
         self._buffer_operations = None
         self._hook_failure = self._examined = None
 

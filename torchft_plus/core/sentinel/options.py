@@ -9,7 +9,7 @@ from typing import Any, cast
 import torch
 import xxhash
 
-from torchft_plus.core.state.model.sources import OptimizerSource, Source
+from torchft_plus.core.state.model.sources import OptimizerSource, StateSource
 
 _FIXED = frozenset({float, int, bool, str, type(None), torch.Tensor})
 """Option types that cannot change in place. For a tensor, only its type is compared here."""
@@ -32,7 +32,7 @@ def option_text(value: object) -> str:
     return type(value).__qualname__
 
 
-def compared_optimizers(sources: Mapping[str, Source]) -> list[tuple[str, torch.optim.Optimizer]]:
+def compared_optimizers(sources: Mapping[str, StateSource]) -> list[tuple[str, torch.optim.Optimizer]]:
     """Return the names and optimizers whose options are compared between the groups."""
     return [
         (name, source.optimizer)

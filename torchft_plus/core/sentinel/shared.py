@@ -14,8 +14,8 @@ from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.sources import (
     Captured,
     OptimizerSource,
-    Source,
     StateDictSource,
+    StateSource,
     ValuesSource,
 )
 from torchft_plus.core.state.model.values import canonical
@@ -133,7 +133,7 @@ class SharedState:
         return option if isinstance(option, torch.Tensor) else None
 
 
-def _option_tensors(name: str, source: Source) -> list[Part]:
+def _option_tensors(name: str, source: StateSource) -> list[Part]:
     """Return the options that are tensors, such as ``lr``. They are digested on their device, not read in every step."""
     if not isinstance(source, OptimizerSource):
         return []
@@ -145,7 +145,7 @@ def _option_tensors(name: str, source: Source) -> list[Part]:
     ]
 
 
-def _plain_values(name: str, source: Source, captured: Captured) -> torch.Tensor | None:
+def _plain_values(name: str, source: StateSource, captured: Captured) -> torch.Tensor | None:
     """Digest schedules, counters and other non-tensor values. Optimizer options are compared separately."""
     if not source.shared or name == OWN_VALUES:
         return None
@@ -155,7 +155,7 @@ def _plain_values(name: str, source: Source, captured: Captured) -> torch.Tensor
     return torch.frombuffer(bytearray(xxhash.xxh3_128_digest(canonical(values).encode())), dtype=torch.uint8)
 
 
-def _order(item: tuple[str, Source]) -> tuple[bool, str]:
+def _order(item: tuple[str, StateSource]) -> tuple[bool, str]:
     """Sort callables first, so that the first slice can reuse the results that the layout has just read."""
     name, source = item
     return not isinstance(source, StateDictSource), name

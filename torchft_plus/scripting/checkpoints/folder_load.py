@@ -20,7 +20,7 @@ from torchft_plus.core.state.model.manifest import attributes_in
 from torchft_plus.core.state.model.probing import following
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 from torchft_plus.core.state.model.segments import gather
-from torchft_plus.core.state.model.sources import Source
+from torchft_plus.core.state.model.sources import StateSource
 from torchft_plus.scripting.checkpoints.files import read_file
 from torchft_plus.scripting.checkpoints.folder import RankFolder, first_file_beside
 from torchft_plus.scripting.checkpoints.folder_save import common_heads, on_all_ranks
@@ -210,7 +210,7 @@ class Search:
         parts = [omitted[spec.name] for spec in manifest.tensors if spec.name in omissions]
         return Verified(path, name, manifest.head, plan, Joined([data, *parts]))
 
-    def _report_lacking(self, name: str, lacking: Collection[Source]) -> None:
+    def _report_lacking(self, name: str, lacking: Collection[StateSource]) -> None:
         stored = [source for source in self._state.sources.values() if source not in lacking]
         for source in lacking:
             if not following(stored, [vars(source.owner)]):

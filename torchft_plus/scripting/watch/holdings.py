@@ -75,7 +75,7 @@ class Declarations:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class HeldParameter:
     """A parameter of this rank."""
 
     name: str
@@ -102,7 +102,7 @@ class Holdings:
         self._declared, self._ranks = declared, manager.ranks
         members = _members(manager, declared)
         self._trained = [member.shared for member in members if member.trained]
-        self.plain: list[Member] = []
+        self.plain: list[HeldParameter] = []
         """The parameters that are not rank-local, and that torch does not keep equal."""
         self._kept_by_torch: list[Copy] = []
         self._beside_ddp = False
@@ -124,7 +124,7 @@ class Holdings:
         self.buffers = [place for place in self.buffers if place.name in common]
 
     @property
-    def averaged(self) -> list[Member]:
+    def averaged(self) -> list[HeldParameter]:
         """The parameters whose gradients are averaged within the group, if the ranks are replicas."""
         return [member for member in self.plain if member.wrapped and not member.summed]
 
@@ -132,7 +132,7 @@ class Holdings:
         """Return whether a trained parameter has a gradient."""
         return any(parameter.grad is not None for parameter in self._trained)
 
-    def layout(self, replicated: bool, compared: Sequence[Member] | None, role: str = "") -> Layout:
+    def layout(self, replicated: bool, compared: Sequence[HeldParameter] | None, role: str = "") -> Layout:
         """Return the layout.
 
         Args:
@@ -168,7 +168,7 @@ class Holdings:
         )
         return f"the parameter started equal, but is not averaged because the ranks {why}: {DECLARE}"
 
-    def _sort(self, members: Sequence[Member]) -> set[int]:
+    def _sort(self, members: Sequence[HeldParameter]) -> set[int]:
         """Separate plain parameters from those that torch keeps equal. Return the ids of the rank-local tensors."""
         local: set[int] = set()
         for part in self._declared.local or ():
@@ -231,15 +231,17 @@ class Holdings:
         return found
 
 
-def _members(manager: Manager, declared: Declarations) -> list[Member]:
+def _members(manager: Manager, declared: Declarations) -> list[HeldParameter]:
     """Return every parameter that is wrapped, registered or stepped, each once."""
     attached, state = manager.attached, manager.state
-    found: dict[int, Member] = {}
+    found: dict[int, HeldParameter] = {}
 
     def add(name: str, tensor: torch.Tensor, wrapped: bool, trained: bool, summed: bool = False) -> None:
         if isinstance(tensor, Parameter) and id(tensor) not in found:
             original = declared.originals.get(id(tensor), tensor)
-            found[id(tensor)] = found[id(original)] = Member(name, original, tensor, wrapped, trained, summed)
+            found[id(tensor)] = found[id(original)] = HeldParameter(
+                name, original, tensor, wrapped, trained, summed
+            )
 
     for number, reduction in enumerate(attached):
         summed = (

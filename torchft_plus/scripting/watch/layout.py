@@ -14,7 +14,7 @@ from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import StepOutcome, UnsupportedLoopError
 from torchft_plus.scripting.watch.exchange_watch import ExchangeWatch
-from torchft_plus.scripting.watch.holdings import DECLARE, Holdings, Member
+from torchft_plus.scripting.watch.holdings import DECLARE, HeldParameter, Holdings
 from torchft_plus.scripting.watch.rank_layout import Start
 
 logger = logging.getLogger(__name__)
@@ -171,7 +171,7 @@ class LayoutDetection:
             )
         return False
 
-    def _compared(self, first_exchange: str) -> list[Member]:
+    def _compared(self, first_exchange: str) -> list[HeldParameter]:
         """Leave out later pipeline stages and experts, which often start from equal values and then differ.
 
         The layers before them are still compared, which is enough to notice replicas that nothing averages.

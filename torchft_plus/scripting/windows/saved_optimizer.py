@@ -13,13 +13,13 @@ from torch.optim import Optimizer
 
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.manifest import TensorSpec
-from torchft_plus.core.state.model.sources import Captured, CapturedTensor, OptimizerSource, Source
+from torchft_plus.core.state.model.sources import Captured, CapturedTensor, OptimizerSource, StateSource
 from torchft_plus.core.state.model.values import DecodeTensor, Json
 
 logger = logging.getLogger(__name__)
 
 
-class SavedOptimizer(Source):
+class SavedOptimizer(StateSource):
     """An optimizer's state without its options. It is empty outside ``included``, and in a checkpoint of 0.4.0 or earlier."""
 
     has_tree = True

@@ -29,7 +29,7 @@ from torchft_plus.tools.verify.trial import Trials
 from torchft_plus.tools.verify.verdict import (
     Evidence,
     Outcome,
-    Verdict,
+    VerifyVerdict,
     judge,
     judge_undisturbed,
     needs_control,
@@ -83,7 +83,7 @@ def verify(run: RunFile, options: Options) -> Outcome:
     return verdict.outcome
 
 
-def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> Verdict:
+def _run_and_judge(trials: Trials, options: Options, programs: Programs) -> VerifyVerdict:
     """``programs`` gets the fingerprints of all runs, so that an edit between two of them is noticed."""
 
     def start(name: str, title: str, orders: Orders, trials: Trials = trials) -> Output:

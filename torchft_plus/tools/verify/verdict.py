@@ -114,7 +114,7 @@ class Evidence:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class VerifyVerdict:
     """The outcome, with its explanation."""
 
     outcome: Outcome
@@ -139,19 +139,19 @@ class Verdict:
         return [*lines, f"{self.outcome.name.replace('_', ' ').capitalize()}: {self.headline}."]
 
 
-def judge_undisturbed(record: Record, files: int) -> Verdict | None:
+def judge_undisturbed(record: Record, files: int) -> VerifyVerdict | None:
     """Return a verdict if the undisturbed run leaves nothing to test."""
     if not record.commit_times_s and (not record.failure or "without a committed step" in record.failure):
         advice = (
             "If it has resumed from the end of an earlier run, hide that run's folder with --output PATH."
         )
-        return Verdict(
+        return VerifyVerdict(
             Outcome.INCONCLUSIVE, "the command took no training step through a Manager", advice=[advice]
         )
     if record.failure:
-        return Verdict(Outcome.INCONCLUSIVE, f"the command fails without any kill: {record.failure}")
+        return VerifyVerdict(Outcome.INCONCLUSIVE, f"the command fails without any kill: {record.failure}")
     if not files:
-        return Verdict(
+        return VerifyVerdict(
             Outcome.INCONCLUSIVE, "the command saved no tensors to compare", advice=[_how_to_save(record)]
         )
     return None
@@ -166,20 +166,22 @@ def needs_control(evidence: Evidence) -> bool:
     )
 
 
-def judge(evidence: Evidence) -> Verdict:
+def judge(evidence: Evidence) -> VerifyVerdict:
     """Return the verdict. ``evidence`` has a control if ``needs_control`` says so."""
     killed, notes = evidence.killed, _not_covered(evidence)
     if killed.failure:
         if not killed.landed:
-            return Verdict(Outcome.INCONCLUSIVE, f"the second run failed before any kill: {killed.failure}")
+            return VerifyVerdict(
+                Outcome.INCONCLUSIVE, f"the second run failed before any kill: {killed.failure}"
+            )
         advice = [
             "A restarted group runs the script from its start, beside the files written so far, and then skips to the run's"
             " step and epoch. Its own counters and lists start again, so use the run's step, or register them."
         ]
-        return Verdict(Outcome.UNSAFE, f"the run fails after a kill: {killed.failure}", advice=advice)
+        return VerifyVerdict(Outcome.UNSAFE, f"the run fails after a kill: {killed.failure}", advice=advice)
     if evidence.control is not None and evidence.control.failure:
         headline = f"the runs differ, and a third one without kills failed: {evidence.control.failure}"
-        return Verdict(Outcome.INCONCLUSIVE, headline, _beyond_tolerance(evidence), not_covered=notes)
+        return VerifyVerdict(Outcome.INCONCLUSIVE, headline, _beyond_tolerance(evidence), not_covered=notes)
     if verdict := _judge_control(evidence, notes):
         return verdict
 
@@ -196,11 +198,11 @@ def judge(evidence: Evidence) -> Verdict:
             headline = (
                 "the saved tensors and the file names match, but a failure changes these reported numbers"
             )
-            return Verdict(Outcome.LOGS_DIFFER, headline, unexplained, [_FIX_CURVE], notes)
+            return VerifyVerdict(Outcome.LOGS_DIFFER, headline, unexplained, [_FIX_CURVE], notes)
     if unexplained and is_clear and killed.landed:
         advice = _advice(unexplained, evidence)
         advice += [f"Batches were also skipped. {_FIX_ELASTIC}"] * bool(killed.short_steps)
-        return Verdict(
+        return VerifyVerdict(
             Outcome.UNSAFE, "a failure changes what the command writes", unexplained, advice, notes
         )
     if killed.short_steps:
@@ -208,7 +210,7 @@ def judge(evidence: Evidence) -> Verdict:
     if unexplained:
         advice = [_FIX_ROUNDING, *_advice(unexplained, evidence)]
         headline = "the differences are small, but larger than rounding errors were in a third run"
-        return Verdict(Outcome.INCONCLUSIVE, headline, unexplained, advice, notes)
+        return VerifyVerdict(Outcome.INCONCLUSIVE, headline, unexplained, advice, notes)
     return _judge_coverage(evidence, notes, varying)
 
 
@@ -217,7 +219,7 @@ def suspect_weights(against_stock: Comparison, tolerance: float) -> list[Differe
     return [one for one in differing_weights(against_stock.differences) if one.size > max(_CLEAR, tolerance)]
 
 
-def without_stock(verdict: Verdict, notes: Sequence[str], was_named: bool) -> Verdict:
+def without_stock(verdict: VerifyVerdict, notes: Sequence[str], was_named: bool) -> VerifyVerdict:
     """Add that the comparison with the stock job has failed. If the user has named that job, the question is open."""
     return replace(
         verdict,
@@ -228,8 +230,8 @@ def without_stock(verdict: Verdict, notes: Sequence[str], was_named: bool) -> Ve
 
 
 def with_stock(
-    verdict: Verdict, findings: Findings, against_stock: Comparison, evidence: Evidence
-) -> Verdict:
+    verdict: VerifyVerdict, findings: Findings, against_stock: Comparison, evidence: Evidence
+) -> VerifyVerdict:
     """Add the comparison with the stock job. ``evidence`` has a control if there are ``suspect_weights``."""
     differences, notes = list(findings.differences), [*verdict.not_covered, *findings.not_covered]
     if findings.weights_are_comparable:
@@ -238,7 +240,7 @@ def with_stock(
         headline = (
             f"the run differs from the stock job under plain torchrun. As for failures, {verdict.headline}"
         )
-        return Verdict(Outcome.NOT_STOCK, headline, differences, findings.advice, notes)
+        return VerifyVerdict(Outcome.NOT_STOCK, headline, differences, findings.advice, notes)
     same = list(findings.equal)
     if findings.weights_are_comparable:
         unmatched = [one for one in against_stock.differences if one.key and one.size == math.inf]
@@ -257,7 +259,7 @@ def with_stock(
     return replace(verdict, headline=f"{start}; {verdict.headline}", not_covered=notes, equals_stock=True)
 
 
-def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> Verdict:
+def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Difference]) -> VerifyVerdict:
     comparison, killed = evidence.comparison, evidence.killed
     returned = {landed.group for landed in killed.landed if landed.returned}
     if len(evidence.groups) == 1 and ALL in returned:
@@ -268,19 +270,19 @@ def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Differen
         headline = (
             f"the run ended after {steps} steps, before {_some(spared)} had been killed and had trained again"
         )
-        return Verdict(Outcome.INCONCLUSIVE, headline, advice=[advice], not_covered=notes)
+        return VerifyVerdict(Outcome.INCONCLUSIVE, headline, advice=[advice], not_covered=notes)
     if killed.autosaves and _started_over(killed):
         headline = "all groups started again from their first step, although the run has an autosave"
         advice = "The logs of the second run say why no autosave was written or loaded."
-        return Verdict(Outcome.INCONCLUSIVE, headline, advice=[advice], not_covered=notes)
+        return VerifyVerdict(Outcome.INCONCLUSIVE, headline, advice=[advice], not_covered=notes)
     if not comparison.has_late_tensors:
         headline = "no tensors that a restarted group has saved could be compared"
-        return Verdict(Outcome.INCONCLUSIVE, headline, advice=[_how_to_save(killed)], not_covered=notes)
+        return VerifyVerdict(Outcome.INCONCLUSIVE, headline, advice=[_how_to_save(killed)], not_covered=notes)
     if evidence.control and not evidence.tolerance:
         trained = _weights_distance(evidence.undisturbed, killed) or 0.0
         if trained > _NOISY_WEIGHTS:
             headline = f"rounding errors may explain the differences, but they are {trained:.0%} of what training changed"
-            return Verdict(
+            return VerifyVerdict(
                 Outcome.INCONCLUSIVE, headline, _beyond_tolerance(evidence), [_FIX_ROUNDING], notes
             )
     sizes = [
@@ -297,7 +299,7 @@ def _judge_coverage(evidence: Evidence, notes: list[str], varying: list[Differen
         f" {count_of(comparison.curves, 'curve')} were compared, and match the undisturbed run. The tensors are equal {closeness}"
     )
     headline += ". See above for what was not covered" * bool(notes)
-    return Verdict(Outcome.SAFE, headline, not_covered=notes)
+    return VerifyVerdict(Outcome.SAFE, headline, not_covered=notes)
 
 
 def _started_over(killed: Record) -> bool:
@@ -305,7 +307,7 @@ def _started_over(killed: Record) -> bool:
     return any(landed.resumed_step == killed.first_step for landed in killed.landed)
 
 
-def _judge_control(evidence: Evidence, notes: list[str]) -> Verdict | None:
+def _judge_control(evidence: Evidence, notes: list[str]) -> VerifyVerdict | None:
     if evidence.control is None:
         return None
     undisturbed, control = evidence.undisturbed, evidence.control
@@ -327,10 +329,10 @@ def _judge_control(evidence: Evidence, notes: list[str]) -> Verdict | None:
         )
     where = f" in {_some(sorted({difference.file for difference in noisy}))}" if noisy else ""
     headline = f"two runs without kills also differ{where}, so the effect of a kill cannot be judged"
-    return Verdict(Outcome.NOT_DETERMINISTIC, headline, _beyond_tolerance(evidence), [advice], notes)
+    return VerifyVerdict(Outcome.NOT_DETERMINISTIC, headline, _beyond_tolerance(evidence), [advice], notes)
 
 
-def _elastic(evidence: Evidence, notes: list[str]) -> Verdict:
+def _elastic(evidence: Evidence, notes: list[str]) -> VerifyVerdict:
     steps = count_of(evidence.killed.short_steps, "sync" if evidence.killed.windowed else "step")
     if evidence.killed.windowed:
         cause, advice = "DiLoCo and LocalSGD continue without a group that is down", []
@@ -338,7 +340,7 @@ def _elastic(evidence: Evidence, notes: list[str]) -> Verdict:
         cause = 'with batch="elastic" or short steps, the batches of a group that is down are skipped'
         advice = [f"{_FIX_ELASTIC} Then verify again: this difference can hide others."]
     headline = f"{cause}, as in {steps} here. The result depends on failures"
-    return Verdict(Outcome.ELASTIC, headline, _beyond_tolerance(evidence), advice, notes)
+    return VerifyVerdict(Outcome.ELASTIC, headline, _beyond_tolerance(evidence), advice, notes)
 
 
 # --- which differences count ---

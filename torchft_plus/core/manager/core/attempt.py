@@ -17,7 +17,7 @@ def sample_interval_ms(timeouts: Timeouts) -> int:
 
 
 @dataclass(slots=True)
-class Round:
+class RoundMessages:
     """The messages of one (step, round). They may arrive before this member has reached that round."""
 
     blocks: dict[int, pb.ControlBlock] = field(default_factory=dict[int, pb.ControlBlock])
@@ -84,7 +84,7 @@ class Attempt:
 
     step: int
     round: int
-    heard: Round
+    heard: RoundMessages
     phase: Phase = Phase.COMPUTING
     since_ms: int | None = None
     """When this group began to wait for the others in this phase; None if it is not waiting."""

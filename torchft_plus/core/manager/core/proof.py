@@ -99,7 +99,7 @@ class Trust(Enum):
     """The audit of this round has outvoted it, or found no majority. It then ends, or is trusted in the next round."""
 
 
-class Member(NamedTuple):
+class InSyncMember(NamedTuple):
     """An in-sync member of the round."""
 
     work: pb.ShardWork
@@ -139,12 +139,12 @@ class Order(NamedTuple):
         return 1 in self.repeats.values()
 
 
-def judge_proofs(members: Sequence[Member], rules: Rules) -> dict[int, Finding]:
+def judge_proofs(members: Sequence[InSyncMember], rules: Rules) -> dict[int, Finding]:
     """Return a finding for each unproven member, by replica rank."""
     return {member.rank: _finding(member, members, rules) for member in members if not member.is_proven}
 
 
-def _finding(own: Member, members: Sequence[Member], rules: Rules) -> Finding:
+def _finding(own: InSyncMember, members: Sequence[InSyncMember], rules: Rules) -> Finding:
     same_version = [member for member in members if member.version == own.version]
     peers = [member for member in same_version if member.may_witness]
     proven = [member for member in peers if member.is_proven]
@@ -162,10 +162,10 @@ def _finding(own: Member, members: Sequence[Member], rules: Rules) -> Finding:
     return Finding(Outcome.UNTESTED if proof.tries >= MAX_TRIES else Outcome.PENDING)
 
 
-def _without_witness(own: Member, peers: Sequence[Member], has_other_version: bool) -> Outcome:
+def _without_witness(own: InSyncMember, peers: Sequence[InSyncMember], has_other_version: bool) -> Outcome:
     """Admit those with the longest history. They are the witnesses of the others."""
 
-    def history(member: Member) -> tuple[bool, int]:
+    def history(member: InSyncMember) -> tuple[bool, int]:
         return member.work.proof.need != pb.Proof.RESUMED, member.missed_steps
 
     if any(history(member) < history(own) for member in peers):
@@ -181,7 +181,7 @@ def _has_result(proof: pb.Proof, shard: int) -> bool:
     return proof.results[0].batches > 0 and math.isfinite(proof.results[0].gradient.norm)
 
 
-def _compare(own: Member, witnesses: Sequence[Member], rules: Rules) -> Finding:
+def _compare(own: InSyncMember, witnesses: Sequence[InSyncMember], rules: Rules) -> Finding:
     proof, witness = own.work.proof, witnesses[0]
     theirs = witness.work.proof.results[0]
     found = Finding(
@@ -299,7 +299,7 @@ def kept_out(findings: Mapping[int, Finding]) -> Collection[int]:
 
 def order_proof(
     policy: pb.BatchPolicy,
-    members: Sequence[Member],
+    members: Sequence[InSyncMember],
     findings: Mapping[int, Finding],
     assignment: Mapping[int, Sequence[int]],
 ) -> Order | None:
@@ -352,7 +352,7 @@ def order_proof(
 
 
 def with_second_witness(
-    order: Order, policy: pb.BatchPolicy, members: Sequence[Member], rules: Rules
+    order: Order, policy: pb.BatchPolicy, members: Sequence[InSyncMember], rules: Rules
 ) -> Order:
     """After a difference, let the oldest other proven member compute the micro-batch once."""
     if not rules.revision or THOROUGH_REPEATS not in order.repeats.values():
@@ -368,5 +368,5 @@ def with_second_witness(
     return order
 
 
-def _has_differed(member: Member, finding: Finding) -> bool:
+def _has_differed(member: InSyncMember, finding: Finding) -> bool:
     return finding.outcome is Outcome.DIFFERS or member.work.proof.need == pb.Proof.DIFFERED

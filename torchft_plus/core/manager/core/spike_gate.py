@@ -10,7 +10,7 @@ from torchft_plus.core.manager.core.control_blocks import NOT_DATA, to_dict
 from torchft_plus.core.manager.core.effects import Outbox
 from torchft_plus.core.manager.core.group_info import GroupInfo
 from torchft_plus.core.manager.core.shards import Coverage
-from torchft_plus.core.manager.core.spikes import Action, Verdict, judge_norms
+from torchft_plus.core.manager.core.spikes import Action, SpikeVerdict, judge_norms
 from torchft_plus.pb import peer_pb2 as pb
 
 _MAX_NAMED = 8
@@ -33,7 +33,7 @@ class SpikeGate:
         """The norm and the weight in this group's first block of the step, before any top-up."""
         self._first_shards: frozenset[int] | None = None
         """With exact sums, the micro-batches in that block."""
-        self._left_out: Verdict | None = None
+        self._left_out: SpikeVerdict | None = None
         """The verdict that made this group abstain. It is the only outlier in it."""
 
     def forget_step(self) -> None:
@@ -80,7 +80,7 @@ class SpikeGate:
                 added = 0.0 if shard in self._first_shards else norm * weight
                 block.norms.add(replica_rank=rank, norm=norm, weight=weight, added=added)
 
-    def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> Verdict | None:
+    def judge(self, blocks: Sequence[pb.ControlBlock], coverage: Coverage | None) -> SpikeVerdict | None:
         """Return the verdict on a round that could otherwise be voted on, or None if it has no norms."""
         group, policy = self._group, self._group.batch
         return judge_norms(
@@ -91,14 +91,14 @@ class SpikeGate:
             is_covered=coverage is not None and coverage.covered == policy.shards,
         )
 
-    def withdraws(self, verdict: Verdict, rank: int) -> bool:
+    def withdraws(self, verdict: SpikeVerdict, rank: int) -> bool:
         """Return whether this group must abstain in the round that ``verdict`` asks for."""
         own = [outlier for outlier in verdict.outliers if outlier.replica_rank == rank]
         if own:
             self._left_out = verdict._replace(outliers=own)
         return bool(own)
 
-    def conclude(self, verdict: Verdict | None, block: pb.ControlBlock, rank: int) -> str:
+    def conclude(self, verdict: SpikeVerdict | None, block: pb.ControlBlock, rank: int) -> str:
         """Log this group's spike, if it had one in the step of its last ``block``. Return the description or ""."""
         if block.spiked:
             verdict, self.dropped_in_a_row = self._left_out, self.dropped_in_a_row + 1

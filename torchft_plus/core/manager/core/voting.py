@@ -14,7 +14,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.messages import Head, Quorum, Vote
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.manager.core import proof, spikes
-from torchft_plus.core.manager.core.attempt import Attempt, Phase, Round
+from torchft_plus.core.manager.core.attempt import Attempt, Phase, RoundMessages
 from torchft_plus.core.manager.core.attendance import Attendance
 from torchft_plus.core.manager.core.audit import judge, suspect_ranks
 from torchft_plus.core.manager.core.canary import (
@@ -92,14 +92,14 @@ class Voting:
         self._proof = ProofGate(replica, out)
         self.scale_exponent = 0
         """See ``core/reduce/scale.py``."""
-        self._rounds: defaultdict[tuple[int, int], Round] = defaultdict(Round)
+        self._rounds: defaultdict[tuple[int, int], RoundMessages] = defaultdict(RoundMessages)
         """By step and round. Peers may be ahead of this group."""
         self._is_canary = member.group.canary and member.group.batch.shards > 0
         self._has_doubted_audit = False
         self._retries = 0
         self._nonfinite_steps = self._nonfinite_skips = 0
         """Consecutive steps in which this group's gradients were not finite, and in which no group's were finite."""
-        self._last_commit: tuple[Quorum, Round] | None = None
+        self._last_commit: tuple[Quorum, RoundMessages] | None = None
         self._begin()
 
     def _begin(self, round_: int = 0) -> None:
@@ -370,7 +370,7 @@ class Voting:
             vote = pb.PeerVote(quorum_id=member.quorum.id, step=attempt.step, round=attempt.round)
             member.send(pb.PeerFrame(vote=vote))
 
-    def _passes_gate(self, verdict: spikes.Verdict) -> bool:
+    def _passes_gate(self, verdict: spikes.SpikeVerdict) -> bool:
         """Act on the verdict about the gradients' norms (rule M23).
 
         Returns:
@@ -530,7 +530,9 @@ class Voting:
         reservation = Reservation(Code.AUDIT_DIFFERED, "the groups' gradients differed in an audit")
         self._out.emit("warning", **warning_fields(text, reservation))
 
-    def _compared_members(self, blocks: list[pb.ControlBlock], distrusted: list[int]) -> list[proof.Member]:
+    def _compared_members(
+        self, blocks: list[pb.ControlBlock], distrusted: list[int]
+    ) -> list[proof.InSyncMember]:
         """Return the in-sync members in rank order, or nothing if all are proven (rule M29)."""
         if not any(block.unproven for block in blocks):
             return []
@@ -542,7 +544,7 @@ class Voting:
 
         missed = self._member.missed_steps
         members = [
-            proof.Member(
+            proof.InSyncMember(
                 entry,
                 block.version,
                 missed[entry.replica_rank],

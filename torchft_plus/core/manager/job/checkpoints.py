@@ -18,9 +18,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from lighthouse.common.messages import Head
-from lighthouse.core.board import Verdict
+from lighthouse.core.board import BoardAnswer
 from torchft_plus.core.config.strict_table import ConfigError
-from torchft_plus.core.manager.job.member import Member
+from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.job.peers.meetings import Meetings, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
 from torchft_plus.core.manager.job.saves.moment import Moment
@@ -165,7 +165,7 @@ def _is_survivable(request: Request, error: BaseException) -> bool:
 class Checkpoints:
     """Runs the saves of one rank. Unless a request is ``local``, all ranks of a group make the same calls."""
 
-    def __init__(self, member: Member, meetings: Meetings, files: SavedFiles) -> None:
+    def __init__(self, member: JobMember, meetings: Meetings, files: SavedFiles) -> None:
         self._files = files
         self._member = member
         self._role = member.role
@@ -268,7 +268,7 @@ class Checkpoints:
                 continue
             self._meetings.mark_passed(call.key)
             verdict = self._await(call)
-            if verdict is Verdict.WRITE:
+            if verdict is BoardAnswer.WRITE:
                 self._repeat(earlier)
                 verdict = self._await(call)
             error = error or self._error_after(call, verdict)
@@ -395,7 +395,7 @@ class Checkpoints:
         no_step_follows = request.last or role.is_leaving
         final = no_step_follows and not request.every_group and role.holds_state and role.head is not None
         if final:
-            writes = self._await(call) is Verdict.WRITE
+            writes = self._await(call) is BoardAnswer.WRITE
         if not writes:
             yield RunningSave(False, 0, self._member.progress)
             return
@@ -505,19 +505,19 @@ class Checkpoints:
             self._emit("saved", call, resumable=save.resumable)
             self._files.saved(call.request.name, save.paths, call.head.step)
 
-    def _await(self, call: _Call) -> Verdict:
+    def _await(self, call: _Call) -> BoardAnswer:
         """Wait for the board's verdict on a last save."""
 
-        def ask() -> Verdict:
+        def ask() -> BoardAnswer:
             return self._meetings.await_save(call.key, lambda: self._emit("save_settled", call))
 
         with self._member.busy("saving" if self._role.is_writer_group else "waiting for the writer"):
             if call.request.local:
                 return ask()
-            return Verdict(self._member.from_leader(ask))
+            return BoardAnswer(self._member.from_leader(ask))
 
-    def _error_after(self, call: _Call, verdict: Verdict) -> OSError | None:
-        if verdict is not Verdict.FAILED or not self._role.is_writer_group:
+    def _error_after(self, call: _Call, verdict: BoardAnswer) -> OSError | None:
+        if verdict is not BoardAnswer.FAILED or not self._role.is_writer_group:
             return None
         error = OSError(
             f"the job's last save is missing: {call.failure or 'another rank could not write it'}"

@@ -42,7 +42,7 @@ class Overridable(Protocol):
     def shutdown(self) -> None: ...
 
 
-class Member:
+class JobMember:
     """Talks to the other ranks, logs events, and reads the rank's state, also after the Manager has shut down.
 
     Args:

@@ -16,11 +16,11 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from lighthouse.common.reservations import Code, Reservation
-from lighthouse.core.board import Verdict
+from lighthouse.core.board import BoardAnswer
 from lighthouse.core.shared_work import Work
 from torchft_plus.core.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
-from torchft_plus.core.manager.job.member import Member, Overridable
+from torchft_plus.core.manager.job.member import JobMember, Overridable
 from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.peers.meetings import Meetings
@@ -76,7 +76,7 @@ class JobServices:
         self._parts: dict[type, Any] = {}
         self._runtime = runtime
         self._manager = manager
-        member = self._member = Member(status, runtime, manager)
+        member = self._member = JobMember(status, runtime, manager)
         self.role = member.role
         self.held_values = member.held_values
         self.group = member.group
@@ -159,7 +159,7 @@ class JobServices:
 
     @property
     def step_on_disk(self) -> int:
-        """See ``Member``."""
+        """See ``JobMember``."""
         return self._member.step_on_disk
 
     @contextlib.contextmanager
@@ -276,7 +276,10 @@ class JobServices:
 
         def complete(write: Callable[[], object]) -> None:
             with self._manager.phase("waiting for the writer"):
-                if self.from_leader(lambda: self._meetings.await_save(key, lambda: None)) == Verdict.WRITE:
+                if (
+                    self.from_leader(lambda: self._meetings.await_save(key, lambda: None))
+                    == BoardAnswer.WRITE
+                ):
                     write()
                     self.exchange(None)
                     self._meetings.mark(key, "written")

@@ -35,7 +35,7 @@ _MAX_OFFER_BYTES = 1 << 20
 _log = logging.getLogger(__name__)
 
 
-class Verdict(Enum):
+class PieceVerdict(Enum):
     """The result of verifying a received piece."""
 
     INTACT = "intact"
@@ -160,7 +160,7 @@ class DonorConnection(Connection):
         self._stream.expect(asked.content_bytes(self._channel))
         self._asked.append(asked)
 
-    def receive(self, staging: ReceiveStaging, received: Callable[[int], None]) -> Iterator[Verdict]:
+    def receive(self, staging: ReceiveStaging, received: Callable[[int], None]) -> Iterator[PieceVerdict]:
         """Receive the oldest requested range into ``staging``, and verify its checksums.
 
         Args:
@@ -189,9 +189,9 @@ class DonorConnection(Connection):
             try:
                 self._receive_parts(previous_trailer, memory, checksum, received)
             except OSError:
-                if previous_trailer and _verdict(sent, before) is Verdict.INTACT:
+                if previous_trailer and _verdict(sent, before) is PieceVerdict.INTACT:
                     # The piece before this one had arrived when the connection broke.
-                    yield _settle(staging, Verdict.INTACT)
+                    yield _settle(staging, PieceVerdict.INTACT)
                 raise
             if previous_trailer:
                 yield _settle(staging, _verdict(sent, before))
@@ -230,13 +230,13 @@ class DonorConnection(Connection):
         return request_head(method, self._path + rest, self._host)
 
 
-def _settle(staging: ReceiveStaging, verdict: Verdict) -> Verdict:
-    staging.settle(verdict is Verdict.INTACT)
+def _settle(staging: ReceiveStaging, verdict: PieceVerdict) -> PieceVerdict:
+    staging.settle(verdict is PieceVerdict.INTACT)
     return verdict
 
 
-def _verdict(sent: bytearray, checksum: Checksum) -> Verdict:
+def _verdict(sent: bytearray, checksum: Checksum) -> PieceVerdict:
     received = bytes(sent)
     if received == trailer(TORN):
-        return Verdict.TORN
-    return Verdict.INTACT if received == trailer(checksum.digest()) else Verdict.DAMAGED
+        return PieceVerdict.TORN
+    return PieceVerdict.INTACT if received == trailer(checksum.digest()) else PieceVerdict.DAMAGED

@@ -12,7 +12,7 @@ from typing import Protocol
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.security import describe_tls_error
 from torchft_plus.core.state.errors import StateError
-from torchft_plus.core.state.joiner.donor_connection import DonorConnection, Verdict
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection, PieceVerdict
 from torchft_plus.core.state.joiner.retries import Retries, is_stall
 from torchft_plus.core.state.joiner.shares import Share
 from torchft_plus.core.state.model.load_plan import LoadPlan
@@ -117,7 +117,7 @@ class FetchWorker:
         self._stripes = stripes
         self._connection = connection
         self._asked: deque[tuple[int, int]] = deque()
-        self._verdicts: list[Verdict] = []
+        self._verdicts: list[PieceVerdict] = []
         """Verdicts for the pieces received so far of the oldest requested range."""
         self._announced = 0
         self._retries = Retries(host.stall_s)
@@ -227,9 +227,9 @@ class FetchWorker:
         first, last = self._asked.popleft()
         verdicts = dict(enumerate(self._verdicts, first))
         self._verdicts.clear()
-        bad = [piece for piece in range(first, last) if verdicts.get(piece) is not Verdict.INTACT]
-        self._bad_pieces += sum(verdict is not Verdict.INTACT for verdict in verdicts.values())
-        damaged = [piece for piece, verdict in verdicts.items() if verdict is Verdict.DAMAGED]
+        bad = [piece for piece in range(first, last) if verdicts.get(piece) is not PieceVerdict.INTACT]
+        self._bad_pieces += sum(verdict is not PieceVerdict.INTACT for verdict in verdicts.values())
+        damaged = [piece for piece, verdict in verdicts.items() if verdict is PieceVerdict.DAMAGED]
         if damaged:
             self._host.note(
                 f"donor {self.address}: pieces {damaged} arrived corrupted and will be fetched again"

@@ -17,7 +17,7 @@ import xxhash
 from lighthouse.common.deadlines import state as deadlines
 from torchft_plus.core.state.donor.ranges import RangeSet
 from torchft_plus.core.state.donor.relay import RELAY_PATH
-from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal, Verdict
+from torchft_plus.core.state.joiner.donor_connection import DonorConnection, DonorRefusal, PieceVerdict
 from torchft_plus.core.state.model.load_plan import LoadPlan
 from torchft_plus.core.state.model.manifest import PIECE_BYTES, Manifest
 from torchft_plus.core.state.transport.stripes import Stripes
@@ -116,7 +116,7 @@ class SiblingConnection(DonorConnection):
                 self.wait(start, end, self._stall_s / 2)
                 self.ask(start, end, ())
                 verdicts = enumerate(self.receive(staging, on_bytes), blocks[0][0])
-                bad = [piece for piece, verdict in verdicts if verdict is not Verdict.INTACT]
+                bad = [piece for piece, verdict in verdicts if verdict is not PieceVerdict.INTACT]
                 stripes.settle(*blocks.popleft(), bad, end - start)
                 on_block(end - start)
         finally:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from torchft_plus.core.state.model.sources import Source
+from torchft_plus.core.state.model.sources import StateSource
 
 
-def is_saved_directly(sources: Iterable[Source], owner: object) -> bool:
+def is_saved_directly(sources: Iterable[StateSource], owner: object) -> bool:
     """Return whether the ``state_dict`` and ``load_state_dict`` of ``owner`` are themselves registered."""
     methods = (getattr(owner, "state_dict", None), getattr(owner, "load_state_dict", None))
     return any(source.callables == methods for source in sources)
 
 
-def following(sources: Iterable[Source], tables: Sequence[dict[str, Any]]) -> list[Source]:
+def following(sources: Iterable[StateSource], tables: Sequence[dict[str, Any]]) -> list[StateSource]:
     """Return the sources that save other values while the numbers in ``tables`` are changed for a moment.
 
     This does not show that they save all of those numbers, so it is no reason to leave out what can be registered.
@@ -36,7 +36,7 @@ def following(sources: Iterable[Source], tables: Sequence[dict[str, Any]]) -> li
             table[name] = value
 
 
-def _saved(source: Source) -> str:
+def _saved(source: StateSource) -> str:
     try:
         captured = source.capture()
     except Exception as error:  # noqa: BLE001 - The script's function may reject the changed numbers.

@@ -37,8 +37,8 @@ from torchft_plus.core.state.model.sources import (
     CapturedTensor,
     ModuleSource,
     OptimizerSource,
-    Source,
     StateDictSource,
+    StateSource,
     TensorsSource,
     ValuesSource,
 )
@@ -95,7 +95,7 @@ class StateRegistry:
     ) -> None:
         self._shard = shard
         self._growth_floor_bytes = growth_floor_bytes
-        self._sources: dict[str, Source] = {}
+        self._sources: dict[str, StateSource] = {}
         self._holds_state = True
         self._changed = threading.Condition()
         self._loading: Manifest | None = None
@@ -170,7 +170,7 @@ class StateRegistry:
                 local_buffers
             )
         buffers = [buffer for buffer in local_buffers if buffer not in local]
-        sources: list[Source] = [
+        sources: list[StateSource] = [
             ModuleSource(name, module, buffers, advanced_by_optimizer=advanced_by_optimizer)
         ]
         if holders:
@@ -320,7 +320,7 @@ class StateRegistry:
             )
         )
 
-    def _add(self, *sources: Source) -> None:
+    def _add(self, *sources: StateSource) -> None:
         for source in sources:
             if (
                 not source.name
@@ -393,7 +393,7 @@ class StateRegistry:
                         "the first step, or register it with register_state_dict"
                     )
 
-    def _source_of(self, tensor_name: str) -> Source:
+    def _source_of(self, tensor_name: str) -> StateSource:
         return self._sources[tensor_name.partition("/")[0]]
 
     # --- reading ---
@@ -405,7 +405,7 @@ class StateRegistry:
         return is_saved_directly(sources, owner) or bool(following(sources, [numbers]))
 
     @property
-    def sources(self) -> Mapping[str, Source]:
+    def sources(self) -> Mapping[str, StateSource]:
         """The registered sources, by name."""
         return self._sources
 
@@ -444,7 +444,7 @@ class StateRegistry:
         )
 
     @staticmethod
-    def _snapshot(sources: Mapping[str, Source], of_boundary: bool = False) -> Snapshot:
+    def _snapshot(sources: Mapping[str, StateSource], of_boundary: bool = False) -> Snapshot:
         entries: dict[str, CapturedTensor] = {}
         values: dict[str, Json] = {}
         trees: dict[str, Json] = {}
@@ -724,7 +724,7 @@ def register_for_script(state: StateRegistry, name: str, owner: Any) -> None:
     state.sources[name].owner = owner
 
 
-def register_source(state: StateRegistry, source: Source) -> None:
+def register_source(state: StateRegistry, source: StateSource) -> None:
     """Register a front end's own kind of source. Raises StateError, like the ``register_`` methods."""
     state._add(source)  # pyright: ignore[reportPrivateUsage]
 

@@ -86,7 +86,7 @@ class Captured:
         self.entries[name] = replace(entry, tensor=clone, local=local_of(clone).detach())
 
 
-class Source(ABC):
+class StateSource(ABC):
     """A registered part of the state.
 
     Args:
@@ -176,7 +176,7 @@ class Source(ABC):
         return None
 
 
-class ModuleSource(Source):
+class ModuleSource(StateSource):
     """Parameters and persistent buffers of a module."""
 
     def __init__(
@@ -311,7 +311,7 @@ def _parameters(module: nn.Module) -> dict[str, tuple[Owned | None, str, torch.T
     return found
 
 
-class OptimizerSource(Source):
+class OptimizerSource(StateSource):
     """The state of every parameter (by its index across all groups) and the options of every group.
 
     Also includes the state of optimizers among its attributes, and ``state_dict()`` if that is overridden or has
@@ -585,7 +585,7 @@ def _option_in_place(own: object, option: Any, parameters: Sequence[torch.Tensor
     return option.to(parameters[0].device) if on_device else option
 
 
-class ValuesSource(Source):
+class ValuesSource(StateSource):
     """Plain values behind a pair of callables."""
 
     def __init__(
@@ -602,7 +602,7 @@ class ValuesSource(Source):
         self._set(decode(values, self.name, scope=self.scope))
 
 
-class TensorsSource(Source):
+class TensorsSource(StateSource):
     """Named tensors of an algorithm."""
 
     def __init__(
@@ -645,7 +645,7 @@ class TensorsSource(Source):
         return f"the tensors of {self.name!r} may be changed by code other than a registered optimizer"
 
 
-class StateDictSource(Source):
+class StateDictSource(StateSource):
     """A nested dict of tensors and plain values behind torchft's pair of callables."""
 
     has_tree = True

@@ -14,12 +14,12 @@ import torch
 
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.core.state.model.snapshot import Snapshot, manifest_order
-from torchft_plus.core.state.model.sources import Captured, Source
+from torchft_plus.core.state.model.sources import Captured, StateSource
 
 NAME = "non-persistent buffers"
 
 
-class TransientSource(Source):
+class TransientSource(StateSource):
     """A source whose tensors are in no snapshot of the registry. They are copied only for a joiner or an autosave."""
 
     def __init__(self) -> None:

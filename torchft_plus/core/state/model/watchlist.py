@@ -11,8 +11,8 @@ from torchft_plus.core.state.model.movement import Kind
 from torchft_plus.core.state.model.sources import (
     ModuleSource,
     OptimizerSource,
-    Source,
     StateDictSource,
+    StateSource,
     TensorsSource,
 )
 
@@ -48,7 +48,7 @@ class RegisteredTensors:
     """
 
     def __init__(
-        self, sources: Mapping[str, Source], kept: Callable[[], Iterable[torch.Tensor]] = tuple
+        self, sources: Mapping[str, StateSource], kept: Callable[[], Iterable[torch.Tensor]] = tuple
     ) -> None:
         self._sources = sources
         self._names: Sequence[tuple[str, Kind]] = ()

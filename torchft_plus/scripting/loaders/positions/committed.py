@@ -14,12 +14,12 @@ from lighthouse.common.events import EventLog
 from torchft_plus.core.data.sources.closing import close_with
 from torchft_plus.core.manager.training.readers import Reader, ReaderState
 from torchft_plus.core.manager.training.step_data import DataOfSteps, LoopPhase
-from torchft_plus.scripting.loaders.sources.source import Cursors, Source
+from torchft_plus.scripting.loaders.sources.source import BatchSource, Cursors
 
 logger = logging.getLogger(__name__)
 
 
-class OwnShares(Source, Protocol):
+class OwnShares(BatchSource, Protocol):
     """A source whose data is split among virtual groups. Its readers continue from epoch to epoch, until the data ends."""
 
     def is_over(self, group: int, position: int) -> bool:

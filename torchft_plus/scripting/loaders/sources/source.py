@@ -23,7 +23,7 @@ class Read(NamedTuple):
     ends_epoch: bool
 
 
-class Source(Protocol):
+class BatchSource(Protocol):
     """Gives the same batches for a virtual rank and a position in every process."""
 
     def read(self, virtual_rank: int, position: int, /) -> Iterator[Read]:
@@ -49,7 +49,7 @@ class Cursors:
         spans_epochs: the source's readers continue into the next epoch.
     """
 
-    def __init__(self, source: Source, spans_epochs: bool = False) -> None:
+    def __init__(self, source: BatchSource, spans_epochs: bool = False) -> None:
         self._source, self._spans_epochs = source, spans_epochs
         self._open: dict[int, _Cursor] = {}
 

@@ -19,7 +19,7 @@ from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.forks import drop_in_children
 from lighthouse.common.messages import Process
 from lighthouse.common.security import HANDSHAKE_DEADLINE_S
-from lighthouse.core.board import LEAVING, REPORT_EVERY_MS, Answer, Attendance, Verdict
+from lighthouse.core.board import LEAVING, REPORT_EVERY_MS, Answer, Attendance, BoardAnswer
 from lighthouse.core.shared_work import Work, result_fields
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import BOARD, Login, open_channel, target_of
@@ -165,7 +165,7 @@ class BoardLink:
 
     def _received(self, reply: pb.BoardReply) -> None:
         answer = Answer(
-            Verdict(reply.verdict),
+            BoardAnswer(reply.verdict),
             reply.writer,
             reply.term,
             reply.previous,

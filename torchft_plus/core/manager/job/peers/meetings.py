@@ -30,7 +30,7 @@ from lighthouse.core.board import (
     WRITER_BARRIER,
     WRITER_SEEN,
     Answer,
-    Verdict,
+    BoardAnswer,
 )
 from lighthouse.core.shared_work import Work
 from torchft_plus.core.manager.end import process_end
@@ -150,7 +150,7 @@ class Meetings:
         """Record that a takeover of this save would come too late for the code that follows it in the script."""
         self._passed.add(key)
 
-    def await_save(self, key: str, on_settled: Callable[[], object]) -> Verdict:
+    def await_save(self, key: str, on_settled: Callable[[], object]) -> BoardAnswer:
         """Wait until a final save is complete (CONTINUE), is this group's to WRITE, or has FAILED in all groups.
 
         ``on_settled`` is called if the board says that the writer has written the save, or has gone on without wanting it.
@@ -158,7 +158,7 @@ class Meetings:
         self._follow_head()
         state = self._marks.setdefault(key, "reached")
         if self._role.head is not None and (verdict := self._wait(key, "the final save")) is not None:
-            if verdict is Verdict.CONTINUE and state == "reached":
+            if verdict is BoardAnswer.CONTINUE and state == "reached":
                 # If this group becomes the writer later, nobody may wait for it to write this save.
                 del self._marks[key]
                 self.attend(wait=False)
@@ -166,8 +166,8 @@ class Meetings:
             return verdict
         # The board has given no verdict, so each group decides alone, and nobody takes over (rule E2).
         if state != "reached":
-            return Verdict.FAILED if state == "failed" else Verdict.CONTINUE
-        return Verdict.WRITE if self._role.is_writer_group else Verdict.CONTINUE
+            return BoardAnswer.FAILED if state == "failed" else BoardAnswer.CONTINUE
+        return BoardAnswer.WRITE if self._role.is_writer_group else BoardAnswer.CONTINUE
 
     def is_missing(self, head: Head, key: str, wait: bool) -> bool:
         """Return whether a save of the earlier ``head`` is neither complete nor being written. False if the board is silent.
@@ -181,8 +181,8 @@ class Meetings:
         patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT.s,)
         try:
             while (answer := link.ask(*patience_s, **question)) is not None:
-                if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
-                    return answer.verdict is Verdict.WRITE
+                if answer.verdict is not BoardAnswer.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is BoardAnswer.WRITE
                 time.sleep(_LONGEST_POLL_S)
             return False
         finally:
@@ -202,16 +202,16 @@ class Meetings:
         author = ""
         try:
             while (answer := link.ask(limit_s, limit_s, **question)) is not None:
-                if answer.verdict is Verdict.WRITE and author:
+                if answer.verdict is BoardAnswer.WRITE and author:
                     # It may only have left, and still write in the background. So it gets back the role that it has
                     # lost by leaving late. If it is dead, the role moves on.
                     role.writer = author
                     role.term += 1
-                if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
-                    return answer.verdict is not Verdict.CONTINUE
+                if answer.verdict is not BoardAnswer.WAIT or time.monotonic() >= end_s:
+                    return answer.verdict is not BoardAnswer.CONTINUE
                 author = answer.awaited[0]
                 among_leavers = self._ask_until(BARRIER, 0.0)
-                if among_leavers is not None and among_leavers.verdict is Verdict.RELIEVED:
+                if among_leavers is not None and among_leavers.verdict is BoardAnswer.RELIEVED:
                     break
                 time.sleep(_LONGEST_POLL_S)
             return False
@@ -228,7 +228,7 @@ class Meetings:
         self._marks[NO_STEP_LEFT.format(step=loaded.step)] = "reached"
         question = RESUMED.format(step=loaded.step, quorum_id=loaded.quorum_id)
         answer = link.ask(deadlines.WRITERS_REPORT.s, **self._state(question))
-        if answer is not None and answer.verdict is Verdict.RELIEVED:
+        if answer is not None and answer.verdict is BoardAnswer.RELIEVED:
             self._role.writer = answer.awaited[0]
             logger.info("%s leaves the output to the groups that have trained", self._settings.replica_id)
         link.update(**self._state())
@@ -254,9 +254,9 @@ class Meetings:
         if self._role.head is None and (self._writer_is_absent or not self._role.has_index):
             return
         verdict = self._wait(WRITER_BARRIER if only_writer else BARRIER, "a barrier")
-        if verdict is Verdict.CONTINUE and self._role.head is None:
+        if verdict is BoardAnswer.CONTINUE and self._role.head is None:
             self._marks[WRITER_SEEN] = "reached"
-        elif verdict is Verdict.NO_WRITER:
+        elif verdict is BoardAnswer.NO_WRITER:
             self._writer_is_absent = True
             self._warn(
                 "continues past a barrier although the group of index 0, which is the main process before the first"
@@ -276,13 +276,13 @@ class Meetings:
         self._calls, self._marks, self._barriers = Counter(), {}, 1
         answer = self._ask_until(BARRIER, time.monotonic() + deadlines.OTHER_LEAVERS.s)
         # The writer has not left in time, or nobody can tell, so this group takes the role (rule M10).
-        if answer is None or (answer.verdict is Verdict.WAIT and role.writer in answer.awaited):
+        if answer is None or (answer.verdict is BoardAnswer.WAIT and role.writer in answer.awaited):
             role.writer, role.term = self._settings.replica_id, role.term + 1
             # If several groups do this at once, the board names the first.
             answer = answer and self._ask_until(BARRIER, 0.0)
         role.is_self_appointed = answer is None
         self.attend(wait=False)
-        return answer is None or answer.verdict is not Verdict.RELIEVED
+        return answer is None or answer.verdict is not BoardAnswer.RELIEVED
 
     def _ask_until(self, what: str, end_s: float, pause_s: float = _LONGEST_POLL_S / 10) -> Answer | None:
         """Return the first answer that is not WAIT, or the last before ``end_s``, or None if there is none."""
@@ -290,7 +290,7 @@ class Meetings:
         limit_s = deadlines.OTHER_LEAVERS.s
         while (answer := self._link.ask(limit_s, limit_s, **self._state(what))) is not None:
             self._adopt(answer)
-            if answer.verdict is not Verdict.WAIT or time.monotonic() >= end_s:
+            if answer.verdict is not BoardAnswer.WAIT or time.monotonic() >= end_s:
                 break
             time.sleep(pause_s)
         return answer
@@ -339,7 +339,7 @@ class Meetings:
             self.attend(wait=True)
         return failed
 
-    def _wait(self, what: str, label: str) -> Verdict | None:
+    def _wait(self, what: str, label: str) -> BoardAnswer | None:
         """Return the board's verdict, or None if there is none in time."""
         link, role, timeouts = self._link, self._role, self._timeouts.current
         if link is None or not role.holds_state:
@@ -358,7 +358,7 @@ class Meetings:
                         self._warn(f"does not wait for {label}, because the Lighthouse does not answer")
                     return None
                 self._adopt(answer)
-                if answer.verdict is not Verdict.WAIT:
+                if answer.verdict is not BoardAnswer.WAIT:
                     return answer.verdict
                 waited_ms, names = 1000 * (time.monotonic() - began_s), ", ".join(answer.awaited[:8])
                 if waited_ms >= limit_ms:

@@ -23,8 +23,8 @@ from torchft_plus.core.state.model.sources import (
     Captured,
     CapturedTensor,
     OptimizerSource,
-    Source,
     StateDictSource,
+    StateSource,
 )
 
 _COPIED_BYTES = 64 << 10
@@ -137,7 +137,7 @@ class Moment:
             raise DisplacedError(f"tensor {name!r} has changed")
         return tensor
 
-    def _source_of(self, tensor_name: str) -> Source:
+    def _source_of(self, tensor_name: str) -> StateSource:
         return self._state.sources[tensor_name.partition("/")[0]]
 
 

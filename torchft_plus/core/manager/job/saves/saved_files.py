@@ -16,7 +16,7 @@ from functools import partial
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.job.member import Member
+from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.process.shelter import Damage, Shelter, shelter_of_run
@@ -43,7 +43,7 @@ class _Watched:
 class SavedFiles:
     """The part of one rank. Only rank 0 touches files, on threads that it waits for only briefly."""
 
-    def __init__(self, member: Member, notes: Notes) -> None:
+    def __init__(self, member: JobMember, notes: Notes) -> None:
         self._member = member
         self._notes = notes
         self._is_leader = member.settings.group_rank == 0
