@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from enum import Enum, auto
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NamedTuple, TypedDict
 
 import torch
 from torch import nn
@@ -912,3 +912,17 @@ def _add_hook(parameter: Parameter, hook: Callable[[torch.Tensor], None]) -> int
     if frozen:
         parameter.requires_grad_(False)
     return handle.id
+
+
+class Sharding(NamedTuple):
+    """How the ranks of a group make a reducer sum among them first. These are not among the reducer's public members."""
+
+    shardable: Callable[[], list[Parameter]]
+    shard: Callable[[GroupShards], None]
+    scatter_rest: Callable[[], None]
+    write_gathered: Callable[[], None]
+
+
+def sharding_of(reducer: GradientReducer) -> Sharding:
+    """Return the reducer's methods of those names."""
+    return Sharding(reducer._shardable, reducer._shard, reducer._scatter_rest, reducer._write_gathered)  # pyright: ignore[reportPrivateUsage]

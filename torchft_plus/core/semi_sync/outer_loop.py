@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 import torch
 
-from torchft_plus.core.manager.training.outcome import Left, StepOutcome, StepPlan
+from torchft_plus.core.manager.training.outcome import Left, StepOutcome, StepPlan, was_successor
 from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.launch_gate import AfterBackward, LaunchGate
 from torchft_plus.core.reduce.layout import DEFAULT_BUCKET_BYTES
@@ -341,7 +341,7 @@ class OuterLoop:
             self._conclude(turn, outcome)
             # A pseudo-gradient that had weight and was still not kept was not finite, or a spike.
             is_kept = outcome.contributed and (outcome.applied or outcome.replaced)
-            had_weight = self._launched_weight > 0 and not outcome._as_successor  # pyright: ignore[reportPrivateUsage]
+            had_weight = self._launched_weight > 0 and not was_successor(outcome)
             self._not_finite = not is_kept and had_weight
             if outcome.applied and outcome.contributed:
                 self._fragments[turn].merge()

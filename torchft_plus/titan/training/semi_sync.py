@@ -13,7 +13,7 @@ from lighthouse.common.messages import Head
 from torchft_plus.core.config.windows import WindowOptions
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.services import job_of
-from torchft_plus.core.manager.training.outcome import StepOutcome
+from torchft_plus.core.manager.training.outcome import StepOutcome, was_successor
 from torchft_plus.core.reduce.codec import codec
 from torchft_plus.core.semi_sync.fragment import Fragment
 from torchft_plus.core.semi_sync.outer_loop import OuterLoop
@@ -209,7 +209,7 @@ class Windows:
             # We do not read its batches again, because they would give the same result.
             for optimizer in self._port.optimizers:
                 optimizer.state.clear()
-        elif (self._partial or outcome._as_successor) and not outcome.contributed:  # pyright: ignore[reportPrivateUsage]
+        elif (self._partial or was_successor(outcome)) and not outcome.contributed:
             # The window did not count, so its batches are read again.
             self._take_over()
         self._partial = False

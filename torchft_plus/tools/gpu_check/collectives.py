@@ -25,7 +25,7 @@ from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.nccl.api import Nccl
 from torchft_plus.core.communicators.works import OperationWork
 from torchft_plus.core.device.threads import note_training_thread
-from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.reduce.reducer import GradientReducer, sharding_of
 from torchft_plus.core.reduce.sharded import GroupShards
 from torchft_plus.core.reduce.within_group import WithinGroup
 from torchft_plus.core.state import StateRegistry, StateServer
@@ -310,7 +310,7 @@ def replicated_ranks(rank: Rank) -> Rows:
         reducer.write_back(2.0)
         shards.next_round()
         shards.gather()
-        reducer._write_gathered()  # pyright: ignore[reportPrivateUsage]
+        sharding_of(reducer).write_gathered()
 
     for mode in ("auto", "always"):
         model = torch.nn.ParameterList(torch.ones(width, width) for _ in range(8)).cuda()
@@ -319,7 +319,7 @@ def replicated_ranks(rank: Rank) -> Rows:
             list(model.named_parameters()), bucket_bytes=size, first_bucket_bytes=size, after_backward=mode
         )
         shards = GroupShards(within, ranks, device)
-        reducer._shard(shards)  # pyright: ignore[reportPrivateUsage]
+        sharding_of(reducer).shard(shards)
         step_s = seconds(partial(step, model, reducer, shards), 3)
         for layer in model:
             torch.testing.assert_close(layer.grad, torch.full_like(layer, (rank.size - 1) / 2))

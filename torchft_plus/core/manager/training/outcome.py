@@ -82,6 +82,11 @@ class StepOutcome:
     """This group had no weight, because its predecessor was still a member (rule M26)."""
 
 
+def was_successor(outcome: StepOutcome) -> bool:
+    """Return whether this group had no weight in the step, because its predecessor was still a member."""
+    return outcome._as_successor  # pyright: ignore[reportPrivateUsage]
+
+
 class ManagerError(RuntimeError):
     """Raised when this group cannot continue. The message gives the cause and the fix."""
 

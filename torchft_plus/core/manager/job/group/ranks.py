@@ -8,8 +8,6 @@ These stages have their own communicator, so ``torch.distributed`` is optional.
 """
 
 # The reducer's part in the sum within a group is not public.
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
 import logging
@@ -31,7 +29,7 @@ from torchft_plus.core.reduce.contribution import BufferRole
 from torchft_plus.core.reduce.local_tensors import gradient_entry, local_gradient
 from torchft_plus.core.reduce.model_buffers import BufferPlace
 from torchft_plus.core.reduce.ordered_norms import ordered_norms
-from torchft_plus.core.reduce.reducer import GradientReducer
+from torchft_plus.core.reduce.reducer import GradientReducer, Sharding, sharding_of
 from torchft_plus.core.reduce.reduction import AttachedReduction
 from torchft_plus.core.reduce.sharded import GroupShards
 from torchft_plus.core.reduce.within_group import WithinGroup
@@ -79,7 +77,7 @@ class GroupRanks(StepObserver):
         self._comparison = RankComparison()
         self._group: WithinGroup | None = None
         self._shards: GroupShards | None = None
-        self._sharded: list[GradientReducer] = []
+        self._sharded: list[Sharding] = []
         self._norms = ExitStack()
         """Holds ``ordered_norms`` from the first step until the Manager closes, in a group of more than two GPUs."""
 
@@ -91,7 +89,7 @@ class GroupRanks(StepObserver):
     def shard_gradients(self, attached: Sequence[AttachedReduction]) -> None:
         """Send only shards between groups, if the layout averages all trained parameters. A collective, before the first step."""
         reducers = [attachment for attachment in attached if isinstance(attachment, GradientReducer)]
-        parameters = [part._shardable() for part in reducers]
+        parameters = [sharding_of(part).shardable() for part in reducers]
         covered = {id(parameter): parameter.device for some in parameters for parameter in some}
         # Every reduction must be a reducer with parameters, all on one device, none in two reducers, and all averaged.
         possible = (
@@ -106,9 +104,9 @@ class GroupRanks(StepObserver):
         if self.exchange("shards", own) != [own] * self.size or not possible:
             return
         self._shards = GroupShards(self.collectives(), self.size, parameters[0][0].device)
-        self._sharded = reducers
-        for reducer in reducers:
-            reducer._shard(self._shards)
+        self._sharded = [sharding_of(reducer) for reducer in reducers]
+        for reducer in self._sharded:
+            reducer.shard(self._shards)
         self._layout = replace(
             self._layout, averaged=[named for named in self._layout.averaged if id(named[1]) not in covered]
         )
@@ -168,7 +166,7 @@ class GroupRanks(StepObserver):
         if self._shards is not None:
             self._shards.gather()
             for reducer in self._sharded:
-                reducer._write_gathered()
+                reducer.write_gathered()
         if self._layout.averaged or (self._sharded and self._layout.buffers):
             self._average()
 
@@ -181,7 +179,7 @@ class GroupRanks(StepObserver):
 
     def _scatter_rest(self) -> None:
         for reducer in self._sharded:
-            reducer._scatter_rest()
+            reducer.scatter_rest()
 
     def _average(self) -> None:
         group, averaged = self.collectives(), self._layout.averaged
