@@ -1,4 +1,4 @@
-"""The names that ``torchft_plus`` and ``torchft_plus.core.manager`` export, and the modules that define them.
+"""The names that ``torchft_plus`` and ``torchft_plus.manager`` export, and the modules that define them.
 
 They are loaded on first use, so that reading a run file or running a command does not import torch.
 """
@@ -54,7 +54,7 @@ HOMES = {
 
 
 def look_up(package: str, name: str) -> Any:
-    """Implement ``__getattr__`` for ``torchft_plus`` or ``torchft_plus.core.manager``.
+    """Implement ``__getattr__`` for ``torchft_plus`` or ``torchft_plus.manager``.
 
     Raises:
         AttributeError: ``package`` does not export ``name``.

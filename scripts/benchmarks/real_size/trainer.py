@@ -27,11 +27,13 @@ def shrink_buffers() -> None:
     """Scale down the fixed sizes of transfers and copies, in every module that has imported them."""
     for constant, size_bytes in models.FIXED_BYTES.items():
         users = [
-            vars(one) for name, one in list(sys.modules.items()) if name.startswith("torchft_plus.state.")
+            vars(one)
+            for name, one in list(sys.modules.items())
+            if name.startswith("torchft_plus.core.state.")
         ]
         users = [names for names in users if constant in names]
         if not users:
-            raise LookupError(f"torchft_plus.state no longer has {constant}: update FIXED_BYTES")
+            raise LookupError(f"torchft_plus.core.state no longer has {constant}: update FIXED_BYTES")
         for names in users:
             names[constant] = size_bytes
 

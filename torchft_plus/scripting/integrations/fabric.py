@@ -76,7 +76,7 @@ class _Replicated(Convertible, Checkpointing):
     def _class_for(cls, root: str) -> type:
         refuse(
             {"Fabric's strategy under a Trainer": root == ROOTS[root].trainer_root},
-            "Import it from torchft_plus.scripting.integrations.lightning",
+            "Import it from torchft_plus.integrations.lightning",
         )
         return strategy_of(ROOTS[root])
 

@@ -250,7 +250,7 @@ class FaultTolerantMixin(HubUploads):
         if type(getattr(loader, "sampler", None)).__name__ == "RepeatSampler":
             raise SettingsError(
                 f"{type(self).__name__} compares several completions of each prompt, which FaultTolerantMixin would "
-                "split among the groups. For GRPO, use torchft_plus.scripting.rl.trl.GRPOTrainer"
+                "split among the groups. For GRPO, use torchft_plus.rl.trl.GRPOTrainer"
             )
         is_elastic = resolve_batch({"batch": self._given_batch}, os.environ, "constant").batch == "elastic"
         return job.wrap_loader(

@@ -23,7 +23,7 @@ def saves_pretrained(inner: object) -> bool:
         return False
     warn(
         "passing a DistributedDataParallel to transformers.Trainer",
-        "pass the plain model to torchft_plus.scripting.integrations.transformers.Trainer (docs/frameworks.md)",
+        "pass the plain model to torchft_plus.integrations.transformers.Trainer (docs/frameworks.md)",
         stacklevel=4,
     )
     return hasattr(inner, "save_pretrained")

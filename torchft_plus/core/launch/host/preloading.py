@@ -18,7 +18,8 @@ from torchft_plus.core.process.imported import Imports
 from torchft_plus.core.process.patching import replaced
 
 _COUNTERS = ("_device_count_amdsmi", "_device_count_nvml")
-_IMPORT_TORCH = ("torchft_plus.scripting.preload", "torchft_plus.titan.preload")
+_IMPORT_TORCH = ("torchft_plus.preload", "torchft_plus.scripting.preload", "torchft_plus.titan.preload")
+"""The first is the name that run files give the second."""
 _FAILED = 255
 _READ_RANK = ("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero")
 

@@ -112,9 +112,11 @@ class Convertible(_Base):
         root = root_of(accelerator)
         if root not in ("", root_of(self)):
             kind, (args, kwargs) = self._class_for(root), self._arguments
-            way = f"import {root} before torchft_plus.scripting.integrations.lightning, and no other package of Lightning"
+            way = (
+                f"import {root} before torchft_plus.integrations.lightning, and no other package of Lightning"
+            )
             if root == ROOTS[root].fabric_root:
-                way = "derive it from torchft_plus.scripting.integrations.fabric.FaultTolerantStrategy"
+                way = "derive it from torchft_plus.integrations.fabric.FaultTolerantStrategy"
             name = type(self).__name__
             refuse(
                 {f"{name} under {root}": not type(self).__module__.startswith("torchft_plus.")},

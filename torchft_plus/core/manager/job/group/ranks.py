@@ -7,7 +7,6 @@ by an all-to-all, a sum in rank order and an all-gather: an allreduce may round 
 These stages have their own communicator, so ``torch.distributed`` is optional.
 """
 
-# The reducer's part in the sum within a group is not public.
 from __future__ import annotations
 
 import logging
