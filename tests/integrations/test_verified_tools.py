@@ -53,7 +53,7 @@ else:
 
 def verify(folder, script, package, *options):
     (folder / "train.py").write_text(script)
-    preload = f'--launch.preload=["torchft_plus.scripting.preload", "torchft_plus.scripting.integrations.{package}"]'
+    preload = f'--launch.preload=["torchft_plus.preload", "torchft_plus.integrations.{package}"]'
     command = [sys.executable, "-m", "torchft_plus", "verify", "--patch-trainers", "--replicas=2", *options]
     return subprocess.run(
         [*command, preload, "train.py", package],

@@ -61,7 +61,7 @@ def test_a_zygote_counts_gpus_on_rocm_without_amdsmi(tmp_path: Path) -> None:
     variables, told = environment(tmp_path, rocm=True) | {"CUDA_VISIBLE_DEVICES": "0,1"}, []
     keeper = ZygoteKeeper(
         [str(tmp_path / "x.py")],
-        ["torchft_plus.scripting.preload", "counts"],
+        ["torchft_plus.preload", "counts"],
         variables,
         tmp_path / "log",
         lambda *news: told.append(news),
