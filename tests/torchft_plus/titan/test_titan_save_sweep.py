@@ -178,7 +178,7 @@ def test_without_the_lighthouse_one_leaving_group_writes_and_the_others_wait(
     assert job.meet_leavers(holds_state=True)
     sweep._disk.save_before_leaving(NEW)
     assert len(waits) == {"is of an earlier run": 0, "completes": 1, "fails": 1, "dies": 5}[other]
-    assert bool(list(folder.glob("*.distcp"))) == (other == "is of an earlier run")
+    assert bool(list(folder.glob("*.distcp"))) == (other in ("is of an earlier run", "fails"))
 
 
 def test_a_group_that_leaves_alone_overwrites_no_checkpoint(sweep):

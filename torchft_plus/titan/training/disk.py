@@ -264,7 +264,7 @@ class Disk:
         with contextlib.suppress(OSError):
             while os.path.exists(mark) and step not in port.complete_steps() and time.monotonic() < end_s:
                 time.sleep(_POLL_S)
-        return False
+        return claim(mark)  # After such a failure, this group still holds the state to save.
 
     def _await_upload(self, port: CheckpointPort) -> None:
         """Wait for an asynchronous save. ``Checkpoints`` reports how it has ended."""
