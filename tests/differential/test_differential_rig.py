@@ -149,7 +149,8 @@ def test_a_failure_shrinks_to_its_cause_and_what_that_needs():
 
 
 def test_a_known_defect_must_happen_and_excuses_nothing_else(monkeypatch):
-    monkeypatch.setattr("differential.known.KNOWN", [Known("defect", {"ranks": 2}, "steps", ("status",))])
+    defect = Known("defect", {"ranks": 2}, fails="steps", code="short_steps", may_fail=("status",))
+    monkeypatch.setattr("differential.known.KNOWN", [defect])
     assert not surprises(Case(ranks=2), {"steps": "", "status": ""})
     assert list(surprises(Case(ranks=2), {"status": ""})) == ["defect"]
     assert list(surprises(Case(ranks=2), {"steps": "", "weights": ""})) == ["weights"]

@@ -301,7 +301,7 @@ BUGS = {
     "lets a first group that has restarted from the last step write beside the others": Bug(
         Meetings,
         "yield_to_holders",
-        "answer.verdict is Verdict.RELIEVED",
+        "answer.verdict is BoardAnswer.RELIEVED",
         "False",
         TWO_WRITERS,
         Job("plain"),
