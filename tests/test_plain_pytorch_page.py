@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs" / "loops.md").read_text()
+PAGE = (ROOT / "docs" / "pytorch.md").read_text()
 
 
 def sentences() -> str:

@@ -124,6 +124,7 @@ def test_the_list_does_not_excuse_a_planted_difference(name, shared):
 
 
 def test_the_manual_shows_the_list():
-    page = (HERE.parents[1] / "docs/transparency.md").read_text()
-    rows = [line for line in page.splitlines() if line.startswith("|")]
+    page = (HERE.parents[1] / "docs/data.md").read_text()
+    section = page.split("\n## Differences from the stock job\n")[1].split("\n## ")[0]
+    rows = [line for line in section.splitlines() if line.startswith("|")]
     assert rows[2:] == [f"| {entry.what} | {entry.why} |" for entry in allowed.ALLOWED]

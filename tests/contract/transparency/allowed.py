@@ -1,4 +1,4 @@
-"""The only ways in which a job without a failure may differ from the stock job. docs/transparency.md shows this list."""
+"""The only ways in which a job without a failure may differ from the stock job. docs/data.md shows this list."""
 
 from collections.abc import Callable
 from typing import NamedTuple
