@@ -272,7 +272,8 @@ GUESSES = (
         marks="walk",
     ),
     Entry(
-        "All searches of objects and of autograd graphs share one walker.",
+        "Most searches of objects, and those of autograd graphs, use one walker. Batches and registered state have"
+        " searches of their own.",
         if_wrong="A search misses what lies beyond its limits, with the consequence in its own row.",
         files="core/process/walking.py",
         marks="walk autograd",
