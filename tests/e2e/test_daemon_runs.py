@@ -25,7 +25,7 @@ class Cluster:
         self.started = []
 
     def start(self, index, *flags, ranks=1):
-        page = (forks.ROOT / "docs/operations.md").read_text()
+        page = (forks.ROOT / "docs/lighthouse.md").read_text()
         options = re.search(r"torchrun (.*--max-restarts \d+) --nproc", page)[1].split()
         variables = dict(re.findall(r"export (TORCH_\w+)=(\w+)", page))
         variables |= {"TORCHFT_LIGHTHOUSE": self.address, "REPLICA_ID": f"replica_{index}"}
