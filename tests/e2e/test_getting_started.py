@@ -87,6 +87,15 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
 
     @pytest.mark.titan
     @pytest.mark.slow
+    def test_the_run_file_for_gpus_keeps_the_speed_that_is_shown(capsys):
+        Path("llama3_8b.toml").write_text(blocks(TITAN, "toml")[1])
+        Path("assets/hf/Llama-3.1-8B").mkdir(parents=True)
+        command, *shown = blocks(TITAN, "console")[0].splitlines()
+        assert main(command.split()[2:]) == 0
+        assert set(shown) - {"..."} <= set(capsys.readouterr().out.splitlines())
+
+    @pytest.mark.titan
+    @pytest.mark.slow
     def test_the_run_file_of_the_readme_passes_check_and_renders(capsys):
         readme = (ROOT / "README.md").read_text()
         Path("my_run.toml").write_text(blocks(readme, "toml")[0])
