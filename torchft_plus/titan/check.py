@@ -181,9 +181,10 @@ def check_layout(config: TitanConfig, version: tuple[int, int], ranks: int | Non
 def check_checkpoint_folder(config: TitanConfig, version: tuple[int, int], elsewhere: bool = False) -> None:
     """Raise ConfigError if checkpoints go to a URL that torchtitan cannot open. ``elsewhere`` is as in ``check_run``."""
     table: dict[str, Any] = config.tables.get("checkpoint", {})
-    key, folder = "checkpoint.folder", str(table.get("folder", "checkpoint"))
+    key, folder = f"{config.checkpoint_table}.folder", str(table.get("folder", "checkpoint"))
     if "://" not in folder and not os.path.isabs(folder):
-        key, folder = "job.dump_folder", str(config.tables.get("job", {}).get("dump_folder", ""))
+        key = "dump_folder" if config.function else "job.dump_folder"
+        folder = str(config.tables.get("job", {}).get("dump_folder", ""))
     if not table.get("enable") or "://" not in folder:
         return
     if version < (0, 3):

@@ -68,6 +68,11 @@ class TitanConfig:
         return "training.num_tokens_per_train_step" if self.batch_in_tokens else "training.global_batch_size"
 
     @property
+    def checkpoint_table(self) -> str:
+        """The name under which the user sets the checkpoints' keys. Recipes changed it in torchtitan 0.4."""
+        return "checkpointer" if self.batch_in_tokens else "checkpoint"
+
+    @property
     def group_size(self) -> int:
         """Number of groups that share the data."""
         return max(1, self.fault_tolerance.group_size)
@@ -298,7 +303,9 @@ def _check_enabled(config: TitanConfig) -> None:
         )
     check_lighthouse("TORCHFT_LIGHTHOUSE", config.lighthouse)
     if config.fault_tolerance.checkpoint_on_sigterm and not config.tables.get("checkpoint", {}).get("enable"):
-        raise ConfigError("fault_tolerance.checkpoint_on_sigterm needs checkpoint.enable = true.")
+        raise ConfigError(
+            "fault_tolerance.checkpoint_on_sigterm needs checkpoint.enable = true, or a recipe with a checkpointer."
+        )
     if config.fault_tolerance.names_autosave:
         raise ConfigError(AUTOSAVE_UNDER_TITAN)
     if config.tables.get("optimizer", {}).get("early_step_in_backward"):

@@ -181,7 +181,7 @@ def test_a_seed_checkpoint_needs_no_lighthouse_and_is_no_fallback_for_a_damaged_
     assert torch.equal(group.weights, seeding.weights)
     group.train()
     (FOLDER / "step-1/.metadata").write_bytes(b"damaged")
-    with pytest.raises(ConfigError, match=r"checkpoint\.folder"):
+    with pytest.raises(ConfigError, match=r"checkpointer\.folder"):
         loaded(job, 2, saving(1))
 
 

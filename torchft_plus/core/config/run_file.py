@@ -65,7 +65,7 @@ GLOO_BETWEEN_GPUS = (
 )
 AUTOSAVE_UNDER_TITAN = (
     "fault_tolerance.autosave is not for TorchTitan, which resumes from its own checkpoints: remove it, and set"
-    " checkpoint.enable = true."
+    " checkpointer.interval for a recipe, or checkpoint.enable = true in TOML tables."
 )
 
 

@@ -50,6 +50,7 @@ class Disk:
 
     def __init__(self, context: Context, checkpoints: CommittedCheckpoints) -> None:
         self._context, self._checkpoints = context, checkpoints
+        self._table = context.plugin.checkpoint_table
         self._has_staged = False
         self.warnings: list[str] = []
         """Warnings from loading, kept until the event log exists."""
@@ -102,8 +103,8 @@ class Disk:
                     raise
                 raise ConfigError(
                     f"the initial checkpoint cannot be loaded ({cause_of(error)}). It is from another model or torchtitan"
-                    " version: correct checkpoint.initial_load_path, or convert the weights through Hugging Face's"
-                    " format."
+                    f" version: correct {self._table}.initial_load_path, or convert the weights through Hugging"
+                    " Face's format."
                 ) from error
         if step != -1:
             steps = [*(int(path.rpartition("-")[2]) for path in newer), step]
@@ -124,7 +125,7 @@ class Disk:
                 describe=port.path_of,
             )
         except NoUsableCheckpoint as error:
-            raise ConfigError(f"{error}: restore one, or set another checkpoint.folder.") from error
+            raise ConfigError(f"{error}: restore one, or set another {self._table}.folder.") from error
         return True
 
     def _load(self, port: CheckpointPort, step: int, excluded: Sequence[str]) -> None:
@@ -141,8 +142,8 @@ class Disk:
                 raise ConfigError(
                     f"training cannot resume from {path} ({cause_of(error)}). That checkpoint is from another model,"
                     " optimizer or torchtitan version, or holds only weights because of"
-                    " checkpoint.last_save_model_only: use the setup that wrote it, select an older one with"
-                    " checkpoint.load_step, or set another checkpoint.folder."
+                    f" {self._table}.last_save_model_only: use the setup that wrote it, select an older one with"
+                    f" {self._table}.load_step, or set another {self._table}.folder."
                 ) from error
             raise
 
@@ -227,7 +228,7 @@ class Disk:
         """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it."""
         context, port = self._context, self._context.port.checkpoints
         if port is None or port.load_only:
-            reason = "checkpoints are not enabled" if port is None else "checkpoint.load_only is true"
+            reason = "checkpoints are not enabled" if port is None else f"{self._table}.load_only is true"
             text = f"no checkpoint is written before leaving, because {reason}"
             logger.warning("step %d: %s", step, text)
             context.warn(text)

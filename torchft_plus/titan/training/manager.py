@@ -17,8 +17,8 @@ _RUNS_STEPS = (
     "the trainer begins and finishes the steps: set training.steps, and override its train_step to change one"
 )
 _RESUMES = (
-    "the trainer resumes from its own checkpoints: set checkpoint.enable, and checkpoint.load_step or "
-    "checkpoint.initial_load_path to choose one"
+    "the trainer resumes from its own checkpoints: choose one with checkpointer.load_step in a recipe, or with "
+    "checkpoint.load_step in TOML tables"
 )
 
 
@@ -64,7 +64,8 @@ class TitanManager(Manager):
     def save_checkpoint(self, *arguments: Any, **named: Any) -> NoReturn:
         _refuse(
             "save_checkpoint",
-            "the trainer writes its own checkpoints: set checkpoint.enable, checkpoint.folder and checkpoint.interval",
+            "the trainer writes its own checkpoints: set checkpointer.interval in a recipe, or checkpoint.enable and"
+            " checkpoint.interval in TOML tables",
         )
 
     def load_checkpoint(self, *arguments: Any, **named: Any) -> NoReturn:
