@@ -21,8 +21,9 @@ def why_stuck(first_step: int | None, earlier_first_step: int | None) -> str:
         return "this job has committed no step before its time limit: raise --minutes"
     if earlier_first_step is not None and first_step <= earlier_first_step:
         return (
-            f"this job began at step {first_step}, and the one before it at step {earlier_first_step}: make the script save"
-            " and resume, or set fault_tolerance.autosave, and give the save enough time with --warning-s"
+            f"this job began at step {first_step}, and the one before it at step {earlier_first_step}: make the job save"
+            " and resume, with TorchTitan's checkpointer or a script's fault_tolerance.autosave, and give the save enough"
+            " time with --warning-s"
         )
     return ""
 

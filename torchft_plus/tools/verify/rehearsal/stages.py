@@ -155,7 +155,7 @@ class Stages:
                 unit = self.measurements.unit
                 self._fail(
                     f"it stopped after step {unit.steps(self._stopped_step)}, and continued with step"
-                    f" {unit.steps(step - 1) + 1}. Give it a checkpoint folder, or --autosave, that all hosts share"
+                    f" {unit.steps(step - 1) + 1}. Give it a checkpoint folder that all hosts share, or for a script --autosave"
                 )
                 return
         if self._stage is not Stage.RESUME:
