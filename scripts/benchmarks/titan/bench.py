@@ -1,12 +1,14 @@
 """``bench titan``: TorchTitan's step with the plugin, relative to the same ranks as one stock job.
 
-Both jobs stay alive, and take turns with blocks of steps in shuffled order. Each ratio pairs the blocks of one round.
+All three jobs stay alive, and take turns with blocks of steps in shuffled order. Each ratio pairs the blocks of one round.
 """
 
 from __future__ import annotations
 
+import math
 import socket
 from argparse import ArgumentParser, Namespace
+from contextlib import ExitStack
 from dataclasses import asdict
 from importlib.metadata import version
 from pathlib import Path
@@ -17,38 +19,26 @@ from benchmarks.harness.figures import alternate, summarize
 from benchmarks.harness.stage import Stage
 from benchmarks.overhead.bench import WARM_MALLOC
 
-STOCK, PLUGIN = "stock trainer, one job of 2 ranks", "plugin, 2 groups of 1 rank"
+STOCK = "stock trainer, one job of 2 ranks"
+ELASTIC = "plugin, elastic batch, 2 groups of 1 rank"
+CONSTANT = "plugin, constant batch, 2 groups of 1 rank"
+LOG_NAMES = {STOCK: "stock", ELASTIC: "elastic", CONSTANT: "constant"}
 RUN_FILE = """
-[job]
-dump_folder = "{folder}/dump"
-[metrics]
-log_freq = 10
-[model]
-name = "llama3"
-flavor = "debugmodel"
-hf_assets_path = "{folder}/tokenizer"
-[optimizer]
-lr = 8e-4
-[training]
-dataset = "c4_test"
-dataset_path = "{folder}/text"
-local_batch_size = 1
-seq_len = {seq_len}
-steps = 100000
-mixed_precision_param = "float32"
-[activation_checkpoint]
-mode = "none"
-[checkpoint]
-enable = false
-[comm]
-trace_buf_size = 0
-[debug]
-seed = 42
+run = "benchmarks.titan.recipe:small_llama"
+dump_folder = "{dump}"
+metrics.log_freq = 10
+training.max_context_length = {seq_len}
+training.num_tokens_per_train_step = {tokens}
+training.steps = 100000
 """
+_PLUGIN = (
+    "--fault_tolerance.enable --fault_tolerance.process_group gloo --fault_tolerance.group_size 2"
+    " --fault_tolerance.min_replica_size 2"
+)
 OVERRIDES = {
     STOCK: "--parallelism.data_parallel_replicate_degree 2 --parallelism.data_parallel_shard_degree 1",
-    PLUGIN: "--fault_tolerance.enable --fault_tolerance.process_group gloo --fault_tolerance.group_size 2"
-    " --fault_tolerance.min_replica_size 2",
+    ELASTIC: f"{_PLUGIN} --fault_tolerance.batch elastic",
+    CONSTANT: f"{_PLUGIN} --fault_tolerance.batch constant --fault_tolerance.virtual_groups 2",
 }
 
 
@@ -62,22 +52,42 @@ def add_options(parser: ArgumentParser) -> None:
 def measure(options: Namespace) -> Result:
     from torchft_plus.titan import assets
 
-    with Stage(options, "titan") as stage:
-        assets.make(stage.folder)
-        file = stage.folder / "run.toml"
-        file.write_text(RUN_FILE.format(folder=stage.folder, seq_len=options.seq_len), encoding="utf-8")
-        jobs = {name: _start(stage, name, file) for name in (STOCK, PLUGIN)}
-        for worker in (*jobs[STOCK], *jobs[PLUGIN]):
-            worker.receive(300)
+    with ExitStack() as stack:
+        # Each job has its own stage, because the Lighthouses of one stage share their store.
+        stages = {
+            job: stack.enter_context(Stage(options, f"titan-{name}")) for job, name in LOG_NAMES.items()
+        }
+        folder = stages[STOCK].folder
+        assets.make(folder)
+        jobs = {job: _start(stage, job, folder, options.seq_len) for job, stage in stages.items()}
+        for workers in jobs.values():
+            for worker in workers:
+                worker.receive(300)
         series = alternate(
             list(jobs), lambda name: _run_block(jobs[name], options.steps), options.rounds, options.seed
         )
+    check_same_work(series, options.seq_len)
     rows = [{"job": name} | _figures(blocks, series[STOCK]) for name, blocks in series.items()]
     sizes = {"rounds": options.rounds, "seq_len": options.seq_len}
     return {"rows": rows, "torchtitan": version("torchtitan")} | sizes
 
 
-def _start(stage: Stage, job: str, file: Path) -> list[Worker]:
+def check_same_work(series: dict[str, list[dict[str, float]]], seq_len: int) -> None:
+    """Raise RuntimeError unless every job has computed as many tokens as the stock job, and made the same updates."""
+    for job, blocks in series.items():
+        for block in blocks:
+            if block["tokens"] != seq_len:
+                raise RuntimeError(f"{job}: a rank computed {block['tokens']} tokens a step, not {seq_len}")
+        # Only the first round is compared, because training amplifies rounding errors.
+        own, stock = blocks[0]["distance"], series[STOCK][0]["distance"]
+        if not math.isclose(own, stock, rel_tol=1e-5):
+            raise RuntimeError(f"{job}: the weights moved by {own}, and those of the stock job by {stock}")
+
+
+def _start(stage: Stage, job: str, assets: Path, seq_len: int) -> list[Worker]:
+    file = stage.folder / "run.toml"
+    text = RUN_FILE.format(dump=stage.folder / "dump", seq_len=seq_len, tokens=2 * seq_len)
+    file.write_text(text, encoding="utf-8")
     if job == STOCK:
         port = _free_port()
         places = [{"RANK": str(rank), "WORLD_SIZE": "2", "MASTER_PORT": port} for rank in (0, 1)]
@@ -89,7 +99,7 @@ def _start(stage: Stage, job: str, file: Path) -> list[Worker]:
     workers: list[Worker] = []
     for number, place in enumerate(places):
         env = WARM_MALLOC | place | {"LOCAL_RANK": place["RANK"], "MASTER_ADDR": "127.0.0.1"}
-        workers.append(stage.worker(f"{job.split()[0].strip(',')}-{number}", "titan.worker", **env))
+        workers.append(stage.worker(f"rank-{number}", "titan.worker", ASSETS=str(assets), **env))
         workers[-1].send(arguments=["--job.config_file", str(file), *OVERRIDES[job].split()])
     return workers
 
@@ -141,8 +151,10 @@ def failures(result: Result) -> list[str]:
 
 
 NOTES = [
-    "The stock job is TorchTitan's own trainer with data_parallel_replicate_degree = 2. Both jobs use gloo, the same "
-    "model and the same global batch. The plugin has its default settings.",
+    "The stock job is TorchTitan's own trainer with data_parallel_replicate_degree = 2. All jobs use gloo and the same "
+    "recipe, with one micro-batch for each rank in a step. The plugin otherwise has its default settings.",
+    "The benchmark fails unless all jobs compute the same number of tokens in every block, and their weights have moved "
+    "equally far after the first.",
     "Ratios are paired by round. The first step of each block is not counted. The 95 % interval, which is also in the "
     "brackets after the CPU ratio, is that of the median.",
 ]

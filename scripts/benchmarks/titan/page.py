@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from benchmarks.harness.bench import Result
 from benchmarks.harness.summary import NOT_MEASURED, Cell, Figure, Line, find
-from benchmarks.titan.bench import PLUGIN, STOCK
+from benchmarks.titan.bench import CONSTANT, ELASTIC, STOCK
 
 
 def lines(result: Result) -> list[Line]:
@@ -15,6 +15,10 @@ def lines(result: Result) -> list[Line]:
 
     return [
         Line(
-            "TorchTitan's step time, relative to one stock job", cell(PLUGIN), NOT_MEASURED, plain=cell(STOCK)
+            f"TorchTitan's step time with {batch} batch, relative to one stock job",
+            cell(job),
+            NOT_MEASURED,
+            plain=cell(STOCK),
         )
+        for batch, job in (("a constant", CONSTANT), ("an elastic", ELASTIC))
     ]
