@@ -9,6 +9,7 @@ from step_driver import CHAIN, FENCE, LATER, TIMEOUTS, Driver
 
 from lighthouse.common.messages import Progress
 from torchft_plus.core.manager.core.attendance import Stopwatch
+from torchft_plus.pb import peer_pb2 as pb
 
 Event = Callable[[Driver], object]
 
@@ -44,6 +45,16 @@ def test_a_group_is_back_when_its_last_busy_rank_is_ready() -> None:
     assert a.wait(0, over=True) == []
     assert a.busy("", rank=1, ready=True) == ["QuorumRequest"]
     assert a.busy("", rank=1, ready=True) == []
+
+
+def test_a_group_is_back_when_its_busy_rank_begins_to_wait_for_the_state() -> None:
+    a = Driver()
+    a.busy()
+    assert a.hear(1, waiting=a.at) == [] and a.tick(3_000) == ["log away", *FENCE]
+    a.busy("")
+    assert a.core.position().progress.phase == "away"
+    a.core.rank_recovery(0, pb.RankRecovery(activity=pb.RankRecovery.WAITING))
+    assert a.core.position().progress.phase != "away"
 
 
 def test_a_joiner_waits_for_a_busy_group_for_half_of_its_deadline() -> None:

@@ -446,7 +446,10 @@ class StepCore:
     def rank_recovery(self, rank: int, report: pb.RankRecovery) -> list[Effect]:
         """Record what a joiner's rank is doing between two steps (rule M16)."""
         self._attendance.set_recovery(rank, report)
-        return []
+        # It may wait there for a state that only a quorum can bring, so the group must not stay away (rule M9).
+        if report.activity == pb.RankRecovery.WAITING:
+            self._set_ready(rank)
+        return self._out.take()
 
     def rank_moving(self, report: pb.RankMoving, now_ms: int) -> list[Effect]:
         """Handle a report that a rank's data is moving, and pass it on to the other leaders (rule M18).
