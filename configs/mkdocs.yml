@@ -12,65 +12,60 @@ validation:
 nav:
   - Home: index.md
   - Start:
-      - Quickstart: quickstart.md
-      - How it works: how-it-works.md
-      - TorchTitan: torchtitan.md
-      - Run on a cluster: clusters/README.md
-      - GPUs: gpus.md
-      - Rehearse and verify: verify.md
-  - Port:
-      - PyTorch: pytorch.md
-      - Loops in detail: loops.md
-      - Frameworks: frameworks.md
-      - Trainer: trainer.md
-      - Accelerate: accelerate.md
-      - Lightning: lightning.md
-      - Frameworks in detail: frameworks-details.md
-      - From torchft: from-torchft.md
-  - Train:
-      - TorchTitan in detail: torchtitan-details.md
-      - Data: data.md
-      - Differences from the stock job: transparency.md
-      - Patches and guesses: internals.md
-      - Large models: large-models.md
-      - Checkpoints: checkpoints.md
-      - Autosave: autosave.md
-      - DiLoCo and LocalSGD: diloco.md
-      - Constant batch: constant-batch.md
-      - Reinforcement learning: reinforcement-learning.md
-  - Deploy:
-      - SLURM: clusters/slurm.md
-      - Kubernetes: clusters/kubernetes.md
-      - Kubernetes in detail: clusters/kubernetes-details.md
-      - Other hosts: clusters/hosts.md
-      - Workers: workers.md
-      - Operations: operations.md
-      - Reservations: reservations.md
-      - Several runs on one Lighthouse: shared-lighthouse.md
-      - Hangs: hangs.md
-      - Gradient spikes: spikes.md
-      - Scaling and slow groups: scaling.md
-      - Updates and preemption: updates.md
-      - Security: security.md
-  - Observe:
-      - Monitoring: monitoring.md
-      - Fault injection: fault-injection.md
-      - Troubleshooting: troubleshooting.md
-  - Look up:
-      - API: api.md
-      - Configuration: configuration.md
-      - Deadlines: deadlines.md
-      - Events: events.md
-      - Changelog: changelog.md
-  - Evaluate:
-      - Limits: limits.md
-      - Versions: versions.md
-      - Benchmarks: benchmarks.md
-      - Benchmark tables: benchmark-tables.md
+      - quickstart.md
+      - how-it-works.md
+      - verify.md
+  - TorchTitan:
+      - torchtitan.md
+      - constant-batch.md
+      - checkpoints.md
+      - torchtitan-components.md
+      - diloco.md
+      - gpus.md
+  - Clusters:
+      - clusters/README.md
+      - clusters/slurm.md
+      - clusters/kubernetes.md
+      - clusters/hosts.md
+      - security.md
+      - lighthouse.md
+  - Operate:
+      - monitoring.md
+      - scaling.md
+      - updates.md
+      - restarts.md
+      - hangs.md
+      - fault-injection.md
+      - troubleshooting.md
+  - Other trainers:
+      - scripts.md
+      - pytorch.md
+      - frameworks.md
+      - trainer.md
+      - accelerate.md
+      - lightning.md
+      - data.md
+      - saving.md
+      - autosave.md
+      - large-models.md
+      - reinforcement-learning.md
+      - from-torchft.md
+  - Reference:
+      - configuration.md
+      - api.md
+      - reservations.md
+      - events.md
+      - deadlines.md
+      - limits.md
+      - toml-tables.md
+      - benchmarks.md
+      - benchmark-tables.md
+      - changelog.md
   - Develop:
-      - Architecture: architecture.md
-      - Protocol: protocol.md
-      - Contributing: contributing.md
+      - architecture.md
+      - protocol.md
+      - internals.md
+      - contributing.md
 
 extra:
   version:

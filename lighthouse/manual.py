@@ -8,6 +8,32 @@ from pathlib import Path
 from lighthouse.common.command_line import GOOD, BadUse, Parser, called, hint
 from lighthouse.tools import Command
 
+_PARTS = {
+    "Start": "quickstart how-it-works verify",
+    "TorchTitan": "torchtitan constant-batch checkpoints torchtitan-components diloco gpus",
+    "Clusters": "clusters/README clusters/slurm clusters/kubernetes clusters/hosts security lighthouse",
+    "Operate": "monitoring scaling updates restarts hangs fault-injection troubleshooting",
+    "Other trainers": "scripts pytorch frameworks trainer accelerate lightning data"
+    " saving autosave large-models reinforcement-learning from-torchft",
+    "Reference": "configuration api reservations events deadlines limits toml-tables benchmarks benchmark-tables changelog",
+    "Develop": "architecture protocol internals contributing",
+}
+"""The pages of each part, in reading order."""
+
+_FORMER_PAGES = {
+    "clusters/kubernetes-details": "clusters/kubernetes",
+    "frameworks-details": "frameworks",
+    "loops": "pytorch",
+    "operations": "restarts scaling lighthouse monitoring hangs",
+    "shared-lighthouse": "lighthouse",
+    "spikes": "hangs",
+    "torchtitan-details": "torchtitan torchtitan-components toml-tables",
+    "transparency": "data",
+    "versions": "limits",
+    "workers": "reinforcement-learning",
+}
+"""Names that earlier releases cite in messages and logs, each with the pages that have its text."""
+
 
 def how_to_read() -> str:
     """Return the sentence of ``--help`` that leads from a message to its page."""
@@ -30,18 +56,25 @@ def _parser() -> Parser:
     return parser
 
 
+def _list(pages: dict[str, Path]) -> None:
+    for part, names in _PARTS.items():
+        print(f"{part}:")
+        for name in names.split():
+            title = pages[name].read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+            print(f"  {name:<26} {title}")
+
+
 def _docs(options: argparse.Namespace) -> int:
     pages = _pages()
     if options.page is None:
-        for name, path in pages.items():
-            title = path.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
-            print(f"{name:<28} {title}")
+        _list(pages)
         return GOOD
     name = options.page.partition("#")[0].removeprefix("docs/").removesuffix(".md")
-    if name not in pages:
+    if name not in pages and name not in _FORMER_PAGES:
         advice = hint(name, pages) or f"; {called('docs')} lists the pages"
         raise BadUse(f"{options.page!r} is not a page of the manual{advice}")
-    print(pages[name].read_text(encoding="utf-8"), end="")
+    names = _FORMER_PAGES.get(name, name).split()
+    print("\n".join(pages[one].read_text(encoding="utf-8") for one in names), end="")
     return GOOD
 
 

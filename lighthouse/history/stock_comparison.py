@@ -12,7 +12,7 @@ class StockComparison:
     """The fields of a ``stock_comparison`` event."""
 
     state: str
-    """See docs/verify.md. Only "passed" vouches for the program."""
+    """See docs/scripts.md. Only "passed" vouches for the program."""
     text: str
     command: str = ""
     """The shell command that makes the comparison, if one is needed and known."""

@@ -1,4 +1,4 @@
-"""The workers of a run (docs/workers.md), from the launcher's events. Pure, with bounded memory."""
+"""The workers of a run (docs/reinforcement-learning.md), from the launcher's events. Pure, with bounded memory."""
 
 from __future__ import annotations
 

@@ -110,7 +110,36 @@ def test_docs_prints_a_page(page: str, capsys: pytest.CaptureFixture[str]) -> No
 
 def test_docs_lists_the_pages_with_their_titles(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["docs"]) == 0
-    assert ["gpus", "GPUs"] in map(str.split, capsys.readouterr().out.splitlines())
+    lines = [line.split() for line in capsys.readouterr().out.splitlines() if line.startswith(" ")]
+    assert ["gpus", "GPUs"] in lines
+    listed = [f"{words[0]}.md" for words in lines]
+    assert {ROOT / "docs" / page for page in listed} == set(ROOT.glob("docs/**/*.md"))
+    assert listed == re.findall(
+        r"^      - (\S+\.md)$", (ROOT / "configs/mkdocs.yml").read_text(), re.MULTILINE
+    )
+    assert listed == re.findall(
+        r"\(docs/(\S+\.md)\)", (ROOT / "README.md").read_text().split("## Documentation")[1]
+    )
+
+
+@pytest.mark.parametrize(
+    ("page", "subject"),
+    [
+        ("clusters/kubernetes-details", "Helm"),
+        ("frameworks-details", "early stopping"),
+        ("loops", "Changes to modules"),
+        ("docs/operations.md#the-verdict", "The verdict"),
+        ("shared-lighthouse", "without a job ID"),
+        ("spikes", "spikes"),
+        ("torchtitan-details", "Mixtures of experts"),
+        ("transparency", "Differences from the stock job"),
+        ("versions", "What is tested"),
+        ("workers", "workers"),
+    ],
+)
+def test_docs_knows_the_pages_of_earlier_releases(page, subject, capsys):
+    assert main(["docs", page]) == 0
+    assert re.search(f"^#+ .*{subject}", capsys.readouterr().out, re.MULTILINE | re.IGNORECASE)
 
 
 @pytest.mark.parametrize(

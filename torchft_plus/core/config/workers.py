@@ -1,4 +1,4 @@
-"""The ``[[launch.workers]]`` entries of a run file, and where their workers run. docs/workers.md explains them."""
+"""The ``[[launch.workers]]`` entries of a run file, and where their workers run. docs/reinforcement-learning.md explains them."""
 
 # No `from __future__ import annotations` here: strict_table reads the types of the fields.
 

@@ -1,4 +1,4 @@
-"""Supervises the workers of ``[[launch.workers]]`` (docs/workers.md).
+"""Supervises the workers of ``[[launch.workers]]`` (docs/reinforcement-learning.md).
 
 Workers are in no quorum, so each is placed and restarted alone, and the restart policy of the groups never sees them. Each
 decision is logged as a ``worker`` event before its order is sent. A launcher that adopts the run continues from those events.

@@ -1,6 +1,6 @@
 """A rank that survives its group: it keeps its process, and reruns its program in the next incarnation.
 
-With ``launch.restart = "rank"`` the launcher replaces only the rank that died (docs/operations.md). The other ranks
+With ``launch.restart = "rank"`` the launcher replaces only the rank that died (docs/restarts.md). The other ranks
 break their connections as if they had died, unwind, and read the next incarnation's environment variables from
 standard input. They keep what belongs to the process (imports, device context, compiled code) and a copy of their
 shard (``state.joiner.kept``).
@@ -162,7 +162,7 @@ def _find_cache_clearing() -> Callable[[], None]:
     except ImportError:
         refusal = (
             f'launch.restart = "rank" must clear DTensor\'s caches, which torch {torch.__version__} cannot do:'
-            " remove the key, or see docs/versions.md"
+            " remove the key, or see docs/limits.md"
         )
         last_words.report(exit_status.REFUSED, refusal)
         exit_status.end_now(refusal, exit_status.REFUSED)

@@ -1,4 +1,4 @@
-"""The one search through objects that refer to each other. Each caller says which references to follow."""
+"""A search through objects that refer to each other. Each caller says which references to follow."""
 
 from __future__ import annotations
 

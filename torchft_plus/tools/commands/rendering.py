@@ -486,7 +486,10 @@ def _examples(options: argparse.Namespace) -> int:
     )
     for source, target in places.items():
         shutil.copytree(source, target, ignore=needs_checkout)
-    print(f"Now, in {options.folder}: torchft-plus run configs/plain_pytorch.toml")
+    print(
+        f"The examples are in {options.folder}. To train TorchTitan there, see: torchft-plus docs quickstart"
+    )
+    print("Without TorchTitan, try: torchft-plus run configs/plain_pytorch.toml")
     return GOOD
 
 

@@ -1,1 +1,1 @@
-"""Whether a script has passed a comparison with its stock job (docs/verify.md)."""
+"""Whether a script has passed a comparison with its stock job (docs/scripts.md)."""

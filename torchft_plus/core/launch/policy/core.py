@@ -1,7 +1,7 @@
 """The restart policy: which replica groups to start, kill, move and abandon, and when the run is over.
 
 This is a pure core: events and the time go in, effects come out, and ``supervisor`` carries them out. A failure escalates
-through these levels as their budgets run out, and each escalation is logged with its reason (docs/operations.md):
+through these levels as their budgets run out, and each escalation is logged with its reason (docs/restarts.md):
 
     rank    is replaced alone if the run file says so; otherwise, or if that fails, the other ranks are killed
     group   is restarted, or its standby is promoted: at once the first time, then with a delay that doubles

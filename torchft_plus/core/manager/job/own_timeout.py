@@ -1,4 +1,4 @@
-"""Tells the launcher's watchdog the timeout that the script has given torch's process group (docs/hangs.md)."""
+"""Tells the launcher's watchdog the timeout that the script has given torch's process group (docs/scripts.md)."""
 
 from __future__ import annotations
 
