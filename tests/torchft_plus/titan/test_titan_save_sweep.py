@@ -236,7 +236,9 @@ def disk_of(writer, port):
         manager=writer,
         port=SimpleNamespace(checkpoints=port, device="cpu"),
         plugin=SimpleNamespace(
-            replica_name="replica_0", fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000)
+            replica_name="replica_0",
+            checkpoint_table="checkpoint",
+            fault_tolerance=SimpleNamespace(busy_timeout_ms=60_000),
         ),
     )
     return Disk(context, CommittedCheckpoints(port))
