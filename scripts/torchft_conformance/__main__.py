@@ -115,7 +115,8 @@ def main() -> int:
     parser.add_argument(
         "checkout",
         type=Path,
-        help="a checkout of github.com/meta-pytorch/torchft, or a folder with its unpacked wheel",
+        help="a checkout of github.com/meta-pytorch/torchft, or a folder with its unpacked wheel and a copy of"
+        " a checkout's test_fixtures",
     )
     parser.add_argument(
         "--file", action="append", help="only this file, for example lighthouse_test.py; repeatable"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
@@ -22,18 +22,17 @@ SHIMS = (
 """Their descriptions, for ``--help`` and docs/from-torchft.md."""
 
 
-def give() -> None:
-    """Install the shims in this process."""
-    from torchft_plus import process_group
-    from torchft_plus.scripting.torchft_api.checkpointing import http_transport
-    from torchft_plus.scripting.torchft_api.local_sgd import DiLoCo
-    from torchft_plus.scripting.torchft_api.manager import Manager
+def give(assign: Callable[[object, str, object], None] = setattr) -> None:
+    """Install the shims in this process. A test passes an ``assign`` that it can undo."""
+    # ``torchft`` resolves to the public modules, so a name that is added to the module behind one stays invisible.
+    from torchft_plus import DiLoCo, Manager, process_group
+    from torchft_plus.checkpointing import http_transport
 
-    setattr(process_group, "_rendezvous", None)  # noqa: B010
-    setattr(http_transport, "_time", _time)  # noqa: B010
-    setattr(Manager, "_manager_state_dict", _manager_state_dict)  # noqa: B010
-    setattr(Manager, "should_commit", _commit_again(Manager.should_commit))  # noqa: B010
-    setattr(DiLoCo, "__init__", _remembering(DiLoCo.__init__))  # noqa: B010
+    assign(process_group, "_rendezvous", None)
+    assign(http_transport, "_time", _time)
+    assign(Manager, "_manager_state_dict", _manager_state_dict)
+    assign(Manager, "should_commit", _commit_again(Manager.should_commit))
+    assign(DiLoCo, "__init__", _remembering(DiLoCo.__init__))
 
 
 @contextmanager
@@ -74,6 +73,6 @@ def _commit_again(plain: Any) -> Any:
             self.start_step()
             return plain(self, timeout)
 
-    from torchft_plus.core.manager.training.outcome import ManagerError
+    from torchft_plus import ManagerError
 
     return should_commit
