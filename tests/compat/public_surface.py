@@ -159,6 +159,22 @@ def documented_paths():
         yield f"{module}:{name}"
 
 
+def as_released(paths):
+    """Give a name that has moved since 0.5.0 its path of that release. The packages to which it has moved are internal."""
+    if (home_of := find("torchft_plus.compat.regrouped:home_of")) is None:
+        return paths
+    snapshots = Path(__file__).with_name("snapshots")
+    released = [
+        *json.loads((snapshots / "0.5.0.json").read_text())["python"],
+        *json.loads((snapshots / "frameworks/0.5.0.json").read_text()),
+    ]
+    earlier = {}
+    for path in released:
+        module, _, name = path.partition(":")
+        earlier[f"{home_of(module)}:{name}"] = path
+    return [earlier.get(path, path) for path in paths]
+
+
 def framework_paths():
     """Return the public paths that import only with the training frameworks."""
     paths = {*UNIMPORTED, *(path for path in documented_paths() if path.startswith(NEED_FRAMEWORKS))}
@@ -166,7 +182,7 @@ def framework_paths():
         paths |= {f"{module}:{name}" for name in getattr(find(module), "__all__", ())}
     if missing := sorted(path for path in paths if find(path) is None):
         raise LookupError(f"these public names do not exist: {missing}")
-    return sorted(paths)
+    return sorted(set(as_released(paths)))
 
 
 def public_paths():
@@ -188,7 +204,7 @@ def public_paths():
             )
             classes = [one for word in words if inspect.isclass(one := method.__globals__.get(word))]
             paths += [f"{one.__module__}:{one.__name__}" for one in classes if is_ours(one)]
-    return [path for path in dict.fromkeys(paths) if ":_" not in path and find(path) is not None]
+    return [path for path in dict.fromkeys(as_released(paths)) if ":_" not in path and find(path) is not None]
 
 
 def python_names(paths):

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,12 @@ def released():
 def test_every_new_public_name_is_in_the_api_reference():
     """The next release freezes these names. Document them, or give them an underscore."""
     assert undocumented(released()) == []
+
+
+def test_no_snapshot_has_a_path_in_an_internal_package():
+    """A release would freeze that path. Export the name from a public module, and document it there."""
+    internal = re.compile(r'"torchft_plus\.(?:core|scripting|tools)\b[^"]*')
+    assert [one for path in SNAPSHOTS.rglob("*.json") for one in internal.findall(path.read_text())] == []
 
 
 def test_an_undocumented_member_is_found(monkeypatch):
