@@ -5,7 +5,7 @@ import os
 import subprocess
 import tarfile
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import pytest
@@ -20,10 +20,13 @@ ALL_COMMITS = {
     "0.2.0": "a05e62d",
     "0.3.0": "52921f28",
     "0.4.0": "93b950a5",
+    "0.5.0": "f2d836dc",
 }
 """The commit of every release."""
-STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0", "0.5.0")
+STORED_RELEASES = (*RELEASES, "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
 """The releases with a snapshot and fixtures in tests/compat. Those are written before the release has a commit."""
+IN_CI = ("0.4.0", "0.5.0")
+"""The releases for which CI also runs the costly tests."""
 
 
 def stored_since(release: str) -> tuple[str, ...]:
@@ -31,9 +34,9 @@ def stored_since(release: str) -> tuple[str, ...]:
     return STORED_RELEASES[STORED_RELEASES.index(release) :]
 
 
-def long_except(in_ci: str, releases: Iterable[str]) -> list[object]:
-    """Return the parameters of a costly test, which CI runs for only one release."""
-    return [pytest.param(one, marks=[] if one == in_ci else [pytest.mark.long]) for one in releases]
+def long_except(in_ci: Collection[str], releases: Iterable[str]) -> list[object]:
+    """Return the parameters of a costly test, which CI runs only for the releases ``in_ci``."""
+    return [pytest.param(one, marks=[] if one in in_ci else [pytest.mark.long]) for one in releases]
 
 
 def launcher_environment(commit: str) -> dict[str, str]:

@@ -34,13 +34,31 @@ class Curriculum:
         return index + self.level
 
 
+class MemoryBank(torch.nn.Module):
+    """Its forward writes a non-persistent buffer, on which the later gradients depend."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("seen", torch.zeros(1).double(), persistent=False)
+
+    def forward(self, outputs):
+        shifted = outputs + self.seen
+        self.seen += outputs.detach().mean() / 10
+        return shifted
+
+
 def job():
-    """With FROZEN, the autosave omits a large frozen tensor. Without it, the script changes its data, since 0.5.0."""
+    """With FROZEN, the autosave omits a large frozen tensor. Without it, the script changes its data, since 0.5.0.
+
+    With BANK, the autosave has a non-persistent buffer, since 0.6.0.
+    """
     with lone_manager(autosave="autosave") as manager:
         net = make_model()
         net[0].requires_grad_(False)
         if "FROZEN" in os.environ:
             net.table = torch.nn.Parameter(torch.ones(2048).double(), requires_grad=False)
+        if "BANK" in os.environ:
+            net.append(MemoryBank())
         data = Curriculum()
         parts = (
             net,
@@ -81,5 +99,9 @@ if __name__ == "__main__":
     if sys.argv[1] == "job":
         job()
     else:
+        # An autosave names each variable whose value is a number, and a fixture must not describe this machine.
+        for name in [name for name, value in os.environ.items() if value.isdigit()]:
+            del os.environ[name]
         pack(Path(sys.argv[1]).resolve() / "autosave.tar.xz", write_autosave, {})
         pack(Path(sys.argv[1]).resolve() / "autosave_frozen.tar.xz", write_autosave, {"FROZEN": "1"})
+        pack(Path(sys.argv[1]).resolve() / "autosave_bank.tar.xz", write_autosave, {"BANK": "1"})

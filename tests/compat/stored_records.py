@@ -1,4 +1,4 @@
-"""Writes a release's small records about saves: the shelter, a run's own saves, and the notes in an autosave folder.
+"""Writes a release's small records: the shelter, a run's own saves, the notes in an autosave folder, and a result of verify.
 
 PYTHONPATH=CHECKOUT python tests/compat/stored_records.py tests/compat/fixtures/RELEASE
 """
@@ -17,6 +17,10 @@ from torchft_plus.manager.job.saves.folder import RankFolder
 from torchft_plus.process.shelter import Shelter
 
 from lighthouse.common.messages import Head
+from lighthouse.history.event import Event
+from lighthouse.history.programs import Programs
+from torchft_plus.core.launch.compared.results import Finding, Results
+from torchft_plus.tools.runs.run import load_for_launch
 
 CHAIN = {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_OWN_SAVES": "own-saves-7"}
 NAMED = "/data/step-2"
@@ -49,6 +53,24 @@ def write_autosave_notes():
     Path("expected.json").write_text(json.dumps(reason))
 
 
+def results_of_project():
+    """Return the results of a command. Their file's name is a digest of that command and of its folder."""
+    Path("run.toml").write_text('launch.command = ["python", "train.py"]')
+    results = Results(load_for_launch(Path("run.toml"), []))
+    results.folder = "/project"
+    return results
+
+
+def write_comparison():
+    parts = {"train.py": "1", "package torch": "2.9"}
+    programs = Programs()
+    programs.add(Event("replica_0", 0, 1.0, "program", fields={"parts": parts, "version": 0}))
+    with mock.patch.dict(os.environ, XDG_STATE_HOME="state"):
+        assert results_of_project().store(Finding.DIFFERENT, "verify", programs) == []
+    Path("expected.json").write_text(json.dumps(parts))
+
+
 if __name__ == "__main__":
     pack(Path(sys.argv[1]).resolve() / "records.tar.xz", write_records)
     pack(Path(sys.argv[1]).resolve() / "autosave_notes.tar.xz", write_autosave_notes)
+    pack(Path(sys.argv[1]).resolve() / "comparison.tar.xz", write_comparison)

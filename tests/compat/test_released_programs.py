@@ -4,7 +4,7 @@ import forks
 import pytest
 import torch
 from released_examples import run_example
-from releases import ALL_COMMITS, long_except, stored_since
+from releases import ALL_COMMITS, IN_CI, long_except, stored_since
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
@@ -30,7 +30,7 @@ def batches_by_loader():
         yield [inputs for [inputs] in batches]
 
 
-@pytest.mark.parametrize("release", long_except("0.4.0", ALL_COMMITS))
+@pytest.mark.parametrize("release", long_except(IN_CI, ALL_COMMITS))
 def test_the_plain_example_trains_as_it_did(release, tmp_path):
     save = 'torch.save(model.state_dict(), f"{manager.replica_id()}.pt")'
     edits = {"STEPS = 2500": f"STEPS = {STEPS}", "manager.shutdown()": f"{save}; manager.shutdown()"}

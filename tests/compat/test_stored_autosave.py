@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 import stored_autosave
-from releases import long_except, stored_since
+from releases import IN_CI, long_except, stored_since
 from stored_autosave import SAVED_STEP, STEPS, job, run_job
 from stored_state import unpack
 
 
-@pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.4.0")))
+@pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.4.0")))
 def test_a_job_continues_from_the_autosave(tmp_path, release):
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave.tar.xz", tmp_path)
     run_job(tmp_path)
@@ -31,6 +31,21 @@ def test_a_job_continues_from_a_file_that_omits_a_frozen_tensor(tmp_path, monkey
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
     monkeypatch.setenv("FROZEN", "1")
+    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
+    job()
+    observed = json.loads((tmp_path / "observed.json").read_text())
+    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
+    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+
+
+@pytest.mark.parametrize("release", stored_since("0.6.0"))
+def test_a_job_continues_with_the_buffer_that_its_forward_has_written(tmp_path, monkeypatch, release):
+    expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave_bank.tar.xz", tmp_path)
+    (file,) = tmp_path.rglob("*.safetensors")
+    assert b"non-persistent buffers" in file.read_bytes()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setenv("BANK", "1")
     monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
     job()
     observed = json.loads((tmp_path / "observed.json").read_text())

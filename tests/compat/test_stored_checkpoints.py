@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from forks import Forked
-from releases import long_except, stored_since
+from releases import IN_CI, long_except, stored_since
 from stored_checkpoints import SAVED_STEP, run_job
 from stored_state import unpack
 
@@ -12,7 +12,7 @@ FIXTURES = Path(__file__).with_name("fixtures")
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("release", ["0.2.0", *long_except("0.4.0", stored_since("0.3.0"))])
+@pytest.mark.parametrize("release", ["0.2.0", *long_except(IN_CI, stored_since("0.3.0"))])
 def test_a_job_continues_as_in_the_release(tmp_path, release, ranks):
     def start(command, env):
         return Forked(command[1:], env, tmp_path / "log")

@@ -1,4 +1,4 @@
-"""The records that a release has kept about its saves still have their effect."""
+"""The records that a release has kept about its saves and comparisons still have their effect."""
 
 import json
 import os
@@ -8,10 +8,11 @@ from unittest import mock
 import pytest
 import stored_autosave
 from releases import stored_since
-from stored_records import CHAIN, NAMED, SAVES
+from stored_records import CHAIN, NAMED, SAVES, results_of_project
 from stored_state import unpack
 
 from torchft_plus import SettingsError
+from torchft_plus.core.launch.compared.results import Finding
 from torchft_plus.core.manager.job.resuming.named_start import OwnSaves
 from torchft_plus.core.process.shelter import Shelter
 
@@ -35,6 +36,15 @@ def test_the_next_job_of_a_chain_finds_the_saves_of_the_last(tmp_path, release):
     unpack(FIXTURES / release / "records.tar.xz", tmp_path)
     with mock.patch.dict(os.environ, CHAIN):
         assert OwnSaves(NAMED, "replica_1").newest(SAVES.get) == list(SAVES)
+
+
+@pytest.mark.parametrize("release", stored_since("0.6.0"))
+def test_a_launch_knows_that_verify_has_found_a_difference(tmp_path, monkeypatch, release):
+    parts = unpack(FIXTURES / release / "comparison.tar.xz", tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    result = results_of_project().last()
+    assert result.finding is Finding.DIFFERENT
+    assert result.rank_parts == parts
 
 
 @pytest.mark.parametrize("release", stored_since("0.4.0"))

@@ -11,7 +11,7 @@ import stored_state
 import torch
 import torch.distributed.checkpoint as dcp
 from forks import TITAN, Forked
-from releases import STORED_RELEASES, long_except, stored_since
+from releases import IN_CI, STORED_RELEASES, long_except, stored_since
 from stored_state import LOOPS, has_titan, resume, train, unpack
 
 from lighthouse.common.formats import FormatError, check_format
@@ -100,7 +100,7 @@ if has_titan("0.2"):
 
     @pytest.mark.titan
     @pytest.mark.timeout(300)
-    @pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.3.0")))
+    @pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.3.0")))
     @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
     def test_titan_0_2_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan02_{mode}.tar.xz", tmp_path)
@@ -112,7 +112,7 @@ if has_titan("0.4") or has_titan("0.5"):
 
     @pytest.mark.titan
     @pytest.mark.timeout(300)
-    @pytest.mark.parametrize("release", long_except("0.4.0", RELEASES_ON_0_4))
+    @pytest.mark.parametrize("release", long_except(IN_CI, RELEASES_ON_0_4))
     @pytest.mark.parametrize("mode", stored_state.TITAN_MODES)
     def test_titan_0_4_continues_as_in_the_release(tmp_path, release, mode):
         assert_titan_continues(FIXTURES / release / f"titan04_{mode}.tar.xz", tmp_path)

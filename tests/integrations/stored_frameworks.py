@@ -8,7 +8,9 @@ jobs with today's code. Paths are relative, so that no checkpoint names the fold
 
 import json
 import os
+import random
 import sys
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -19,7 +21,7 @@ import transformers
 from compat.stored_state import lone_manager, pack
 from lightning.pytorch.callbacks import ModelCheckpoint
 from ports import free_port
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.fabric import FaultTolerantStrategy as FabricStrategy
@@ -28,6 +30,15 @@ from torchft_plus.integrations.transformers import Trainer
 
 DATA = [{"number": number} for number in range(8)]
 BATCH, EPOCHS, STEPS, SAVED_STEP = 2, 3, 12, 7
+
+
+class RandomStream(IterableDataset):
+    def __iter__(self):
+        return ({"number": random.randrange(100)} for _ in DATA)
+
+
+def make_loader(is_stream):
+    return DataLoader(RandomStream(), BATCH) if is_stream else DataLoader(DATA, BATCH, shuffle=True)
 
 
 class Model(lightning.LightningModule):
@@ -72,13 +83,14 @@ def with_trainer(manager, model, save):
     return trainer.state.global_step
 
 
-def with_accelerate(manager, model, save):
-    accelerator = Accelerator(cpu=True, manager=manager)
+def with_accelerate(manager, model, save, is_stream=False):
+    folder = "accelerate_stream" if is_stream else "accelerate"
+    accelerator = Accelerator(cpu=True, manager=manager, batch="wait" if is_stream else None)
     model, optimizer, scheduler, loader = accelerator.prepare(
-        model, *model.optimizer_and_scheduler(), DataLoader(DATA, BATCH, shuffle=True)
+        model, *model.optimizer_and_scheduler(), make_loader(is_stream)
     )
     if not save:
-        accelerator.load_state("accelerate")
+        accelerator.load_state(folder)
     for _ in loader.epochs(EPOCHS):
         for batch in loader:
             accelerator.backward(model(**batch)["loss"])
@@ -86,14 +98,15 @@ def with_accelerate(manager, model, save):
             scheduler.step()
             optimizer.zero_grad()
             if save and accelerator.completed_steps == SAVED_STEP:
-                accelerator.save_state("accelerate")
+                accelerator.save_state(folder)
     accelerator.end_training()
     return accelerator.completed_steps
 
 
-def with_lightning(manager, model, save):
+def with_lightning(manager, model, save, is_stream=False):
+    folder = "lightning_stream" if is_stream else "lightning"
     saver = ModelCheckpoint(filename="saved", every_n_train_steps=SAVED_STEP)
-    saver.dirpath = "lightning"  # The constructor would make it absolute.
+    saver.dirpath = folder  # The constructor would make it absolute.
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=1,
@@ -104,9 +117,7 @@ def with_lightning(manager, model, save):
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(
-        model, DataLoader(DATA, BATCH, shuffle=True), ckpt_path=None if save else "lightning/saved.ckpt"
-    )
+    trainer.fit(model, make_loader(is_stream), ckpt_path=None if save else f"{folder}/saved.ckpt")
     return trainer.global_step
 
 
@@ -160,13 +171,18 @@ FRAMEWORKS = {
     "lightning": with_lightning,
     "logger": with_logger,
     "fabric": with_fabric,
+    # These have rank 0's first generators, and the mark of a pass that began before the hooks.
+    "accelerate_stream": partial(with_accelerate, is_stream=True),
+    "lightning_stream": partial(with_lightning, is_stream=True),
 }
+FIRST_RELEASE = {"logger": "0.5.0", "accelerate_stream": "0.6.0", "lightning_stream": "0.6.0"}
+"""For the jobs that 0.3.0 has not stored."""
 
 
 def train(name, save=False):
     """Train in the current folder, from the start if ``save`` and otherwise from the checkpoint. Return what is observed."""
     variables = {"NUM_REPLICA_GROUPS": "1"}
-    if name in ("lightning", "logger", "fabric"):
+    if name in ("lightning", "lightning_stream", "logger", "fabric"):
         variables |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
         variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     try:

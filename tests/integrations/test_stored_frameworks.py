@@ -3,7 +3,7 @@
 import pytest
 from compat.stored_state import unpack
 from releases import ROOT, stored_since
-from stored_frameworks import BATCH, FRAMEWORKS, SAVED_STEP, STEPS, train
+from stored_frameworks import BATCH, FIRST_RELEASE, FRAMEWORKS, SAVED_STEP, STEPS, train
 
 
 @pytest.mark.parametrize(
@@ -11,7 +11,7 @@ from stored_frameworks import BATCH, FRAMEWORKS, SAVED_STEP, STEPS, train
     [
         pytest.param(name, release, marks=[pytest.mark.long] if name == "trainer" else [])
         for name in FRAMEWORKS
-        for release in stored_since("0.5.0" if name == "logger" else "0.3.0")
+        for release in stored_since(FIRST_RELEASE.get(name, "0.3.0"))
     ],
 )
 def test_a_framework_continues_as_in_the_release(tmp_path, monkeypatch, release, name):

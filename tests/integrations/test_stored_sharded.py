@@ -2,13 +2,13 @@
 
 import pytest
 from compat.stored_state import unpack
-from releases import ROOT, long_except, stored_since
+from releases import IN_CI, ROOT, long_except, stored_since
 from stored_sharded import ARCHIVES, BATCH, RANKS, SAVED_STEP, STEPS, train
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", long_except("0.4.0", stored_since("0.3.0")))
+@pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.3.0")))
 @pytest.mark.parametrize(("archive", "job"), [(name, job) for name, jobs in ARCHIVES.items() for job in jobs])
 def test_a_sharded_job_continues_as_if_uninterrupted(tmp_path, release, archive, job):
     expected = unpack(ROOT / "tests/compat/fixtures" / release / f"{archive}.tar.xz", tmp_path)[job]
