@@ -35,7 +35,7 @@ def _fetch(options: Namespace, size_bytes: int, run: int, *, kill: bool) -> dict
         donors = [stage.worker(f"donor-{index}", "state.worker") for index in range(2 if kill else 1)]
         joiner = stage.worker("joiner", "state.faults_worker")
         for donor in donors:
-            donor.send(role="donor", system="torchft_plus", size_bytes=size_bytes)
+            donor.send(role="donor", system="torchft_plus", size_bytes=size_bytes, only_downloads=True)
         for donor in donors:
             donor.receive()
             donor.receive()

@@ -61,7 +61,8 @@ class Donor:
         self._offers: dict[str, Callable[[int], str]] = {}
         if options["system"] == "torchft_plus":
             self._server = plus_server(self._state)
-            self._link = plus_link(0, options["store"])
+            # This waits for the receiver. The joiner of the part *faults* only downloads, and never connects.
+            self._link = None if options.get("only_downloads") else plus_link(0, options["store"])
             self._raw = socket.create_server(("127.0.0.1", 0))
             self._offers = {
                 "ours": self._offer_ours,
