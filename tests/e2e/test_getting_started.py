@@ -103,3 +103,5 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
         rehearsal, run = re.findall(r"^torchft-plus (slurm .*) \| sbatch", readme, re.MULTILINE)
         for command in ("check my_run.toml", rehearsal, run):
             assert main(command.split()) == 0, capsys.readouterr().err
+        speed = re.search(r"keeps about (0\.\d+) of its speed", readme)
+        assert float(speed[1]) >= 0.8 and speed[0] in capsys.readouterr().out

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
+from statistics import median
 
 import pytest
 from benchmarks.kills.figures import measured, modelled
@@ -23,7 +25,32 @@ def test_the_model_matches_the_real_runs(name: str) -> None:
     assert modelled(PUBLISHED, name) == pytest.approx(measured(PUBLISHED, name), abs=0.03)
 
 
-def test_the_readme_has_the_measured_goodputs() -> None:
-    lines = (ROOT / "README.md").read_text().splitlines()
-    shown = [line.split(" | ")[2] for line in lines if " | yes | " in line or " | no | " in line]
-    assert shown == [f"{measured(PUBLISHED, name):.2f}" for name in PUBLISHED["jobs"]]
+def _in_readme(row: str) -> list[str]:
+    (line,) = (one for one in (ROOT / "README.md").read_text().splitlines() if one.startswith(f"| {row}"))
+    return re.findall(r"\d+\.\d+", line)
+
+
+@pytest.mark.parametrize(
+    ("row", "jobs"),
+    [
+        ("Goodput, 4", ["constant-4", "torchft", "torchrun"]),
+        ("Goodput, 1", ["constant-1", "torchft", "torchrun"]),
+        ("Goodput, if", ["elastic", "torchft"]),
+    ],
+)
+def test_the_readme_has_the_measured_goodputs(row: str, jobs: list[str]) -> None:
+    assert _in_readme(row) == [f"{measured(PUBLISHED, name):.2f}" for name in jobs]
+
+
+def test_the_readme_has_the_other_measured_figures() -> None:
+    recovery, state, titan = (
+        json.loads((ROOT / f"docs/benchmarks/{name}.json").read_text())
+        for name in ("recovery", "state", "titan")
+    )
+    kills = {one["variant"]: one["kills"] for one in recovery["variants"]}
+    stalls = [median(kill["stall_s"] for kill in kills[name]) for name in ("plus", "torchft-tuned-allreduce")]
+    assert _in_readme("Stall") == [f"{stall_s:.2f}" for stall_s in stalls]
+    rates = {one["mode"]: one["gb_s"] for one in state["transfer"]}
+    assert _in_readme("Transfer") == [f"{rates[mode]:.1f}" for mode in ("ours", "ours_gloo", "pg")]
+    (constant,) = (row for row in titan["rows"] if "constant" in row["job"])
+    assert _in_readme("TorchTitan's step") == [f"{constant['wall_ratio']['median']:.2f}"]
