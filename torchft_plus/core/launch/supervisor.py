@@ -399,8 +399,9 @@ class Supervisor:
         else:
             if not self._state.policy.is_stopping:  # A second request would kill the groups.
                 self._decide(StopRequested(f"{name}: stopping the run."), now_s)
-            how = "again" if name == "SIGINT" else "twice"
-            self._observer.say(f"The groups finish their step and save. Press Ctrl-C {how} to kill them.")
+            # Another signal may come from a scheduler, where nobody has a keyboard.
+            advice = " Press Ctrl-C again to kill them." if name == "SIGINT" else ""
+            self._observer.say(f"The groups finish their step and save.{advice}")
 
     def _wait(self) -> None:
         """Block until a host or the Lighthouse has input, or the next poll of /proc and the logs is due."""
