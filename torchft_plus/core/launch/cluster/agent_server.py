@@ -107,7 +107,11 @@ class AgentServer:
         await server.start()
         port.set_result(number)
         await asyncio.wrap_future(self._stop)
-        await server.stop(deadlines.CLEAN_UP.s / 5)
+        grace_s = deadlines.CLEAN_UP.s / 5
+        await server.stop(grace_s)
+        # The calls that were still open are ending now. gRPC prints a traceback for each that asyncio.run cancels.
+        if calls := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(calls, timeout=grace_s)
 
     async def _attend(self, _requests: object, context: Context) -> None:
         stream = Stream()
