@@ -65,6 +65,13 @@ class MonarchCluster:
         commands = (["ip", "netns", "pids", self.network.namespace(host).name] for host in hosts)
         return {int(pid) for command in commands for pid in subprocess.check_output(command).split()}
 
+    def await_no_starter(self) -> None:
+        """Wait until the processes that start agents have ended. They are the workers' only children."""
+        children = ["pgrep", "--parent", ",".join(map(str, self._workers.values()))]
+        self._run.until(
+            lambda: not subprocess.run(children, capture_output=True).stdout, "the starters to end"
+        )
+
     def await_idle(self) -> None:
         self._run.until(
             lambda: self.processes(*self.hosts) == set(self._workers.values()), "only the workers to be left"

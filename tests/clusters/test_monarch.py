@@ -70,6 +70,7 @@ def test_the_groups_outlive_the_controllers_link_and_two_controllers(
     since = kill([run.agent_of(run.host_of("replica_1"))])
     run.await_life("replica_1", since)
     await_hosts(run, 1, since)
+    cluster.await_no_starter()  # Monarch does not always end a process whose controller was killed.
 
     # The third one cannot, because Monarch does not attach to a mesh with a dead worker.
     since = kill([run.launcher.pid])
