@@ -127,6 +127,12 @@ exit handlers, and the release of its memory.
 """
 UNWIND = Deadline(60.0, "A rank that has outlived its group to unwind", "The rank exits.", Cost.PROCESS)
 """The launcher's own deadline expires first."""
+RELEASE_MODEL = Deadline(
+    5.0,
+    "The threads of a surviving rank to release its model",
+    "It warns, and builds the next one.",
+    Cost.NOTHING,
+)
 SCRIPT_THREADS = Deadline(
     5.0, "The script's threads after an unhandled exception", "The rank exits.", Cost.PROCESS
 )

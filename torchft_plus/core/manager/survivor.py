@@ -23,7 +23,9 @@ import re
 import select
 import sys
 import threading
+import time
 import traceback
+import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -62,6 +64,9 @@ class _Incarnation:
 
 
 _present: list[_Incarnation] = []
+_old_optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
+"""Those of the incarnation that has ended. While one is left, its parameters take up memory."""
+_COLLECT_EVERY_S = 0.1
 
 
 def run(program: Callable[[], T]) -> T:
@@ -136,6 +141,7 @@ def keep_shard(state: StateRegistry, head: Head) -> None:
     logger.info("keeping this rank's shard of step %d, so that only what changes is fetched", head.step)
     kept.keep(state)
     for optimizer in state.optimizers():
+        _old_optimizers.add(optimizer)
         for parameter in (tensor for group in optimizer.param_groups for tensor in group["params"]):
             # The garbage collector cannot see a cycle through these hooks, and a reducer forms one.
             (parameter._post_accumulate_grad_hooks or {}).clear()
@@ -175,10 +181,24 @@ def _release(clear_dtensor_caches: Callable[[], None]) -> None:
     if dist.is_initialized():
         dist.destroy_process_group()
     clear_dtensor_caches()
-    gc.collect()
+    _collect_old_model()
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()  # This raises any sticky device error, which terminates the process.
         torch.cuda.empty_cache()
+
+
+def _collect_old_model() -> None:
+    """Collect until the model is gone. A helper thread may hold it a little longer, and TorchTitan disables the collector."""
+    end_s = time.monotonic() + deadlines.RELEASE_MODEL.s
+    gc.collect()
+    while _old_optimizers and time.monotonic() < end_s:
+        time.sleep(_COLLECT_EVERY_S)
+        gc.collect()
+    if _old_optimizers:
+        logger.warning(
+            "something still refers to the last incarnation's optimizer, so its memory is not free"
+        )
+    _old_optimizers.clear()
 
 
 def _take_order() -> None:
