@@ -131,8 +131,9 @@ def tell_events_of(
     """
     number = events.first_line
     left = deque(line for line in events.lines if len(line[1]) <= wire.MAX_EVENT_BYTES)
-    earlier = repeated and wire.events_out(repeated)
-    while batch := wire.take_batch(left):
+    earlier = wire.events_out(repeated) if repeated and repeated.lines else None
+    while left or earlier is not None:
+        batch = wire.take_batch(left)
         request = pb.TellRequest(
             job_id=job_id,
             events=wire.events_out(wire.Events(number, batch)),

@@ -11,9 +11,10 @@ import pytest
 from event_logs import violations
 from forks import Forked
 
-from lighthouse.calls import fetch_report, give_order
+from lighthouse.calls import fetch_report, give_order, tell_events_of
 from lighthouse.common import wire
 from lighthouse.common.events import EventLog
+from lighthouse.common.messages import Process
 from lighthouse.history.event import parse_event, source_of
 from lighthouse.history.report import report_of
 from lighthouse.server.histories import JobHistory
@@ -130,6 +131,18 @@ def test_events_that_the_stream_lost_at_its_end_arrive_exactly_once(tmp_path, mo
         server.shutdown()
     logged = [json.loads(line)["kind"] for line in (tmp_path / "a.0.jsonl").read_bytes().splitlines()]
     assert lost and [event.kind for event in arrived if event.replica_id == "a"] == logged
+
+
+def test_an_end_that_the_stream_lost_arrives_although_no_line_follows_it():
+    def line(kind, **fields):
+        return 0, json.dumps({"time": time.time(), "kind": kind, "log_format": 2, **fields}).encode()
+
+    lost = wire.Events(0, (line("start"), line("end", step=0, done=True, writer="a")))
+    with LighthouseServer("127.0.0.1:0") as server:
+        address, nothing = server.address(), wire.Events(2, ())
+        tell_events_of(Process("a", "1"), address, "default", nothing, repeated=lost, timeout_s=60)
+        eventually(lambda: fetch_report(address, "default")["state"] == "finished")
+        assert fetch_report(address, "default")["unseen_event_count"] == 0
 
 
 @pytest.mark.parametrize("has_launcher", [True, False])
