@@ -73,7 +73,7 @@ def _docs(options: argparse.Namespace) -> int:
     if name not in pages and name not in _FORMER_PAGES:
         advice = hint(name, pages) or f"; {called('docs')} lists the pages"
         raise BadUse(f"{options.page!r} is not a page of the manual{advice}")
-    names = _FORMER_PAGES.get(name, name).split()
+    names = _FORMER_PAGES[name].split() if name in _FORMER_PAGES else [name]
     print("\n".join(pages[one].read_text(encoding="utf-8") for one in names), end="")
     return GOOD
 
