@@ -37,6 +37,9 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "project")
     monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", "saves")
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.delenv(
+        "TEST_SEED", raising=False
+    )  # An autosave would take it for the source of the job's seed.
     with torch.random.fork_rng():
         yield
 
