@@ -155,6 +155,16 @@ def test_groups_with_different_seeds_compute_the_first_step_at_the_same_time() -
     assert run.events("commit")[0].at_ms - run.events("quorum")[0].at_ms < 6_000
 
 
+def test_a_donor_is_not_overdue_while_one_rank_sends_before_its_first_step() -> None:
+    """The donor's other rank has sent its part, and waits for the first in its forward pass."""
+    pace = {"compute_ms": (10, 10), "transfer_ms": (20, 20)}
+    run = Scripted(3, ranks=2, equal_start=False, state_transport="communicator", timeouts=SHORT, **pace)
+    run.once(2, "catching_up", lambda: setattr(run.trainer(2, 1), "hangs_in", "loader"))
+    run.play(60_000, lambda: run.events("commit", 0))
+    assert run.events("commit", 0) and run.world.hits["a hang in the loader"]
+    assert not run.events("lighthouse lost", 0)
+
+
 @pytest.mark.parametrize("victim", [1, 3], ids=["donor", "joiner"])
 @pytest.mark.parametrize("fault", ["death", "freeze"])
 def test_a_fault_within_the_transfer_costs_the_others_one_quorum(victim, fault) -> None:

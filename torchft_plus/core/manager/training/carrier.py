@@ -135,9 +135,12 @@ class Carrier:
         def send() -> None:
             # Nothing is posted yet, so only this report gives the wait a deadline.
             self._report(pb.RankFrame(waiting=pb.RankWaiting(attempt=attempt, sends_state=True)))
-            self.before_sending()
-            self._system.send_state(self._server, head, self._system.state_link(communicator), receivers)
-            self._report(pb.RankFrame(waiting=pb.RankWaiting(attempt=attempt, sends_state=True, over=True)))
+            try:
+                self.before_sending()
+                self._system.send_state(self._server, head, self._system.state_link(communicator), receivers)
+            finally:  # A rank that still counted as waiting would hide a later hang of its group.
+                over = pb.RankWaiting(attempt=attempt, sends_state=True, over=True)
+                self._report(pb.RankFrame(waiting=over))
 
         self._take_part(quorum.quorum_id, head.step, send)
 
