@@ -277,6 +277,30 @@ def test_operations_end_when_their_peer_is_gone(make: Make, nccl: str, size: int
     assert build(survivors) == ("shrink" if (nccl, size) == ("new", 4) or "2.30" in nccl else "init")
 
 
+@pytest.mark.parametrize("late", ["next post", "end of the post"])
+def test_a_post_that_overlaps_the_revoke_does_not_cost_the_shrink(make: Make, monkeypatch, late: str) -> None:
+    build(members := make(3, "rccl-2.30.7", grace_ms=3_000))
+    fake, communicator = members[1].fake, members[1].communicator
+    fake["revoke.hang_ms"] = 300
+    if late == "next post":
+        post = communicator._post
+
+        def post_during_the_revoke(task):
+            eventually(lambda: fake["revoke.reached"])
+            post(task)
+
+        monkeypatch.setattr(communicator, "_post", post_during_the_revoke)
+        operation = communicator.allreduce(torch.ones(4))
+        eventually(lambda: communicator._posting)
+        communicator.abort("now")
+    else:
+        fake["launch.hang_ms"] = 300
+        operation = members[1].spin()
+        communicator.abort("now")
+    assert outcome(operation)
+    assert build(members[1:]) == "shrink"
+
+
 def test_an_abort_ends_a_call_that_is_stuck_in_the_library(make: Make) -> None:
     build(members := make(2))
     fake = members[0].fake

@@ -108,8 +108,7 @@ class Build:
         stop_by_s = time.monotonic() + self.timeout_ms / 3000
         self._until(
             lambda: (
-                all(communicator.stopped.is_set() for communicator in self._old)
-                or time.monotonic() > stop_by_s
+                all(communicator.is_settled() for communicator in self._old) or time.monotonic() > stop_by_s
             ),
             "the previous communicator's kernels did not stop",
         )

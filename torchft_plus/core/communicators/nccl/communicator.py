@@ -83,6 +83,7 @@ class NcclCommunicator(Communicator):
         self._running: deque[_Task] = deque()
         self._connected: set[tuple[object, ...]] = set()
         self._completed = 0
+        self._has_waited_for_kernels = False
         for role in (self._launch, self._wait, self._watch):
             name = f"nccl {role.__name__[1:]} {spec.quorum_id}"
             threading.Thread(target=self._run, args=(role,), name=name, daemon=True).start()
@@ -138,6 +139,13 @@ class NcclCommunicator(Communicator):
             first = not self._claimed.is_set()
             self._claimed.set()
         return first
+
+    def is_settled(self) -> bool:
+        """Return True once its kernels have stopped and no revoke is under way, whose end would allow a shrink.
+
+        ``stopped`` precedes the revoke if a post was slow but did not wait for a peer after all.
+        """
+        return self.stopped.is_set() and (self._has_waited_for_kernels or not self.handle.revoked)
 
     def _start(self, calls: Sequence[Call], place: Place | None = None) -> PostedOperation:
         try:
@@ -319,6 +327,7 @@ class NcclCommunicator(Communicator):
             for task in self._in_library():
                 task.operation.finish(self.error)  # The task keeps the tensors until its kernel has ended.
             self._end_process_if_stuck()
+        self._has_waited_for_kernels = True
         self.stopped.set()
 
     def _kernels_end(self) -> bool:

@@ -56,7 +56,7 @@ class Handle:
         """Run ``function``, which calls the library with this handle. Use ``poll`` to wait for its completion.
 
         Raises:
-            NcclError: The library rejected the call, or the communicator has failed or was aborted.
+            NcclError: The library rejected the call, or the communicator has failed, is being revoked or was aborted.
         """
         while not self._try(function):
             pass
@@ -118,13 +118,15 @@ class Handle:
 
     def _try(self, function: Callable[[], None]) -> bool:
         with self._inside() as entered:
-            if entered:
-                if self.pointer and not self._ask():
-                    raise NcclError("the communicator is being revoked")
+            if not entered:
+                return False
+            if not self.pointer or self._ask():
                 self._calls += 1
                 self.state = HandleState.IN_PROGRESS
                 function()
-            return entered
+                return True
+        # This is no failure of the handle, which can still be shrunk once the revoke has ended.
+        raise NcclError("the communicator is being revoked")
 
     def _ask(self) -> bool:
         if self.state is HandleState.FAILED:
