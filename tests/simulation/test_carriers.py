@@ -155,10 +155,15 @@ def test_groups_with_different_seeds_compute_the_first_step_at_the_same_time() -
     assert run.events("commit")[0].at_ms - run.events("quorum")[0].at_ms < 6_000
 
 
-def test_a_donor_is_not_overdue_while_one_rank_sends_before_its_first_step() -> None:
+@pytest.mark.parametrize("first_quorum_fails", [False, True])
+def test_a_donor_is_not_overdue_while_one_rank_sends_before_its_first_step(first_quorum_fails) -> None:
     """The donor's other rank has sent its part, and waits for the first in its forward pass."""
     pace = {"compute_ms": (10, 10), "transfer_ms": (20, 20)}
-    run = Scripted(3, ranks=2, equal_start=False, state_transport="communicator", timeouts=SHORT, **pace)
+    groups = 3 + first_quorum_fails
+    run = Scripted(groups, ranks=2, equal_start=False, state_transport="communicator", timeouts=SHORT, **pace)
+    if first_quorum_fails:  # Its mesh never connects, so only the leaders know of it.
+        run.launcher.restarts_groups = False
+        run.once(3, "quorum", lambda: run.group(3).exit(run.group(3).lives[0], "killed", -9))
     run.once(2, "catching_up", lambda: setattr(run.trainer(2, 1), "hangs_in", "loader"))
     run.play(60_000, lambda: run.events("commit", 0))
     assert run.events("commit", 0) and run.world.hits["a hang in the loader"]

@@ -51,6 +51,8 @@ class Membership:
         self.group = group
         self.standing = Standing.FENCED
         self.fenced_id = 0
+        self.first_configured_id = 0
+        """The first quorum that the ranks were told of. An earlier one may have ended before its mesh connected."""
         self.requested = False
         """A quorum request is outstanding."""
         self.end_reason: str | None = None
@@ -170,6 +172,7 @@ class Membership:
             receives=self.rank in self.receivers,
             could_receive=self._could_receive(),
         )
+        self.first_configured_id = self.first_configured_id or quorum.id
         self._out.tell(pb.Command(configure=configure))
         if self._replica.base is not None:
             self.name_donors(self._replica.base, self._choose(hellos[self.rank].carrier, is_exact))

@@ -86,7 +86,6 @@ class StepCore:
         self._extend_ms = 0
         """When to extend the other groups' deadlines next, if a rank is in a phase."""
         self._declined_a_quorum = False
-        self._first_quorum_id = 0
 
     # --- what the shell reads ---
 
@@ -214,7 +213,6 @@ class StepCore:
         # This comes first, because a step that is rolled forward is committed with the ranks of the quorum that voted on it.
         self._voting.move_to(quorum.base)
         member.adopt(quorum, rank)
-        self._first_quorum_id = self._first_quorum_id or quorum.id
         holders = sum(peer.contributor for peer in quorum.members)
         self._attendance.enter_quorum(others_hold=holders > holds, alone=len(quorum.members) == 1)
         if self._attendance.intent is Intent.FINISHED:
@@ -376,7 +374,7 @@ class StepCore:
         """Handle a report that a rank has started or stopped waiting within the step, for a result or for a joiner."""
         # A rank that sends after its computation holds up none of its group's, so they can still be overdue.
         # In its first quorum it sends before it computes, and they wait for it in their collectives.
-        if not report.sends_state or report.attempt.quorum_id == self._first_quorum_id:
+        if not report.sends_state or report.attempt.quorum_id == self._member.first_configured_id:
             self._attendance.ranks.set_waiting(rank, not report.over)
         if not report.over:
             # The other ranks may be blocked in a collective with this one, and never reach the end of their step.
