@@ -13,13 +13,25 @@ from stored_autosave import SAVED_STEP, STEPS, job, run_job
 from stored_state import unpack
 
 
+def run_in_this_process(folder, monkeypatch, variant):
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
+    monkeypatch.setenv(variant, "1")
+    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
+    job()
+
+
+def assert_continued(folder, expected):
+    observed = json.loads((folder / "observed.json").read_text())
+    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
+    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+
+
 @pytest.mark.parametrize("release", long_except(IN_CI, stored_since("0.4.0")))
 def test_a_job_continues_from_the_autosave(tmp_path, release):
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave.tar.xz", tmp_path)
     run_job(tmp_path)
-    observed = json.loads((tmp_path / "observed.json").read_text())
-    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
-    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+    assert_continued(tmp_path, expected)
     assert not list(tmp_path.rglob("job.json"))
 
 
@@ -28,14 +40,8 @@ def test_a_job_continues_from_a_file_that_omits_a_frozen_tensor(tmp_path, monkey
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave_frozen.tar.xz", tmp_path)
     (file,) = tmp_path.rglob("*.safetensors")
     assert b'"torchft_plus":"2' in file.read_bytes()
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
-    monkeypatch.setenv("FROZEN", "1")
-    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
-    job()
-    observed = json.loads((tmp_path / "observed.json").read_text())
-    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
-    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+    run_in_this_process(tmp_path, monkeypatch, "FROZEN")
+    assert_continued(tmp_path, expected)
 
 
 @pytest.mark.parametrize("release", stored_since("0.6.0"))
@@ -43,14 +49,8 @@ def test_a_job_continues_with_the_buffer_that_its_forward_has_written(tmp_path, 
     expected = unpack(Path(__file__).with_name("fixtures") / release / "autosave_bank.tar.xz", tmp_path)
     (file,) = tmp_path.rglob("*.safetensors")
     assert b"non-persistent buffers" in file.read_bytes()
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
-    monkeypatch.setenv("BANK", "1")
-    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
-    job()
-    observed = json.loads((tmp_path / "observed.json").read_text())
-    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
-    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+    run_in_this_process(tmp_path, monkeypatch, "BANK")
+    assert_continued(tmp_path, expected)
 
 
 def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypatch):
@@ -58,14 +58,8 @@ def test_a_job_continues_in_a_folder_whose_name_now_means_off(tmp_path, monkeypa
     (tmp_path / "autosave").rename(tmp_path / "none")
     lone_manager = stored_autosave.lone_manager
     monkeypatch.setattr(stored_autosave, "lone_manager", lambda autosave: lone_manager(autosave="none"))
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
-    monkeypatch.setenv("FROZEN", "1")
-    monkeypatch.setattr("sys.argv", ["stored_autosave.py", "job"])
-    job()
-    observed = json.loads((tmp_path / "observed.json").read_text())
-    assert observed["steps"] == list(range(SAVED_STEP, STEPS))
-    assert observed["weights"] == pytest.approx(expected["weights"], abs=1e-10)
+    run_in_this_process(tmp_path, monkeypatch, "FROZEN")
+    assert_continued(tmp_path, expected)
 
 
 @pytest.mark.long
