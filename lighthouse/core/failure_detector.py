@@ -82,6 +82,7 @@ class FailureDetector:
         self.on_message(peer)
         if position.progress.counter != peer.position.progress.counter:
             peer.moved_ms, peer.waiting_since_ms = self._timer.now_ms, None
+            peer.awaited_since_ms = NEVER_MS
             if peer.overdue and position.progress.phase != SILENT:
                 peer.overdue = False
                 fields = {
@@ -99,6 +100,18 @@ class FailureDetector:
             peer.waiting_since_ms = self._timer.now_ms
             if peer.first_wait[0] != position.progress.step:
                 peer.first_wait = (position.progress.step, self._timer.now_ms)
+
+    def on_fault(self, reporter: Peer, named: Peer) -> None:
+        """Keep counting a wait for ``named`` that has timed out, although the reporter may go on to compute.
+
+        The reporter's own deadline comes first, because both clocks here start only with a heartbeat.
+        """
+        timeouts, since_ms = self._config.timeouts.for_trainer(named.timeout_ms), reporter.waiting_since_ms
+        least_wait_ms = timeouts.timeout_ms - timeouts.heartbeat_timeout_ms
+        if since_ms is None or named.waiting_since_ms is not None:
+            return
+        if self._timer.now_ms - since_ms >= least_wait_ms:
+            named.awaited_since_ms = min(named.awaited_since_ms, since_ms)
 
     def on_disconnect(self, peer: Peer) -> None:
         """Handle the end of the current stream of ``peer``."""
@@ -203,7 +216,8 @@ class FailureDetector:
                 continue
             timeout_ms = self._config.timeouts.for_trainer(peer.timeout_ms).timeout_ms
             learned_ms = peer.position.progress.limit_ms
-            if self._timer.poll(max(peer.moved_ms, since_ms) + timeout_ms):
+            awaited_since_ms = min(since_ms, peer.awaited_since_ms)
+            if self._timer.poll(max(peer.moved_ms, awaited_since_ms) + timeout_ms):
                 self._evict_stalled(peer, timeout_ms)
             elif learned_ms and self._timer.poll(max(peer.moved_ms, early_ms) + learned_ms):
                 self._evict_stalled(peer, learned_ms)

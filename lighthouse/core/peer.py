@@ -17,6 +17,7 @@ from lighthouse.common.messages import (
     QuorumRequest,
     Revoke,
 )
+from lighthouse.core.clock import NEVER_MS
 
 NOWHERE = Position(0, Head(), progress=Progress(counter=-1))
 """The position of a process before its hello. The first position that it reports counts as progress."""
@@ -63,6 +64,8 @@ class Peer:
     """When the training thread began to wait for other groups; None if it is not waiting."""
     first_wait: tuple[int, int] = (-1, 0)
     """The last step at which the training thread was seen to wait, and when it first did so at that step."""
+    awaited_since_ms: int = NEVER_MS
+    """When a member began a wait for this process that has timed out. Progress resets it."""
     overdue: bool = False
     """Others have waited too long for the training thread. Independent of the stream, and kept across reconnects."""
     had_quorum: bool = False

@@ -279,6 +279,7 @@ class QuorumCore:
             named = self._roster.peers.get(fault.peer or "", peer)
             if named is not peer and self._roster.is_member(named):
                 named.suspected = True
+                self._detector.on_fault(peer, named)
                 self._blame.fault(
                     fault.quorum_id, reporter, self._roster.name_of(named.process), fault.reason
                 )

@@ -40,6 +40,34 @@ def test_a_member_that_stalls_while_others_wait_is_overdue_until_it_makes_progre
     assert driver.revocations("a") == [(driver.quorum.id, False)], "it moves and may join"
 
 
+@pytest.mark.parametrize(
+    ("waited_s", "phase", "moves", "is_overdue"),
+    [
+        (58, "compute", False, True),
+        (58, "compute", True, False),
+        (58, "reduce", False, False),
+        (30, "compute", False, False),
+    ],
+    ids=["timed out", "moved since", "waited too", "another fault"],
+)
+def test_a_wait_that_has_timed_out_keeps_counting_while_the_waiter_computes(
+    waited_s, phase, moves, is_overdue
+) -> None:
+    """As a donor does that has waited for a hung joiner before its first step."""
+    driver = trio()
+
+    def go_on(seconds: int, **beats: tuple[int, str]) -> None:
+        for _ in range(seconds):
+            for name, beat in beats.items():
+                driver.heartbeat(name, *beat)
+            driver.wait(1_000)
+
+    go_on(waited_s, a=(5, "reduce"), b=(5, "reduce"), c=(5, phase))
+    driver.fault("a", "c")
+    go_on(100, a=(6, "compute"), b=(6, "compute"), c=(5 + moves, "compute"))
+    assert driver.logged("training stalled") == is_overdue == driver.logged("c/1 was evicted")
+
+
 def test_no_member_is_overdue_while_none_is_waiting() -> None:
     driver = trio()
     for _ in range(100):
