@@ -49,12 +49,6 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager
         alone.shutdown()
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line(
-        "markers", "each_row_once: cover the rows of each parametrize, not their cross product"
-    )
-
-
 def _rows_of(item: pytest.Function) -> set[tuple[object, ...]]:
     rows = set()
     for mark in item.iter_markers("parametrize"):
