@@ -15,6 +15,7 @@ _TITAN_IN_CI = {
     "titan-diloco-stops-and-total-loss": "ranks=2 parallel=fsdp2 windows=diloco",
     "titan-two-survivors": "groups=3 accumulate=2 validates=True fault=kill",
     "titan-stock-checkpoint-kill": "accumulate=2 audits=True from_stock_checkpoint=True fault=kill",
+    "titan-stop-in-hang": "accumulate=2 audits=True fault=stop_in_hang",
     "titan-elastic-total-loss": "data=stream lora=True batch=unset other_files=True fault=total_loss",
 }
 _OTHERS_IN_CI = {

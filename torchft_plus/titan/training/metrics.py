@@ -154,6 +154,17 @@ class FaultToleranceMetrics:
             self._complete = None
             complete(self._become_writer)
 
+    def saved_before_leaving(self) -> None:
+        """Write the last points if this group has become the writer of a job that stops. Call on all ranks.
+
+        The previous writer may hang with points that a resumed job would not log again.
+        """
+        job = job_of(self._context.manager)
+        role = job.role
+        # Without the Lighthouse every group appoints itself, although the writer is probably alive.
+        if role.is_leaving and job.from_leader(lambda: role.is_writer_group and not role.is_self_appointed):
+            self._become_writer()
+
     def _become_writer(self) -> None:
         if self._term is None:
             self._update_curves(self._context.manager.current_step(), writes=True)

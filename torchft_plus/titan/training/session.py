@@ -427,6 +427,7 @@ class Session:
         if is_wanted and head.step and self.manager.is_participating():
             step = self.port.completed_steps = head.step * self._mode.steps_per_commit
             self._disk.save_before_leaving(step)
+            self._mode.metrics.saved_before_leaving()
 
     def state_dict(self) -> dict[str, str]:
         """Return the entries to add to torchtitan's ``train_state``: the head and this rank's reader states."""
