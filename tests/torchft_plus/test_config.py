@@ -261,9 +261,16 @@ def test_any_value_is_accepted_unchanged_or_refused_by_name(cls: type[Any], data
         loaded = getattr(load_table(cls, {key: value}, "table"), key)
     except ConfigError as error:
         assert str(error).startswith(f"table.{key} is ")
-    else:
-        assert loaded in (tuple(value) if isinstance(value, list) else value, str(value).lower())
-        assert isinstance(loaded, bool) == isinstance(value, bool)
+        return
+    if str(value).lower() in ("off", "none", "false") and loaded in ("off", "none", "never"):
+        return  # Any of these stands for the key's own word for "off".
+    assert loaded in (tuple(value) if isinstance(value, list) else value, str(value).lower())
+    assert isinstance(loaded, bool) == isinstance(value, bool)
+
+
+@pytest.mark.parametrize("value", [False, "false", "None", "off"])
+def test_each_word_for_off_turns_the_dashboard_off(value: object) -> None:
+    assert load_table(LighthouseTable, {"http_bind": value}, "table").http_bind == "off"
 
 
 @given(st.dictionaries(st.text(min_size=1), VALUES, min_size=1))
