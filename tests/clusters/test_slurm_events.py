@@ -37,9 +37,10 @@ def current_slurm(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 class Events:
     """Makes things happen to a submitted run, whose partition has exactly the groups' nodes."""
 
-    def __init__(self, slurm: SlurmCluster, run: ForkedRun) -> None:
+    def __init__(self, slurm: SlurmCluster, run: ForkedRun, hold_s: float = 1) -> None:
         self.slurm = slurm
         self.run = run
+        self._hold_s = hold_s
         self._launches = 0
         for partition in ("train", "first"):
             slurm.ask("scontrol", "update", f"PartitionName={partition}", f"Nodes=n[1-{len(run.names)}]")
@@ -53,7 +54,7 @@ class Events:
             queue = self.slurm.ask("squeue", "-ho%A %T %r").splitlines()
             time.sleep(0.5)
             for job in (line.split()[0] for line in queue if line.endswith("PENDING BeginTime")):
-                time.sleep(1)  # SLURM refuses a start within the second of the job's end.
+                time.sleep(self._hold_s)  # SLURM refuses a start within the second of the job's end.
                 self.slurm.ask("scontrol", "update", f"JobId={job}", "StartTime=now")
             return False
 
@@ -193,7 +194,8 @@ def test_torchtitan_in_its_own_environment_ends_with_the_stock_jobs_weights_afte
         (run.directory / name).write_bytes(script)
     if not form:
         outside.unlink()
-    events = Events(slurm, run)
+    # Once a job has taken 10 s to end, slurmd looks only every 10 s, and may take the next start's steps for the old ones.
+    events = Events(slurm, run, hold_s=12)
     job = sbatch(slurm, run)
     events.next_launch()
 
