@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 from torch.utils.data import DataLoader
@@ -25,11 +26,20 @@ class Signalled:
         return program.wait()
 
 
+def await_no_pending_signal(process):
+    """The kernel would merge the rank's SIGTERM with one that the worker has not taken yet."""
+    end_s = time.monotonic() + 60
+    while f"ShdPnd:\t{0:016}" not in Path(f"/proc/{process.pid}/status").read_text():
+        assert time.monotonic() < end_s
+        time.sleep(0.01)
+
+
 def test_only_its_rank_ends_a_worker():
     worker_signals.leave_to_parent((signal.SIGTERM, signal.SIGUSR1))
     batches = iter(DataLoader(Signalled(), None, num_workers=1, persistent_workers=True))
     assert list(batches) == [-signal.SIGTERM]
     (worker,) = batches._workers
+    await_no_pending_signal(worker)
     worker.terminate()
     worker.join(60)
     assert worker.exitcode == 0
@@ -56,6 +66,7 @@ def signal_the_whole_job(method):
     assert list(batches) == list(range(1, 9))
     other = multiprocessing.get_context(method).Process(target=time.sleep, args=[100], daemon=True)
     other.start()
+    await_no_pending_signal(batches._workers[0])
     for process, status in ((batches._workers[0], 0), (other, -signal.SIGTERM)):
         process.terminate()
         process.join(60)
