@@ -50,6 +50,8 @@ from lighthouse.server.storage import (
 )
 from lighthouse.tools import SECURITY, Command
 
+logger = logging.getLogger("lighthouse.cli")
+
 PREFIX = "TORCHFT_LIGHTHOUSE_"
 MEMORY, OFF = "memory", "off"
 
@@ -185,9 +187,7 @@ def _serve(options: argparse.Namespace) -> int:
         require_guard(options.http_bind, security, options.insecure)
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s lighthouse: %(message)s")
     for name in sorted(name for name in os.environ if name.startswith(PREFIX)):
-        logging.getLogger(__name__).warning(
-            "using %s=%s from the environment, unless a flag overrides it", name, os.environ[name]
-        )
+        logger.warning("using %s=%s from the environment, unless a flag overrides it", name, os.environ[name])
     raise_descriptor_limit()
     storage = _open_store(options.store, port)
     events = EventLog.from_environment("lighthouse", "lighthouse")
@@ -208,7 +208,7 @@ def _open_store(store: str | None, port: int) -> Storage:
         shared.await_turn()
         return shared
     path = Path(store) if store is not None else default_path(port)
-    logging.getLogger(__name__).info("the store is %s", path)
+    logger.info("the store is %s", path)
     return SqliteStorage(path)
 
 
@@ -241,9 +241,7 @@ def _open_door(daemon: LighthouseDaemon, options: argparse.Namespace, security: 
     try:
         door = Door(bind, daemon, security)
     except OSError as error:
-        logging.getLogger(__name__).warning(
-            "cannot serve the dashboard at %s (%s): pass another --http-bind", bind, error
-        )
+        logger.warning("cannot serve the dashboard at %s (%s): pass another --http-bind", bind, error)
         return None
     daemon.http_port = door.port
     return door

@@ -31,7 +31,7 @@ from lighthouse.common.log_file import Gap, QueuedLog, limit_of
 from lighthouse.common.queued_logging import is_vital
 from lighthouse.common.spool import Spool
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("lighthouse.common.events")
 
 ENVIRONMENT_VARIABLE = "TORCHFT_PLUS_EVENTS"
 _encode = json.JSONEncoder(default=str).encode

@@ -16,7 +16,7 @@ from typing import TextIO
 
 from lighthouse.common.spool import Spool
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("lighthouse.common.queued_logging")
 
 _PACKAGES = ("lighthouse", "torchft_plus")
 _RECORD_BYTES = 1024

@@ -61,7 +61,7 @@ from lighthouse.torchft.interface import TorchftEvent, core_config
 from lighthouse.torchft.service import SERVICE as TORCHFT_SERVICE
 from lighthouse.torchft.service import TorchftJob, TorchftService
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("lighthouse.server.daemon")
 
 DEFAULT_TICK_MS = 100
 OWNER_CHECK_EVERY_MS = 1_000

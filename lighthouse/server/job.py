@@ -31,7 +31,7 @@ from lighthouse.server.storage import Superseded as Superseded
 from lighthouse.server.turns import Turns
 from lighthouse.torchft.interface import Reply
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("lighthouse.server.job")
 
 MAX_OUTBOX = 4096
 HEARTBEAT_ANSWER = wire.encode_down(wire.HeartbeatAnswer())

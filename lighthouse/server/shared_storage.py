@@ -28,7 +28,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.registers import EXPIRES, AccessDenied, Registers
 from lighthouse.server.storage import StorageError, finished_in, finished_out
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("lighthouse.server.shared_storage")
 
 T = TypeVar("T")
 RENEW_EVERY_S = 0.25

@@ -26,6 +26,8 @@ from lighthouse.core.interface import FinishedRun, Record
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.folder_lock import folder_lock, has_locks
 
+logger = logging.getLogger("lighthouse.server.storage")
+
 SCHEMA_VERSION = 4
 OLDER_VERSION = 2
 """The oldest schema, which has no ``gone`` column and counts epochs in seconds. Version 3 lacks only ``finished``."""
@@ -121,7 +123,7 @@ class SqliteStorage:
         self._path = path
         self._in_use = threading.Lock()
         text = "waiting for the store %s: another process has locked it, or its storage does not answer"
-        notice = threading.Timer(service.SLOW_STORE.s, logging.getLogger(__name__).warning, (text, path))
+        notice = threading.Timer(service.SLOW_STORE.s, logger.warning, (text, path))
         notice.start()
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -190,9 +192,7 @@ class SqliteStorage:
                     f"UPDATE reserve SET room = randomblob({RESERVE_BYTES}); DELETE FROM reserve;"
                 )
         except (OSError, sqlite3.OperationalError) as error:
-            logging.getLogger(__name__).warning(
-                "cannot reserve disk space for the store %s: %s", self._path, error
-            )
+            logger.warning("cannot reserve disk space for the store %s: %s", self._path, error)
 
     def load(self, job_id: str) -> Record | None:
         """See Storage."""

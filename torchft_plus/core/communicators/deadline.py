@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
-import logging
 import os
 import threading
 import time
@@ -14,8 +13,9 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from lighthouse.common.deadlines import collectives
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.communicators.deadline", former="communicators.deadline")
 
 Result = TypeVar("Result")
 

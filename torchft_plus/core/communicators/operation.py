@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 
@@ -10,8 +9,9 @@ import torch
 from torch.distributed import ReduceOp
 
 from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.communicators.operation", former="communicators.operation")
 
 _SUPPORTED: tuple[ReduceOp.RedOpType, ...] = (
     ReduceOp.SUM,

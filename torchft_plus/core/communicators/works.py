@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -14,8 +13,9 @@ from torch.distributed import ReduceOp, Work
 from torchft_plus.core.communicators.base import Operation
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.device.threads import new_future, run_callbacks, wait_for_stream
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.communicators.works", former="communicators.works")
 
 
 def reduce_op(options: Any) -> ReduceOp.RedOpType:

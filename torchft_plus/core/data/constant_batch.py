@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
@@ -22,6 +21,7 @@ from torchft_plus.core.data.randomness.seeding import generators_kept, host_stat
 from torchft_plus.core.data.sources.background_opener import BackgroundOpener
 from torchft_plus.core.data.sources.opening import Openings
 from torchft_plus.core.data.step import Role, Step, StepSetup
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.core.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.run_record import SHARDS_SEED
@@ -32,7 +32,7 @@ from torchft_plus.core.reduce.accumulation_sums import ModelSums
 from torchft_plus.core.reduce.model_buffers import persistent_buffers
 from torchft_plus.core.reduce.reducer import GradientReducer
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.data.constant_batch", former="data.constant_batch")
 
 B = TypeVar("B")
 

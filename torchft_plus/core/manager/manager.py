@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -15,6 +14,7 @@ import torch
 from lighthouse.common.messages import Head
 from torchft_plus.core.communicators.base import Backend
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.end.rank_end import RankEnd
@@ -58,7 +58,7 @@ from torchft_plus.core.weights.publisher import Publisher
 from torchft_plus.core.weights.tensors import Tensors
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.manager", former="manager.manager")
 
 STATE_DICT_FORMAT = 1
 _WINDOW_POLL_S = 0.01

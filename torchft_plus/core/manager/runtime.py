@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 from collections.abc import Callable, Sequence
@@ -16,6 +15,7 @@ from lighthouse.common.strangers import raise_descriptor_limit
 from torchft_plus.compat.old_names import limit_steps
 from torchft_plus.core.communicators.base import Backend, carries_state
 from torchft_plus.core.device.threads import note_training_thread
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager import survivor
 from torchft_plus.core.manager.agent.agent import Agent, RankAgent
 from torchft_plus.core.manager.agent.builder import CommunicatorBuilder, serve_store
@@ -46,7 +46,7 @@ from torchft_plus.core.state.model.registry import StateRegistry, follow_checks
 from torchft_plus.core.state.transport.pieces import PieceTransport
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.runtime", former="manager.runtime")
 
 StateParts = tuple[EventLog, StateServer, CatchUp, Sentinel, WholeDigest, PieceTransport | None]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import multiprocessing
 import os
 import socket
@@ -29,11 +28,12 @@ from torchft_plus.core.config.options import (
     resolve_options,
 )
 from torchft_plus.core.config.paths import Expander
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.start.other_groups import ONLY_GROUP, sign_of_other_groups
 from torchft_plus.core.process import succession, version
 from torchft_plus.core.process.settings_error import SettingsError as SettingsError
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.settings", former="manager.settings")
 
 _LOOK_UP_S = 0.5
 

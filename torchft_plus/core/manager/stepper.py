@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from typing import Any, Protocol
 import torch
 
 from lighthouse.common.reservations import Code, Reservation
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.core.border import MAX_WEIGHT
 from torchft_plus.core.manager.core.topology import DEFAULT_SHAPE
 from torchft_plus.core.manager.job.exits.exits import Exits
@@ -33,7 +33,7 @@ from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.stepper", former="manager.manager")
 
 
 class _Manager(Protocol):

@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import json
-import logging
 import os
 import re
 import select
@@ -37,12 +36,13 @@ from lighthouse.common.deadlines import ranks as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.communicators.gloo_sockets import break_connections, open_descriptors
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.process import last_words, standby
 from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.model.registry import StateRegistry
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.survivor", former="manager.survivor")
 
 T = TypeVar("T")
 

@@ -8,7 +8,6 @@ end of the step, where the script launches nothing until the vote.
 
 from __future__ import annotations
 
-import logging
 import math
 from enum import Enum, auto
 from typing import Any, Literal
@@ -19,8 +18,9 @@ from torch.distributed import distributed_c10d
 from lighthouse.common.deadlines import collectives
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.communicators.stopwatch import wait_awake
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.reduce.launch_gate", former="reduce.launch_gate")
 
 AfterBackward = Literal["auto", "always", "never"]
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import logging
 import math
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -22,6 +21,7 @@ from torch.nn import Parameter
 from torchft_plus.compat.old_names import with_old_names
 from torchft_plus.core.communicators.base import Communicator, Operation
 from torchft_plus.core.config import conflicts
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process.allocator import keep_freed_blocks
 from torchft_plus.core.reduce.backward import current_task
 from torchft_plus.core.reduce.bucket_order import BucketOrder
@@ -53,7 +53,7 @@ from torchft_plus.core.reduce.sharded import GroupShards, ShardedBucket
 from torchft_plus.core.reduce.staging import CompressedBucket, StagedBucket, read_absent, scaled_copy, unpack
 from torchft_plus.core.reduce.streams import streams_for
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.reduce.reducer", former="reduce.reducer")
 
 
 class WireOptions(TypedDict):

@@ -10,7 +10,6 @@ weights. A group that is still downloading them then contributes only from a lat
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -18,6 +17,7 @@ from typing import Any, Protocol
 
 import torch
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.training.outcome import Left, StepOutcome, StepPlan, was_successor
 from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.launch_gate import AfterBackward, LaunchGate
@@ -30,7 +30,7 @@ from torchft_plus.core.semi_sync.pace import WindowPace
 from torchft_plus.core.semi_sync.schedule import Forecast, Schedule, TimedWindow, forecast
 from torchft_plus.core.state.model.registry import StateRegistry
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.semi_sync.outer_loop", former="semi_sync.outer_loop")
 
 
 class WindowManager(Protocol):

@@ -7,7 +7,6 @@ digests, so that a late one is still compared.
 
 from __future__ import annotations
 
-import logging
 import sys
 import time
 from collections import deque
@@ -19,6 +18,7 @@ from torch.optim import Optimizer
 
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.sentinel.cadence import Cadence
 from torchft_plus.core.sentinel.hasher import Hasher
 from torchft_plus.core.sentinel.moved import moved_digest
@@ -36,7 +36,7 @@ from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.sentinel.sentinel", former="sentinel.sentinel")
 
 KEPT_DIGESTS = 4
 """Each block repeats this many digests, so that one that was ready late is still compared."""

@@ -6,13 +6,13 @@ differ in them, so no other digest includes them.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
 import torch
 import xxhash
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.sentinel.options import compared_optimizers, option_values
 from torchft_plus.core.sentinel.shared import SharedState
 from torchft_plus.core.sentinel.slices import Part
@@ -20,7 +20,7 @@ from torchft_plus.core.sentinel.verdict import LAYOUT
 from torchft_plus.core.state.model.digest import chunk_sums, combine, digests_from_sums, host_digest
 from torchft_plus.core.state.model.registry import StateRegistry, attributes_of
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.sentinel.whole", former="sentinel.whole")
 
 ATTRIBUTES = "attributes of the modules"
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
 import math
 import os
 import shutil
@@ -29,6 +28,7 @@ from lighthouse.common import exit_status
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, await_storage, resume
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
@@ -59,7 +59,7 @@ from torchft_plus.scripting.checkpoints.folder_load import Search
 from torchft_plus.scripting.checkpoints.folder_save import on_all_ranks
 from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Target
 
-logger = logging.getLogger(__name__)
+logger = get_logger("scripting.autosave.autosave", former="manager.job.autosaves.autosave")
 
 _NAME = AUTOSAVE
 _KEEP = 2

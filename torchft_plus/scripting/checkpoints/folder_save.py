@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from lighthouse.common.messages import Head
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.scripting.checkpoints.files import Contents
 from torchft_plus.scripting.checkpoints.folder import RankFolder, outdated
 
-logger = logging.getLogger(__name__)
+logger = get_logger("scripting.checkpoints.folder_save", former="manager.job.saves.folder_save")
 
 T = TypeVar("T")
 Exchange = Callable[[object], list[Any]]

@@ -7,7 +7,6 @@ checkpoint after its restart.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import re
 import sys
@@ -18,6 +17,7 @@ from functools import partial
 
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
@@ -32,7 +32,7 @@ from torchft_plus.scripting.checkpoints.folder_load import Search, Verified
 from torchft_plus.scripting.checkpoints.folder_writer import FolderWriter, Target
 from torchft_plus.scripting.checkpoints.unrequested_saves import Heir
 
-logger = logging.getLogger(__name__)
+logger = get_logger("scripting.checkpoints.script_checkpoints", former="manager.job.saves.script_checkpoints")
 
 _MISUSE = "Call save_checkpoint on every rank, not only where is_writer() is True"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 import os
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -20,6 +19,7 @@ from torch.utils.data import RandomSampler
 
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
@@ -54,7 +54,7 @@ from torchft_plus.scripting.loaders.step_loader import services_of
 from torchft_plus.scripting.torchft_api.ddp import DistributedDataParallel
 from torchft_plus.scripting.torchft_api.manager import Manager
 
-logger = logging.getLogger(__name__)
+logger = get_logger("scripting.integrations.accelerate", former="integrations.accelerate")
 
 _Accelerator: Any = accelerate.Accelerator
 _PREFIX = "checkpoint_"

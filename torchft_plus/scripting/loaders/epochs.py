@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.data.checks.terms import JobTerms
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.run_record import LOADER_SEED
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -18,7 +18,7 @@ from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.scripting.loaders.sources.epoch_source import EpochSource
 from torchft_plus.scripting.watch.objects import ScriptState
 
-logger = logging.getLogger(__name__)
+logger = get_logger("scripting.loaders.epochs", former="data.epochs")
 
 _ANY_SEED = LOADER_SEED.entries(0)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
@@ -11,12 +10,13 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.manifest import TensorSpec
 from torchft_plus.core.state.model.sources import Captured, CapturedTensor, OptimizerSource, StateSource
 from torchft_plus.core.state.model.values import DecodeTensor, Json
 
-logger = logging.getLogger(__name__)
+logger = get_logger("scripting.windows.saved_optimizer", former="state.model.saved_optimizer")
 
 
 class SavedOptimizer(StateSource):

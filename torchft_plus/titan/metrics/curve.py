@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import logging
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -11,8 +10,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from lighthouse.common.deadlines import storage as deadlines
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.metrics.curve")
 
 KEPT_ROWS = 1000
 CLOSE_TIMEOUT_S = deadlines.LAST_METRICS.s

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import importlib
-import logging
 import os
 import zlib
 from collections.abc import Sequence
 from typing import Any
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.titan.metrics.curve import CLOSE_TIMEOUT_S, Row, Term
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.metrics.wandb_sink")
 
 _VARIABLES = {
     "entity": "WANDB_TEAM",

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib
-import logging
 import os
 import shutil
 from collections.abc import Callable, Generator, Iterator
@@ -19,13 +18,14 @@ from typing import Any
 
 import torch
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.fields import with_members
 from torchft_plus.titan.training.data import GroupPlace, VirtualGroup
 from torchft_plus.titan.training.profiling import Profiler
 from torchft_plus.titan.training.session import Session
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.stock.outputs")
 
 
 def start_structured_log(plugin: TitanConfig, settings: Any) -> None:

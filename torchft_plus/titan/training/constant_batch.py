@@ -10,7 +10,6 @@ accumulates. The quorum assigns single micro-batches, so several groups may read
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -31,6 +30,7 @@ from torchft_plus.core.data.constant_batch import ConstantBatch
 from torchft_plus.core.data.randomness.run_seed import script_seed
 from torchft_plus.core.data.randomness.seeding import generators_kept
 from torchft_plus.core.data.sources.held import held
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.run_record import VIRTUAL_GROUPS
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
@@ -40,7 +40,7 @@ from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.step_mode import GradientSteps
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.training.constant_batch")
 
 _IDLE_READERS = 2
 """So many further readers stay open after their last use, because the same group often fails again."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -19,6 +18,7 @@ from lighthouse.common.events import EventLog
 from lighthouse.common.formats import FormatError
 from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.ledger import Ledger, StartingGroup
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
@@ -34,7 +34,7 @@ from torchft_plus.titan.training.checkpoint_origin import head_in, other_version
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.port import CheckpointPort
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.training.disk")
 
 _MAX_TRIES = 100
 _POLL_S = 0.2

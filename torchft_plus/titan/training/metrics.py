@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
@@ -10,6 +9,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.titan.metrics.curve import Term
@@ -17,7 +17,7 @@ from torchft_plus.titan.metrics.ledger import BATCHES, CLOCK, HEAL_SECONDS, HEAL
 from torchft_plus.titan.metrics.throughput import Throughput
 from torchft_plus.titan.training.context import Context
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.training.metrics")
 
 
 class FaultToleranceMetrics:

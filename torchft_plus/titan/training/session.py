@@ -6,7 +6,6 @@ the adapter's ``TrainerPort``. A ``StepMode`` defines how a step is coordinated 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -24,6 +23,7 @@ from torchft_plus.core.config.run_file import GLOO_BETWEEN_GPUS
 from torchft_plus.core.config.strict_table import ConfigError
 from torchft_plus.core.data.streams.reader_state import from_stored, stored_attributes, to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager import survivor
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
 from torchft_plus.core.manager.job.run_record import SavedProgress
@@ -54,7 +54,7 @@ from torchft_plus.titan.training.semi_sync import Windows
 from torchft_plus.titan.training.step_mode import GradientSteps, StepMode
 from torchft_plus.titan.training.validation import Validations
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.training.session")
 
 
 class Session:

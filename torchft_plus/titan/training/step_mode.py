@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, cast
@@ -14,6 +13,7 @@ from torch.distributed.tensor import DTensor
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation, warning_fields
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.group.ranks import Layout
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome, StepPlan
@@ -32,7 +32,7 @@ from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.state import TrainingState
 
-logger = logging.getLogger(__name__)
+logger = get_logger("titan.training.step_mode")
 
 
 class StepMode(Protocol):

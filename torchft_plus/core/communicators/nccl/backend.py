@@ -34,8 +34,9 @@ from torchft_plus.core.communicators.nccl.variables import (
 from torchft_plus.core.device.environment import TORCH_DEFAULTS, watchdog_floor_s
 from torchft_plus.core.device.runtime import DeviceError, is_rocm, runtime
 from torchft_plus.core.device.threads import note_training_thread
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.communicators.nccl.backend", former="communicators.nccl.backend")
 
 MAX_BLOCKED_BUILDS = 4
 """A build that stays blocked in RCCL keeps its GPU buffers and spins on a core. With more of them, a group restarts."""

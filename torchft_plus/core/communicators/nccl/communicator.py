@@ -7,7 +7,6 @@ device context, because a thread that waits for those kernels may hold the conte
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import deque
@@ -32,8 +31,9 @@ from torchft_plus.core.communicators.posting_order import Place
 from torchft_plus.core.communicators.stopwatch import Standstill, Stopwatch, wait_awake
 from torchft_plus.core.device.runtime import DeviceError
 from torchft_plus.core.device.threads import become_helper
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.communicators.nccl.communicator", former="communicators.nccl.communicator")
 
 _LOOK_S = 0.02
 _POLL_S = 0.001

@@ -8,7 +8,6 @@ to 2.30.7 otherwise keep a dangling pointer.
 from __future__ import annotations
 
 import enum
-import logging
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
@@ -20,8 +19,9 @@ from torchft_plus.core.communicators.deadline import run_in_background
 from torchft_plus.core.communicators.nccl.api import IN_PROGRESS, SUCCESS, NcclError
 from torchft_plus.core.communicators.nccl.settings import NcclSettings
 from torchft_plus.core.communicators.stopwatch import wait_awake
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.communicators.nccl.handle", former="communicators.nccl.handle")
 
 _LOCK_SLICE_S = 0.01
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
-import logging
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -26,7 +25,9 @@ import pyarrow as pa
 from datasets import Dataset, IterableDataset
 from datasets.iterable_dataset import BufferShuffledExamplesIterable, ExamplesIterable
 
-logger = logging.getLogger(__name__)
+from torchft_plus.core.loggers import get_logger
+
+logger = get_logger("core.data.streams.exact_shuffle", former="data.streams.exact_shuffle")
 
 _COLUMN = "__torchft_plus_anchor__"
 _PLACEHOLDER = -1

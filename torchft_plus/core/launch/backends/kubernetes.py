@@ -5,7 +5,6 @@ Jobs keep one agent pod per host running. The launcher watches these pods, and d
 
 from __future__ import annotations
 
-import logging
 import queue
 import threading
 import time
@@ -20,8 +19,9 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.base import Backend
 from torchft_plus.core.launch.backends.kubernetes_pods import HostPods
 from torchft_plus.core.launch.cluster.fleet import Loss
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.launch.backends.kubernetes", former="launch.backends.kubernetes")
 
 RUN_LABEL = "torchft-plus/run"
 _COMPONENT = "app.kubernetes.io/component"

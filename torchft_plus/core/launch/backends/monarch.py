@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import importlib.util
-import logging
 import math
 import os
 import pkgutil
@@ -24,8 +23,9 @@ from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.host.main import DUPLICATE, proves_end
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.launch.backends.monarch", former="launch.backends.monarch")
 
 _NAME = "torchft_plus_starter"
 """The name of our processes and actors, which Monarch repeats when it reports their failures."""

@@ -6,7 +6,6 @@ that has lost a node and finds no spare gets such a job too, if it starts within
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import threading
@@ -14,8 +13,9 @@ from collections.abc import Callable
 
 from lighthouse.common.deadlines import launcher as deadlines
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.launch.backends.slurm_growth", former="launch.backends.slurm_growth")
 
 _POLL_S, _BACKOFF_S = 2.0, 30.0
 _INHERITED = {

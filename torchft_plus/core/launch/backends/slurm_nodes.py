@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import os
 import re
 import time
@@ -26,8 +25,9 @@ from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.backends.slurm_commands import without_job
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.errands import Lookout
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.launch.backends.slurm_nodes", former="launch.backends.slurm_nodes")
 
 FOLDER_VARIABLE = "TORCHFT_PLUS_NODES"
 _POLL_S = 1.0

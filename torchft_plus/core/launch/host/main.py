@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
-import logging
 import os
 import select
 import signal
@@ -40,10 +39,11 @@ from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host.agent import HostAgent
 from torchft_plus.core.launch.host.notices import NoticeWatch
 from torchft_plus.core.launch.host.uplink import Uplink
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.process import version
 from torchft_plus.pb import host_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.launch.host.main", former="launch.host.main")
 
 REPORT_EVERY_S = 0.25
 SILENCE_S = deadlines.SILENT_LAUNCHER.s

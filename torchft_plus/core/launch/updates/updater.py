@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -24,8 +23,9 @@ from torchft_plus.core.launch.policy.incarnation import Departure
 from torchft_plus.core.launch.policy.interface import PolicyEvent, Prepare, RankExited, SuccessorExited
 from torchft_plus.core.launch.policy.rollout import Action, GroupState, Report, Rollout
 from torchft_plus.core.launch.updates import versions
+from torchft_plus.core.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.launch.updates.updater", former="launch.updates.updater")
 
 _LOOK_S = 0.25
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 
 from lighthouse.core.ids import quorum_number
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.core.effects import Emit
 from torchft_plus.core.manager.core.listing import first_few
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.agent.event_messages", former="manager.agent.event_messages")
 
 _MAX_NAMES = 8
 _MESSAGES = {

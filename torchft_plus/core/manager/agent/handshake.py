@@ -6,7 +6,6 @@ The proof includes the dialled address, so a rogue server cannot relay a client'
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import socket
 import ssl
@@ -25,10 +24,11 @@ from lighthouse.common.security import (
 )
 from lighthouse.common.strangers import Refusals, max_unauthenticated
 from lighthouse.common.versions import PROTOCOL, describe_protocol
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.agent.tls_handshake import reporting_server_context
 from torchft_plus.core.manager.agent.transport import FrameConnection, PeerRefused
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.agent.handshake", former="manager.agent.handshake")
 
 GREETING = b"torchft_plus/%d" % PROTOCOL
 """The client speaks first, as in TLS, so that each side can tell when only one of them has a certificate.

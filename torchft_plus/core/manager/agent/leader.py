@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import multiprocessing
 import os
 from collections.abc import Callable, Coroutine
@@ -41,6 +40,7 @@ from lighthouse.common.reservations import Code, Reservation, warning_fields
 from lighthouse.common.security import TOKEN_VARIABLE
 from lighthouse.common.wire import Limits, Order
 from lighthouse.rpc import is_loopback
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.agent.agent import RENDEZVOUS_POLL_MS, Agent
 from torchft_plus.core.manager.agent.alarm import Alarm
 from torchft_plus.core.manager.agent.dispatcher import Dispatcher
@@ -69,7 +69,7 @@ from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.agent.leader", former="manager.agent.leader")
 
 _CONFIGURING_POLL_S = 0.02
 _STANDING_BY = Position(0, Head(), progress=Progress(phase=STANDBY))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import logging
 import math
 import os
 import resource
@@ -25,6 +24,7 @@ import torch
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
 from torchft_plus.core.communicators.base import Communicator
 from torchft_plus.core.communicators.gloo_sockets import break_connections, connections
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.injected.hangs import Hang
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.services import JobServices
@@ -34,7 +34,7 @@ from torchft_plus.core.state.donor import session
 from torchft_plus.core.state.model.memory import bytes_of, local_tensor
 from torchft_plus.core.state.model.registry import StateRegistry
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.injected.faults", former="manager.injected.faults")
 
 LOSS, SLOW_BYTES_PER_S, CLOCK_JUMP_S = 0.1, 250_000, 3_600.0
 SPIKE = 10_000.0

@@ -9,7 +9,6 @@ next step commits without the writer, the new one writes what is missing, before
 from __future__ import annotations
 
 import contextlib
-import logging
 import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
@@ -20,6 +19,7 @@ from typing import Any
 from lighthouse.common.messages import Head
 from lighthouse.core.board import BoardAnswer
 from torchft_plus.core.config.strict_table import ConfigError
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.job.peers.meetings import Meetings, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
@@ -35,7 +35,7 @@ from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.settings_error import SettingsError
 from torchft_plus.core.state.errors import DisplacedError, StateError
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.job.checkpoints", former="manager.job.checkpoints")
 
 _MAX_NAME = 300
 _SKIPPED = "a checkpoint was skipped, because the storage is too slow or does not answer"

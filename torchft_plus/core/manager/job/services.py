@@ -8,7 +8,6 @@ same way. None of this is public, so it may change in any release.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import sys
 import time
@@ -18,6 +17,7 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.core.board import BoardAnswer
 from lighthouse.core.shared_work import Work
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.checkpoints import Checkpoints, Request, RunningSave
 from torchft_plus.core.manager.job.group.exchange import GroupExchange
 from torchft_plus.core.manager.job.member import JobMember, Overridable
@@ -38,7 +38,7 @@ from torchft_plus.core.manager.training.outcome import StepOutcome
 from torchft_plus.core.manager.training.shard_step import StepCalls
 from torchft_plus.core.manager.training.step_data import StepData
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.job.services", former="manager.job.services")
 
 T = TypeVar("T")
 R = TypeVar("R", float, str)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 import xxhash
 
 from torchft_plus.core.device.threads import note_training_thread
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.agent.leader import LeaderAgent
 from torchft_plus.core.manager.core.shards import common_policy
 from torchft_plus.core.manager.job import single_use
@@ -25,7 +25,7 @@ from torchft_plus.core.process import loaded_program, scaling, standby
 from torchft_plus.core.state.model.registry import attributes_of
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.start.readiness", former="manager.manager")
 
 
 def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], int | None]) -> None:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.agent.transport import MAX_FRAME_BYTES
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.training.readers", former="manager.training.readers")
 
 MAX_STATE_BYTES = 1 << 20
 SHORT_SEEK_STEPS = 2

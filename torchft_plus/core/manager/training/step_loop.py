@@ -9,7 +9,6 @@ change the control flow.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import sys
 import threading
@@ -18,6 +17,7 @@ from functools import partial
 from typing import NoReturn
 
 from torchft_plus.core.communicators.base import Communicator, Operation
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.agent.agent import Agent
 from torchft_plus.core.manager.agent.builder import CommunicatorBuilder
 from torchft_plus.core.manager.agent.mailbox import Mailbox
@@ -49,7 +49,7 @@ from torchft_plus.core.state.joiner import kept
 from torchft_plus.core.state.joiner.catch_up import CatchUp
 from torchft_plus.pb import peer_pb2 as pb
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.training.step_loop", former="manager.training.step_loop")
 
 _ENDS = ("join", "left", "fatal")
 """Commands that end a step, or the process, while it is open: only ``finish`` takes them."""

@@ -23,6 +23,7 @@ from lighthouse.common.security import (
 )
 from lighthouse.common.strangers import Refusals, max_unauthenticated
 from torchft_plus.core.device.threads import become_helper
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.session import send_body, send_error
 from torchft_plus.core.state.transport.http import (
     CHALLENGE_PATH,
@@ -36,7 +37,7 @@ from torchft_plus.core.state.transport.listener import Listener
 
 _MAX_READERS = 64
 _ACCEPT_PAUSE_S = 0.05
-_log = logging.getLogger(__name__)
+_log = get_logger("core.state.donor.gate", former="state.donor.gate")
 
 
 class Session(Protocol):

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Iterator
 from dataclasses import replace
 
 import xxhash
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.version import Hold, Version
 from torchft_plus.core.state.donor.version_memory import Piece
 from torchft_plus.core.state.donor.version_store import NotServed, NotYetServed, VersionStore
@@ -40,7 +40,7 @@ from torchft_plus.core.state.transport.pieces import (
 )
 
 _MAX_READER_CHARACTERS = 64
-_log = logging.getLogger(__name__)
+_log = get_logger("core.state.donor.session", former="state.donor.session")
 
 
 class ReaderSession:

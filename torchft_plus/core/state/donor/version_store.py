@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import OrderedDict, deque
@@ -13,6 +12,7 @@ import torch
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from torchft_plus.core.device.threads import become_helper
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.prefaulted import LEAST_BYTES, DataLayout, PrefaultedMemory
 from torchft_plus.core.state.donor.version import Pin, Version
 from torchft_plus.core.state.errors import DisplacedError, StateError
@@ -25,7 +25,7 @@ _MAX_PINS = 16
 _MAX_COPIES = 2
 _KEEPING_S = 60.0
 """After a version was lost because tensors changed within the step, every boundary is captured for this long."""
-_log = logging.getLogger(__name__)
+_log = get_logger("core.state.donor.version_store", former="state.donor.version_store")
 
 
 class NotServed(StateError):

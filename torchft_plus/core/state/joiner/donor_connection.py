@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from urllib.parse import quote
 from lighthouse.common.deadlines import state as deadlines
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.model.manifest import PIECE_BYTES, TORN, TRAILER_BYTES, head_name, trailer
 from torchft_plus.core.state.model.staging import ReceiveStaging
 from torchft_plus.core.state.model.values import MAX_JSON_BYTES
@@ -32,7 +32,7 @@ from torchft_plus.core.state.transport.pieces import (
 from torchft_plus.core.state.transport.stripes import pieces_between
 
 _MAX_OFFER_BYTES = 1 << 20
-_log = logging.getLogger(__name__)
+_log = get_logger("core.state.joiner.donor_connection", former="state.joiner.donor_connection")
 
 
 class PieceVerdict(Enum):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
@@ -16,6 +15,7 @@ from functools import partial
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.core.device.threads import become_helper, training_stream
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.state.donor.relay import Offer, relay_of
 from torchft_plus.core.state.donor.server import DEFAULT_TRANSFER_STALL_MS
 from torchft_plus.core.state.errors import DigestError, StalledError, StateError
@@ -33,7 +33,7 @@ from torchft_plus.core.state.transport.stripes import Stripes
 
 _POLL_S = 0.02
 """Interval at which the fetch checks for cancellation and for slow donors."""
-_log = logging.getLogger(__name__)
+_log = get_logger("core.state.joiner.fetch", former="state.joiner.fetch")
 
 
 @dataclass(frozen=True, slots=True)

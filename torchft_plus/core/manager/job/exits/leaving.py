@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from enum import Enum, auto
 
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.training.outcome import Left, ManagerError
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.job.exits.leaving", former="manager.job.exits.leaving")
 
 
 class _Duty(Enum):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import Counter
@@ -33,12 +32,13 @@ from lighthouse.core.board import (
     BoardAnswer,
 )
 from lighthouse.core.shared_work import Work
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.job.peers.board import BoardLink
 from torchft_plus.core.manager.job.peers.role import Role
 from torchft_plus.core.manager.settings import Settings, SharedTimeouts
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.job.peers.meetings", former="manager.job.peers.meetings")
 
 _SHORTEST_POLL_S, _LONGEST_POLL_S = 0.005, 0.25
 """The pause between two questions."""

@@ -15,7 +15,6 @@ from __future__ import annotations
 import functools
 import itertools
 import json
-import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -26,11 +25,12 @@ from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import write_own
 from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, run_name
 from torchft_plus.core.state.errors import StateError
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.job.resuming.ledger", former="manager.job.resuming.named_start")
 
 FORMAT = 1
 _MAX_BYTES = 1 << 20

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -11,12 +10,13 @@ from typing import Any, Generic, TypeVar
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.resuming.ledger import Ledger
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.manager.training.outcome import ManagerError
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.job.resuming.procedure", former="manager.job.autosaves.autosave")
 
 T = TypeVar("T")
 _STORAGE = "the storage of the checkpoints"

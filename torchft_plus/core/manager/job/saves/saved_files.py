@@ -7,7 +7,6 @@ the quorum changes. If one is lost, the groups agree on a step after which they 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -16,13 +15,14 @@ from functools import partial
 
 from lighthouse.common.deadlines import storage as deadlines
 from lighthouse.common.messages import Head
+from torchft_plus.core.loggers import get_logger
 from torchft_plus.core.manager.job.member import JobMember
 from torchft_plus.core.manager.job.notes import Notes
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.process.shelter import Damage, Shelter, shelter_of_run
 from torchft_plus.core.process.verify_orders import AUTOSAVE
 
-logger = logging.getLogger(__name__)
+logger = get_logger("core.manager.job.saves.saved_files", former="manager.job.saves.saved_files")
 
 _NOTE = "saved files"
 _LOST = (0, "")
